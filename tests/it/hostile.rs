@@ -99,11 +99,10 @@ async fn speak_for_another(member: &Handle, leader: &Status, other: NodeId) -> B
     let command = coel_store::Command::Leaving { node: other, leaving: true };
     let mesh: MeshId = leader.mesh.parse().unwrap();
     let mut proposal = vec![RPC_VERSION];
-    proposal.extend(b"\xa3\x64mesh");
+    proposal.push(0x83);
     proposal.extend(cbor::to_vec(&mesh).unwrap());
-    proposal.extend(b"\x62to");
     proposal.extend(cbor::to_vec(&leader.node_id).unwrap());
-    proposal.extend(b"\x63ask\xa1\x67Propose\xa2\x67command");
+    proposal.extend(b"\xa1\x67Propose\xa2\x67command");
     proposal.extend(cbor::to_vec(&command).unwrap());
     proposal.extend(b"\x67wait_ms\x19\x27\x10");
     let to = leader.peer_id.parse().unwrap();
@@ -175,8 +174,8 @@ pub async fn idle_clients_leave_room_for_others(mesh: &mut Mesh) {
     let (data, spec) = (node.data(), node.spec().clone());
     let numbers = [spec.memory_bytes.to_string(), spec.kv_tokens.to_string()];
     let place = ["--data", data.to_str().unwrap(), "--memory", &numbers[0], "--kv-tokens", &numbers[1]];
-    let flags =
-        ["up", "--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false", "--device", "cpu"];
+    let listen = format!("/ip4/127.0.0.1/tcp/{}", node.port());
+    let flags = ["up", "--listen", &listen, "--api", "127.0.0.1:0", "--mdns", "false", "--device", "cpu"];
     let limited = format!("ulimit -n {FEW_FILES}; exec \"$@\"");
     let command = launcher().coel(flags.into_iter().chain(place));
     let process =
@@ -197,5 +196,10 @@ pub async fn idle_clients_leave_room_for_others(mesh: &mut Mesh) {
     coel_at(&data, ["status"]).await.printed();
     let said = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
     assert_eq!(said.text, "The capital of France is Paris.");
+    // A peer gets a connection, too.
+    let status = node.status().await.unwrap();
+    let (peer, addresses) = (stranger().await, vec![listen.parse().unwrap()]);
+    peer.dial(addresses, Some(status.peer_id.parse().unwrap()), Duration::from_secs(60)).await.unwrap();
+    peer.shutdown().await;
     drop(silent);
 }

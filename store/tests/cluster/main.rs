@@ -200,9 +200,9 @@ async fn strangers_other_meshes_and_garbage_get_nothing() {
     let mut forged = question.clone();
     let theirs = other.log("x").mesh_id();
     assert_ne!(theirs, log.mesh_id());
-    let at = forged.windows(5).position(|w| w == b"\x64mesh").unwrap() + 6;
+    // After the version, and the heads of the array and of the byte string.
+    let (at, to) = (3, 3 + 16);
     forged[at..at + 16].copy_from_slice(&log.mesh_id().0);
-    let to = forged.windows(3).position(|w| w == b"\x62to").unwrap() + 3;
     forged[to] = 1;
     let reply = said(log.handle(peer("stranger"), forged.clone()).await);
     assert!(reply.contains("NotAMember"), "{reply}");
@@ -210,7 +210,9 @@ async fn strangers_other_meshes_and_garbage_get_nothing() {
     let reply = said(log.handle(peer("b"), forged).await);
     assert!(reply.contains("OtherNode"), "{reply}");
 
-    for garbage in [vec![], vec![1], vec![9; 40], vec![1; 9 << 20], question[..question.len() / 2].to_vec()] {
+    for garbage in
+        [vec![], vec![1], vec![coel_store::RPC_VERSION; 40], vec![1; 9 << 20], question[..question.len() / 2].to_vec()]
+    {
         let reply = said(log.handle(peer("b"), garbage).await);
         assert!(reply.contains("Malformed") || reply.contains("Version"), "{reply}");
     }

@@ -24,22 +24,21 @@ use serde::{Deserialize, Serialize};
 /// 2 MiB, snapshot chunks are 1 MiB.
 pub const RPC_BYTES_MAX: usize = 8 << 20;
 
-/// The version of these messages, and of the log that they carry: those of version 8 have no short heartbeats, members of version 7 kick none
+/// The version of these messages, and of the log that they carry: those before version 10 have longer heartbeats, members of version 7 kick none
 /// and revoke no invite, snapshots of version 5 have no history, members of version 4 let none join anew and have no digest of what
 /// they applied, those of version 3 cannot forget another and answer no pre-vote, and those of version 2 do not check who authored a
 /// command.
-const VERSION: u8 = 9;
+const VERSION: u8 = 10;
 
 /// The first byte of every call and reply.
 pub const RPC_VERSION: u8 = VERSION;
 
-/// A request in its envelope.
-#[derive(Debug, Serialize, Deserialize)]
+/// A request in its envelope. It travels as an array: names would be a quarter of a heartbeat.
+#[derive(Debug)]
 pub(crate) struct Envelope {
     pub mesh: MeshId,
     /// The receiver.
     pub to: NodeId,
-    #[serde(rename = "ask")]
     pub request: RpcRequest,
 }
 
@@ -47,6 +46,7 @@ pub(crate) struct Envelope {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RpcRequest {
     Vote(VoteRequest<NodeId>),
+    #[serde(rename = "A")]
     Append(#[serde(with = "append")] AppendEntriesRequest<TypeConfig>),
     Snapshot(Chunk),
     /// To the leader: put this into the log as the sender's word, and reply with its outcome.
@@ -79,9 +79,14 @@ mod append {
     /// Term, leader and index of an entry.
     type Place = (u64, NodeId, u64);
 
-    /// Term and leader, the last entry that the receiver has, and the last one that is committed: an array without names.
+    /// Term and leader, the last entry that the receiver has, and the last one that is committed if that is another: an array without names.
     #[derive(Serialize, Deserialize)]
-    pub struct Heartbeat(u64, NodeId, Option<Place>, Option<Place>);
+    pub struct Heartbeat(
+        u64,
+        NodeId,
+        Option<Place>,
+        #[serde(default, skip_serializing_if = "Option::is_none")] Option<[Option<Place>; 1]>,
+    );
 
     fn place(id: LogId<NodeId>) -> Place {
         (id.leader_id.term, id.leader_id.node_id, id.index)
@@ -100,7 +105,8 @@ mod append {
             return request.serialize(serializer);
         }
         let leader = vote.leader_id;
-        Heartbeat(leader.term, leader.node_id, prev_log_id.map(place), leader_commit.map(place)).serialize(serializer)
+        let committed = (leader_commit != prev_log_id).then(|| [leader_commit.map(place)]);
+        Heartbeat(leader.term, leader.node_id, prev_log_id.map(place), committed).serialize(serializer)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<AppendEntriesRequest<TypeConfig>, D::Error> {
@@ -119,7 +125,7 @@ mod append {
                     vote: Vote::new_committed(term, leader),
                     prev_log_id: previous.map(log_id),
                     entries: Vec::new(),
-                    leader_commit: committed.map(log_id),
+                    leader_commit: committed.map_or(previous, |[other]| other).map(log_id),
                 })
             }
 
@@ -264,11 +270,11 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRefusal> {
 
 impl Envelope {
     pub fn encode(&self) -> Result<Vec<u8>, CborError> {
-        encode(self)
+        encode(&(self.mesh, self.to, &self.request))
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RpcRefusal> {
-        decode(bytes)
+        decode(bytes).map(|(mesh, to, request)| Self { mesh, to, request })
     }
 }
 
@@ -363,9 +369,9 @@ mod tests {
     fn a_proposal_is_spelled_as_ever() {
         // Pinned: a change of these bytes is a new version.
         let request = RpcRequest::Propose { command: Command::Leave { node: NodeId(3) }, wait_ms: 7 };
-        let mut bytes = b"\x09\xa3\x64mesh\x50".to_vec();
+        let mut bytes = b"\x0a\x83\x50".to_vec();
         bytes.extend([1; 16]);
-        bytes.extend(b"\x62to\x02\x63ask\xa1\x67Propose\xa2\x67command\xa1\x65Leave\xa1\x64node\x03\x67wait_ms\x07");
+        bytes.extend(b"\x02\xa1\x67Propose\xa2\x67command\xa1\x65Leave\xa1\x64node\x03\x67wait_ms\x07");
         assert_eq!(envelope(request).encode().unwrap(), bytes);
         assert!(matches!(
             Envelope::decode(&bytes).unwrap().request,
@@ -375,11 +381,11 @@ mod tests {
 
     #[test]
     fn an_append_survives_the_way_and_a_heartbeat_is_short() {
-        for entries in [&[][..], &[(3, 8), (3, 9)]] {
-            let request =
-                || AppendEntriesRequest { leader_commit: Some(entry(3, 7).log_id), ..append(Some((3, 7)), entries) };
+        for (entries, committed) in [(&[][..], Some(7)), (&[], Some(6)), (&[], None), (&[(3, 8), (3, 9)], Some(7))] {
+            let leader_commit = committed.map(|index| entry(3, index).log_id);
+            let request = || AppendEntriesRequest { leader_commit, ..append(Some((3, 7)), entries) };
             let bytes = envelope(RpcRequest::Append(request())).encode().unwrap();
-            assert!(bytes.len() < 64 || !entries.is_empty(), "{}", bytes.len());
+            assert!(bytes.len() < 40 || !entries.is_empty(), "{}", bytes.len());
             let RpcRequest::Append(decoded) = Envelope::decode(&bytes).unwrap().request else { panic!("an append") };
             assert_eq!((decoded.vote, decoded.prev_log_id), (request().vote, request().prev_log_id));
             assert_eq!((decoded.entries, decoded.leader_commit), (request().entries, request().leader_commit));
