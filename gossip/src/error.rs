@@ -17,6 +17,11 @@ pub enum StartError {
     NoListenAddress,
     #[error("cannot listen on {address}: the port is in use; stop the process that holds it, or choose another port")]
     PortInUse { address: Multiaddr },
+    #[error(
+        "cannot listen on {address}: permission denied; allow ports below 1024 with `sudo setcap cap_net_bind_service=+ep PROGRAM`, \
+         or choose another port"
+    )]
+    PortDenied { address: Multiaddr },
     #[error("cannot listen on {address}: {cause}")]
     Listen { address: Multiaddr, cause: io::Error },
     #[error("cannot listen on {address}: use /ip4/IP/tcp/PORT or /ip4/IP/udp/PORT/quic-v1 (or ip6)")]

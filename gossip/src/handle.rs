@@ -102,6 +102,11 @@ impl Handle {
         self.desired.send_modify(|desired| desired.status = Some(status));
     }
 
+    /// The load that was set last.
+    pub fn status(&self) -> Option<Status> {
+        self.desired.borrow().status
+    }
+
     /// Sets what else this node says about itself, at most [`FACTS_BYTES_MAX`] bytes; published when it differs
     /// from what was said before. In a large mesh that may take a minute, unless it is `urgent`.
     pub fn set_facts(&self, facts: Bytes, urgent: bool) -> Result<(), FactsTooLarge> {

@@ -20,6 +20,10 @@ const CONNECTIONS_PER_PEER_MAX: usize = 8;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The same over TCP, where a question waits behind all that fills the send buffer: 4 MB take 8 s at 4 Mbit/s.
 const PATIENCE_TCP: Duration = Duration::from_secs(10);
+/// The same after either end has lost an address.
+const PATIENCE_MOVED: Duration = Duration::from_millis(500);
+/// A connection that has answered nothing for so long has missed a ping.
+const OVERDUE: Duration = Duration::from_secs(16);
 /// How long a question waits for its answer. Then it is asked again.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an answer counts.
@@ -37,6 +41,8 @@ struct Connection {
     asked: Option<Instant>,
     /// When another one answered meanwhile.
     outdone: Option<Instant>,
+    /// An end has lost an address since it answered last.
+    moved: bool,
 }
 
 impl Connection {
@@ -53,7 +59,16 @@ impl Connections {
     /// which a restarted process may have left behind.
     pub fn add(&mut self, peer: PeerId, id: ConnectionId, remote: Multiaddr, now: Instant) -> Option<ConnectionId> {
         let connections = self.0.entry(peer).or_default();
-        connections.push(Connection { id, remote, alive: now, closing: false, asked: None, outdone: None });
+        connections.push(Connection {
+            id,
+            remote,
+            alive: now,
+            closing: false,
+            asked: None,
+            outdone: None,
+
+            moved: false,
+        });
         let open = connections.iter_mut().filter(|connection| !connection.closing);
         let mut open: Vec<_> = open.collect();
         if open.len() <= CONNECTIONS_PER_PEER_MAX {
@@ -73,9 +88,19 @@ impl Connections {
         connections.is_empty() && self.0.remove(peer).is_some()
     }
 
-    /// The peers with several connections. Traffic on one of them says nothing of the others.
-    pub fn doubled(&self) -> Vec<PeerId> {
-        self.0.iter().filter(|(_, connections)| connections.len() > 1).map(|(peer, _)| *peer).collect()
+    /// The peers with several connections of which one is due for a question. Traffic on one of them says nothing of the others.
+    pub fn due(&self, now: Instant) -> Vec<PeerId> {
+        let is_due = |connection: &Connection| now >= connection.alive + OVERDUE;
+        self.0.iter().filter(|(_, all)| all.len() > 1 && all.iter().any(is_due)).map(|(peer, _)| *peer).collect()
+    }
+
+    /// This node or the peer has lost an address. Returns the connections to ask: all, whatever they have answered before.
+    pub fn moved(&mut self, peer: &PeerId, now: Instant) -> Vec<ConnectionId> {
+        let ask = |connection: &mut Connection| {
+            (connection.asked, connection.moved) = (Some(now), true);
+            connection.id
+        };
+        self.0.get_mut(peer).into_iter().flatten().map(ask).collect()
     }
 
     /// Which connections of a peer are asked now whether they still lead anywhere: those that have not answered lately.
@@ -95,6 +120,7 @@ impl Connections {
         for connection in self.0.get_mut(peer).into_iter().flatten() {
             if connection.id == id {
                 (connection.alive, connection.asked, connection.outdone) = (now, None, None);
+                connection.moved = false;
             } else if connection.is_asked(now) {
                 connection.outdone.get_or_insert(now);
             }
@@ -116,9 +142,19 @@ impl Connections {
         self.0.keys()
     }
 
+    /// Every connection, with its peer.
+    pub fn all(&self) -> impl Iterator<Item = (PeerId, ConnectionId)> {
+        self.0.iter().flat_map(|(peer, all)| all.iter().map(|connection| (*peer, connection.id)))
+    }
+
     /// The far end of a connection.
     pub fn remote(&self, peer: &PeerId, id: ConnectionId) -> Option<&Multiaddr> {
         self.0.get(peer)?.iter().find(|connection| connection.id == id).map(|connection| &connection.remote)
+    }
+
+    /// The far end of a peer's latest connection.
+    pub fn latest(&self, peer: &PeerId) -> Option<&Multiaddr> {
+        self.0.get(peer)?.last().map(|connection| &connection.remote)
     }
 
     /// Whether a connection leads to this address.
@@ -130,8 +166,13 @@ impl Connections {
     /// restarted process on a transport that does not notice.
     pub fn stale(&self, now: Instant) -> Vec<ConnectionId> {
         let is_stale = |connection: &&Connection| {
-            let patience =
-                if connection.remote.iter().any(|part| part == Protocol::QuicV1) { PATIENCE } else { PATIENCE_TCP };
+            let patience = if connection.moved {
+                PATIENCE_MOVED
+            } else if connection.remote.iter().any(|part| part == Protocol::QuicV1) {
+                PATIENCE
+            } else {
+                PATIENCE_TCP
+            };
             connection.outdone.is_some_and(|since| now.saturating_duration_since(since) >= patience)
         };
         self.0.values().flatten().filter(is_stale).map(|connection| connection.id).collect()
@@ -188,11 +229,11 @@ mod tests {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         table.add(peer, id(1), remote_quic(), start);
-        assert!(table.question(&peer, start).is_empty() && table.doubled().is_empty());
+        assert!(table.question(&peer, start).is_empty() && table.due(start + OVERDUE).is_empty());
         // The peer has another address now.
         let moved = start + 10 * SECOND;
         table.add(peer, id(2), remote(), moved);
-        assert_eq!((table.question(&peer, moved), table.doubled()), (vec![id(1)], vec![peer]));
+        assert_eq!((table.question(&peer, moved), table.due(start + OVERDUE)), (vec![id(1)], vec![peer]));
         assert_eq!(table.question(&peer, moved + SECOND / 2), [], "it was asked");
         assert_eq!(table.stale(moved + 9 * SECOND), [], "a stopped process answers on none");
         table.answered(&peer, id(2), moved + 9 * SECOND);
@@ -224,5 +265,28 @@ mod tests {
         table.answered(&peer, id(2), resumed);
         assert_eq!(table.stale(resumed + PATIENCE_TCP), [], "what was asked of the other one is forgotten");
         assert_eq!(table.question(&peer, resumed), [id(1)]);
+    }
+
+    #[test]
+    fn after_a_move_a_silent_connection_goes_soon_but_only_for_one_that_answers() {
+        let (peer, start) = (PeerId::random(), Instant::now());
+        let mut table = Connections::default();
+        (1..=2).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
+        assert_eq!(table.moved(&peer, start), [id(1), id(2)]);
+        assert_eq!(table.stale(start + SECOND), []);
+        table.answered(&peer, id(2), start + SECOND);
+        assert_eq!(table.stale(start + SECOND + PATIENCE_MOVED), [id(1)]);
+    }
+
+    #[test]
+    fn connections_that_answer_their_pings_are_not_asked() {
+        let (peer, start) = (PeerId::random(), Instant::now());
+        let mut table = Connections::default();
+        (1..=2).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
+        for now in [15, 30, 45].map(|seconds| start + seconds * SECOND) {
+            assert_eq!(table.due(now), []);
+            (1..=2).for_each(|number| table.answered(&peer, id(number), now));
+        }
+        assert_eq!(table.due(start + 45 * SECOND + OVERDUE), [peer]);
     }
 }

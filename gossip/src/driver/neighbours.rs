@@ -53,6 +53,10 @@ pub(crate) enum Event {
     Excluded {
         peer: PeerId,
     },
+    /// The peer's machine says that its ports are closed.
+    Refused {
+        peer: PeerId,
+    },
     /// The peer opened a stream. What is put into the queue goes against it; without the queue, the stream ends.
     Opened {
         peer: PeerId,

@@ -34,7 +34,7 @@ const UNTRIED: Duration = Duration::from_secs(1);
 const HEAD_STARTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
 /// First and longest pause between attempts to get a place at a relay, and to reach a member through one.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-const PAUSE_BETWEEN_TRIES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60 * 60));
+const PAUSE_BETWEEN_TRIES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 const PAUSE_BETWEEN_CALLS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 /// The same between attempts to replace a relayed path by a direct one. Each costs the calls that are on their way then another attempt.
 const PAUSE_WHILE_RELAYED: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(60 * 60));
@@ -59,7 +59,10 @@ pub(super) enum Step {
         through: Vec<Multiaddr>,
     },
     /// Try whether this member can be connected to. It learns so by it.
-    Try(PeerId),
+    Try {
+        peer: PeerId,
+        attempt: u32,
+    },
     Close(ConnectionId),
 }
 
@@ -130,6 +133,8 @@ pub(super) struct Paths {
     reached: BTreeSet<Multiaddr>,
     /// The connected peers that have reached this node.
     reached_by: BTreeSet<PeerId>,
+    /// The connected peers whose process this node has reached, so that they know that it can.
+    assured: BTreeSet<PeerId>,
     connections: HashMap<PeerId, Vec<Connection>>,
     /// Relayed addresses of each member.
     circuits: BTreeMap<PeerId, Vec<Multiaddr>>,
@@ -152,6 +157,7 @@ impl Paths {
             own: BTreeSet::new(),
             reached: BTreeSet::new(),
             reached_by: BTreeSet::new(),
+            assured: BTreeSet::new(),
             connections: HashMap::new(),
             circuits: BTreeMap::new(),
             places: BTreeMap::new(),
@@ -172,6 +178,10 @@ impl Paths {
     pub fn remove_own(&mut self, address: &Multiaddr) {
         self.own.remove(address);
         self.reached.remove(address);
+        // That others have seen it there means no NAT.
+        for connection in self.connections.values_mut().flatten() {
+            connection.seen.take_if(|seen| relays(address) == 0 && ip(seen) == ip(address));
+        }
     }
 
     /// The members, and the addresses that the mesh gives for them.
@@ -205,8 +215,8 @@ impl Paths {
         let connection = Connection { id, end: end.clone(), since: now, answered: None, seen: None };
         if connection.reaches() {
             self.open.insert(peer);
-            // It knows now.
-            self.trying.insert(peer, Attempts::after(PAUSE_BETWEEN_TRIES.1, now));
+            self.assured.insert(peer);
+            self.trying.insert(peer, Attempts::after(PAUSE_BETWEEN_TRIES.0, now));
         }
         if end.is_listener() && !end.is_relayed() {
             self.reached_by.insert(peer);
@@ -229,8 +239,15 @@ impl Paths {
                 self.calling.remove(peer);
                 self.trying.remove(peer);
                 self.reached_by.remove(peer);
+                self.assured.remove(peer);
             }
         }
+    }
+
+    /// A new process of a member does not know who has reached the former one.
+    pub fn restarted(&mut self, peer: &PeerId) {
+        self.assured.remove(peer);
+        self.trying.remove(peer);
     }
 
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
@@ -298,7 +315,7 @@ impl Paths {
     /// What is to be done now. A connection is wanted to those of the members that are `neighbours`.
     pub fn steps(&mut self, members: &BTreeSet<PeerId>, neighbours: &BTreeSet<PeerId>, now: Instant) -> Vec<Step> {
         let mut steps = if self.announced { Vec::new() } else { self.at_relays(members, now) };
-        steps.extend(members.iter().filter_map(|peer| self.back(*peer, now)));
+        steps.extend(members.iter().filter_map(|peer| self.back(*peer, neighbours.contains(peer), now)));
         steps.extend(neighbours.iter().filter_map(|peer| self.towards(*peer, now)));
         steps.extend(self.connections.values().flat_map(|connections| surplus(connections)).map(Step::Close));
         steps
@@ -367,13 +384,15 @@ impl Paths {
         Some(address.with(Protocol::P2p(*relay)).with(Protocol::P2pCircuit))
     }
 
-    /// Whether it is time to connect to a member that has connected to this node, and to which this node has not.
-    fn back(&mut self, peer: PeerId, now: Instant) -> Option<Step> {
+    /// Whether it is time to connect to a member that has connected to this node, and to which this node has not. A neighbour that has lost
+    /// such a connection may have forgotten it. Connections to others end when idle, and the two must not renew them in turn.
+    fn back(&mut self, peer: PeerId, is_neighbour: bool, now: Instant) -> Option<Step> {
         let connections = self.connections.get(&peer)?;
         let direct = connections.iter().find(|connection| !connection.end.is_relayed())?;
         let trying = self.trying.entry(peer).or_insert(Attempts::after(UNTRIED, direct.since));
         let is_one_way = connections.iter().all(|connection| connection.end.is_listener());
-        (is_one_way && trying.take(PAUSE_BETWEEN_TRIES, now)).then_some(Step::Try(peer))
+        let (is_wanted, attempt) = (is_neighbour || !self.assured.contains(&peer), trying.made);
+        (is_one_way && is_wanted && trying.take(PAUSE_BETWEEN_TRIES, now)).then_some(Step::Try { peer, attempt })
     }
 
     /// What is to be done to get to a member.
@@ -597,12 +616,27 @@ mod tests {
         let mut paths = Paths::new(PeerId::random(), false);
         paths.established(peer, id(1), &accepted(), now);
         assert_eq!(steps(&mut paths, [peer], now), []);
-        assert_eq!(steps(&mut paths, [peer], now + UNTRIED), [Step::Try(peer)]);
+        assert_eq!(steps(&mut paths, [peer], now + UNTRIED), [Step::Try { peer, attempt: 0 }]);
         assert_eq!(steps(&mut paths, [peer], now + UNTRIED), []);
         let again = now + UNTRIED + PAUSE_BETWEEN_TRIES.0;
-        assert_eq!(steps(&mut paths, [peer], again), [Step::Try(peer)]);
+        assert_eq!(steps(&mut paths, [peer], again), [Step::Try { peer, attempt: 1 }]);
         paths.established(peer, id(2), &dialled(RELAY, PortUse::New), again);
+        let later = again + 60_000 * MS;
+        assert_eq!(steps(&mut paths, [peer], later), []);
         paths.closed(&peer, id(2));
-        assert_eq!(steps(&mut paths, [peer], again + 60_000 * MS), []);
+        let as_no_neighbour = |paths: &mut Paths| paths.steps(&[peer].into(), &BTreeSet::new(), later);
+        assert_eq!(as_no_neighbour(&mut paths), [], "the connection was idle");
+        assert_eq!(steps(&mut paths, [peer], later), [Step::Try { peer, attempt: 0 }], "or it would take a relay");
+        paths.restarted(&peer);
+        assert_eq!(as_no_neighbour(&mut paths), [Step::Try { peer, attempt: 0 }]);
+    }
+
+    #[test]
+    fn a_change_of_address_is_no_nat() {
+        let now = Instant::now();
+        let (mut paths, relay) = seen_at(HERE, now);
+        paths.remove_own(&at(HERE));
+        paths.add_own(&at("/ip4/192.168.7.3/tcp/4600"));
+        assert_eq!(steps(&mut paths, [relay], now), []);
     }
 }

@@ -104,7 +104,8 @@ pub(crate) struct Driver {
     relay: bool,
     /// Former members and when to disconnect them.
     farewells: HashMap<PeerId, Instant>,
-    rtt: HashMap<PeerId, Rtt>,
+    /// With the time of the last sample.
+    rtt: HashMap<PeerId, (Rtt, Instant)>,
     heard: HashMap<PeerId, Instant>,
     /// When a busy member was asked last, for the round trip.
     asked: HashMap<PeerId, Instant>,
@@ -390,10 +391,18 @@ impl Driver {
 
     fn on_closed(&mut self, peer: PeerId, id: ConnectionId, is_broken: bool) {
         self.strangers.retain(|(_, stranger)| *stranger != id);
+        if is_broken && let Some(remote) = self.connections.remote(&peer, id) {
+            // A dial may hang on another of its addresses. A process that ends may close its listener last.
+            [TICK, 2 * TICK, 4 * TICK].into_iter().for_each(|pause| self.knock(peer, remote, pause));
+        }
         self.paths.closed(&peer, id);
         let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
         if !self.connections.remove(&peer, id) {
             if is_broken && was_tcp && !self.connections.has_tcp(&peer) {
+                // What came in before must not end the doubt at the next tick.
+                if self.endpoint.link(&peer).is_some_and(|link| link.take_heard() > 0) {
+                    self.feed_detector(liveness::Input::Heard(peer));
+                }
                 // When a process dies, TCP says so at once, and QUIC says nothing.
                 self.feed_detector(liveness::Input::Doubted(peer));
             }
@@ -422,7 +431,7 @@ impl Driver {
 
     fn on_round_trip(&mut self, peer: PeerId, sample: Duration) {
         if self.members.contains(&peer) {
-            self.rtt.insert(peer, Rtt::after(self.rtt.get(&peer).copied(), sample));
+            self.rtt.insert(peer, (Rtt::after(self.rtt.get(&peer).map(|(rtt, _)| *rtt), sample), Instant::now()));
             self.on_heard(peer);
         }
     }
@@ -439,6 +448,9 @@ impl Driver {
         let remote = if is_relayed(remote) { &Multiaddr::empty() } else { remote };
         if self.book.identified(peer, &info.listen_addrs, remote) {
             self.feed_detector(liveness::Input::AddressLearned(peer));
+        }
+        if self.book.retract(peer, &info.listen_addrs) {
+            self.on_moved(peer);
         }
         self.on_seen(peer, id, info);
     }
@@ -467,6 +479,7 @@ impl Driver {
             driver.writers.get(peer).is_some_and(|current| current.id == writer)
         };
         match event {
+            neighbours::Event::Refused { peer } => self.feed_detector(liveness::Input::Refused(peer)),
             neighbours::Event::Excluded { peer } => self.feed_detector(liveness::Input::Excluded(peer)),
             neighbours::Event::Linked { peer, writer } if is_current(self, &peer, writer) => {
                 self.feed_detector(liveness::Input::Admitted(peer));
@@ -520,6 +533,7 @@ impl Driver {
                 }
                 state::Output::Neighbours(neighbours) => self.set_neighbours(neighbours),
                 state::Output::Restarted(peer) => {
+                    self.paths.restarted(&peer);
                     self.ask_connections(peer);
                     // It can be reached again, so that nothing waits for the next attempt.
                     self.feed_detector(liveness::Input::AddressLearned(peer));
@@ -554,6 +568,12 @@ impl Driver {
                             writer.send(Message::Ask);
                         }
                         self.ask_connections(peer);
+                        // Over TCP the end of a process would have been reported.
+                        if let Some(remote) =
+                            self.connections.latest(&peer).filter(|_| !self.connections.has_tcp(&peer))
+                        {
+                            self.knock(peer, remote, Duration::ZERO);
+                        }
                     }
                     liveness::Output::Close(peer) => self.cut(peer),
                     liveness::Output::Changed(peer, liveness) => {
@@ -582,7 +602,7 @@ impl Driver {
                 self.feed_state(state::Input::Used(peer));
             }
             // After a transfer has filled a link, what was measured meanwhile must not stay.
-            let is_raised = self.rtt.get(&peer).is_some_and(|rtt| rtt.smoothed > 2 * rtt.least + RAISED_BY);
+            let is_raised = self.rtt.get(&peer).is_some_and(|(rtt, _)| rtt.smoothed > 2 * rtt.least + RAISED_BY);
             if frames >= BUSY_FRAMES || is_raised {
                 self.measure(peer, now);
             }
@@ -596,9 +616,12 @@ impl Driver {
         }
         if now >= self.questions_at {
             self.questions_at = now + QUESTION_PERIOD;
+            for (peer, connection) in self.connections.all() {
+                self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
+            }
             // A question keeps a connection open, and those to others are to end.
-            let doubled = self.connections.doubled().into_iter().filter(|peer| self.neighbours.contains(peer));
-            doubled.collect::<Vec<_>>().into_iter().for_each(|peer| self.ask_connections(peer));
+            let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
+            due.collect::<Vec<_>>().into_iter().for_each(|peer| self.ask_connections(peer));
         }
         for connection in self.connections.stale(now) {
             self.swarm.close_connection(connection);
@@ -630,6 +653,8 @@ impl Driver {
             let status = record.and_then(|record| record.status.as_ref());
             let facts = record.and_then(|record| record.facts.as_ref());
             let link = self.endpoint.link(peer);
+            let (rtt, rtt_measured) = self.rtt.get(peer).copied().unzip();
+            let (throughput_bytes_s, throughput_measured) = link.as_ref().and_then(|link| link.throughput()).unzip();
             PeerView {
                 liveness: self.state.liveness(peer),
                 connected: link.is_some(),
@@ -642,8 +667,10 @@ impl Driver {
                 alternates: self.state.alternates(peer, now),
                 status_version: status.map_or(0, |status| status.version),
                 facts_version: facts.map_or(0, |facts| facts.version),
-                rtt: self.rtt.get(peer).copied(),
-                throughput_bytes_s: link.and_then(|link| link.throughput_bytes_s()),
+                rtt,
+                rtt_measured,
+                throughput_bytes_s,
+                throughput_measured,
                 addresses: self.book.of(peer),
                 last_heard: self.heard.get(peer).copied(),
             }

@@ -10,7 +10,7 @@
 //! machine, on the other hand, has nothing but loopback.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
@@ -37,6 +37,8 @@ struct Entry {
     given: Vec<Multiaddr>,
     /// Most recently confirmed first.
     learned: VecDeque<Multiaddr>,
+    /// Where it said last that it listens.
+    listens: Vec<Multiaddr>,
 }
 
 impl Entry {
@@ -100,9 +102,14 @@ pub(crate) fn split_peer(address: &Multiaddr) -> (Multiaddr, Option<PeerId>) {
 }
 
 impl AddressBook {
-    /// An address this node listens on.
-    pub fn add_own(&mut self, address: &Multiaddr) {
-        self.own.extend(ip(address));
+    /// An address this node listens on. Returns whether its IP address is new.
+    pub fn add_own(&mut self, address: &Multiaddr) -> bool {
+        ip(address).is_some_and(|ip| self.own.insert(ip))
+    }
+
+    /// This machine has lost an address, which a member may get next.
+    pub fn remove_own(&mut self, address: &Multiaddr) {
+        self.own.retain(|own| Some(*own) != ip(address));
     }
 
     /// Replaces the members and the addresses that the mesh gives for them. Returns the members with a new address.
@@ -135,6 +142,17 @@ impl AddressBook {
     pub fn identified(&mut self, peer: PeerId, listens: &[Multiaddr], remote: &Multiaddr) -> bool {
         let neighbour = ip(remote).is_some_and(|ip| self.is_here(ip));
         self.learn_all(peer, listens, neighbour)
+    }
+
+    /// Forgets the addresses that a peer named before and does not name any more. Returns whether there are any: it has moved.
+    pub fn retract(&mut self, peer: PeerId, listens: &[Multiaddr]) -> bool {
+        let direct = listens.iter().filter(|address| !is_of_one_link(address));
+        let direct: Vec<_> = direct.filter_map(|address| stripped(peer, address)).collect();
+        let entry = self.entry(peer);
+        let mut gone = std::mem::replace(&mut entry.listens, direct.iter().take(LEARNED_MAX).cloned().collect());
+        gone.retain(|address| !direct.contains(address));
+        entry.learned.retain(|address| !gone.contains(address));
+        !gone.is_empty()
     }
 
     /// The addresses that a peer announces on the local network. Returns whether any was unknown.
@@ -171,6 +189,15 @@ impl AddressBook {
     /// Every address of `peer`, the most recently proven first.
     pub fn of(&self, peer: &PeerId) -> Vec<Multiaddr> {
         self.members.get(peer).or_else(|| self.strangers.get(peer)).map(Entry::addresses).unwrap_or_default()
+    }
+
+    /// The TCP ports of `peer` at the far end of one of its connections.
+    pub fn tcp_ports(&self, peer: &PeerId, remote: &Multiaddr) -> Vec<SocketAddr> {
+        let port = |address: &Multiaddr| match address.iter().nth(1)? {
+            Protocol::Tcp(port) if ip(address) == ip(remote) => Some(SocketAddr::new(ip(address)?, port)),
+            _ => None,
+        };
+        self.of(peer).iter().filter_map(port).collect()
     }
 
     /// The addresses worth dialling at the `attempt`-th try since the last connection. Most tries go to TCP alone where there is any:
@@ -221,7 +248,7 @@ mod tests {
 
     fn book_at(own: &[&str]) -> AddressBook {
         let mut book = AddressBook::default();
-        addresses(own).iter().for_each(|address| book.add_own(address));
+        addresses(own).iter().for_each(|address| _ = book.add_own(address));
         book
     }
 
@@ -312,5 +339,15 @@ mod tests {
         }
         assert_eq!(book.of(&peer).len(), LEARNED_MAX);
         assert_eq!(book.of(&peer)[0], addresses(&["/ip4/10.0.0.1/tcp/100"])[0]);
+    }
+
+    #[test]
+    fn an_address_that_a_peer_names_no_more_is_forgotten() {
+        let (peer, mut book) = (PeerId::random(), AddressBook::default());
+        let all = addresses(&["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.2/tcp/1", "/ip4/203.0.113.1/tcp/1"]);
+        all.iter().rev().for_each(|address| assert!(book.confirm(peer, address)));
+        assert!(!book.retract(peer, &all[..1]) && !book.retract(peer, &all[..2]));
+        assert!(book.retract(peer, &all[1..2]));
+        assert_eq!(book.of(&peer), all[1..], "it never named the port that a router maps to it");
     }
 }

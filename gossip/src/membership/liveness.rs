@@ -10,7 +10,7 @@
 //! computes on shared cores can be mute for a while: it takes seconds to become suspicion and then the verdict, and time in
 //! which this process itself did not run does not count. A member whose pulse is late is asked, again and again, so that lost messages
 //! do not make it suspect. A member that is suspect, or that somebody doubts, is dialled anew
-//! beside its old connection, because a transport over UDP does not report a killed process, whereas a refusal over TCP does.
+//! beside its old connection. A transport over UDP does not report a killed process, so refusals over TCP count as soon as a pulse is late.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -42,7 +42,7 @@ impl Liveness {
 /// When silence and refusals become verdicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// Silence after which a member is asked for a word; above the time between two pulses. Default 1.3 s.
+    /// Silence after which a member is asked for a word; above the time between two pulses. Default 1.15 s.
     pub ask_after: Duration,
     /// Silence after which a member is suspect; above `ask_after`. Default 1.9 s.
     pub suspect_after: Duration,
@@ -64,7 +64,7 @@ pub struct Thresholds {
 impl Default for Thresholds {
     fn default() -> Thresholds {
         Thresholds {
-            ask_after: Duration::from_millis(1300),
+            ask_after: Duration::from_millis(1150),
             suspect_after: Duration::from_millis(1900),
             down_after: Duration::from_secs(4),
             refusals_down: 2,
@@ -90,6 +90,8 @@ pub enum Input {
         peer: PeerId,
         refused: bool,
     },
+    /// The machine to which a connection led says that its ports are closed.
+    Refused(PeerId),
     /// It answers, but takes this node for a stranger.
     Excluded(PeerId),
     /// It takes this node for a member.
@@ -168,6 +170,7 @@ impl Detector {
                 self.heard(peer, now);
             }
             Input::DialFailed { peer, refused } => self.dial_failed(peer, refused, now, rng),
+            Input::Refused(peer) => self.refused(peer, now),
             Input::Doubted(peer) => self.doubted(peer),
             Input::AddressLearned(peer) => self.address_learned(peer),
             Input::Left(peer) => {
@@ -267,7 +270,7 @@ impl Detector {
         let Some(watched) = self.watched.get_mut(&peer) else {
             return;
         };
-        if !watched.connected {
+        if !watched.connected || watched.liveness == Liveness::Suspect {
             // A dial of the old addresses may be under way and may take long to fail. This one does not wait for it.
             watched.dialing = false;
             self.dial_afresh(peer);
@@ -290,6 +293,20 @@ impl Detector {
             self.declare(peer, Liveness::Down);
         }
         self.retry_later(peer, pause, now);
+    }
+
+    fn refused(&mut self, peer: PeerId, now: Instant) {
+        let Some(watched) = self.watched.get_mut(&peer) else {
+            return;
+        };
+        let is_late = now.saturating_duration_since(watched.heard) >= self.thresholds.ask_after;
+        if watched.liveness == Liveness::Suspect || (watched.liveness == Liveness::Up && (is_late || watched.doubted)) {
+            watched.refusals = watched.refusals.saturating_add(1);
+            if watched.refusals >= self.thresholds.refusals_down {
+                self.declare(peer, Liveness::Down);
+                self.retry_later(peer, self.thresholds.redial_first, now);
+            }
+        }
     }
 
     fn tick(&mut self, now: Instant) {

@@ -111,10 +111,10 @@ fn silence_becomes_suspicion_and_then_death_which_closes_the_connection() {
 fn a_late_member_is_asked_before_it_is_suspected() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
-    assert_eq!(bench.pass_asking(1200 * MS), []);
+    assert_eq!(bench.pass_asking(1100 * MS), []);
     assert_eq!(bench.pass_asking(300 * MS), [Output::Ask(peer); 3]);
     assert_eq!(bench.feed(Input::Heard(peer)), []);
-    assert_eq!(bench.pass_asking(1200 * MS), []);
+    assert_eq!(bench.pass_asking(1100 * MS), []);
 }
 
 #[test]
@@ -251,4 +251,22 @@ fn a_new_neighbour_that_is_connected_is_not_dialled() {
     let (old, new) = (bench.peer, PeerId::random());
     let outputs = bench.feed(Input::Neighbours([(old, false), (new, true)].into()));
     assert_eq!(outputs, [Output::Changed(new, Suspect), Output::Changed(new, Up)]);
+}
+
+#[test]
+fn a_closed_port_is_death_unless_the_member_is_heard() {
+    let mut bench = Bench::connected();
+    let peer = bench.peer;
+    (0..3).for_each(|_| assert_eq!(bench.feed(Input::Refused(peer)), [], "it may listen elsewhere now"));
+    assert_eq!(bench.pass_asking(1200 * MS), [Output::Ask(peer)]);
+    assert_eq!(bench.feed(Input::Refused(peer)), []);
+    assert_eq!(bench.feed(Input::Refused(peer)), [Output::Close(peer), Output::Changed(peer, Down)]);
+    assert_eq!(bench.pass(100 * MS), [bench.dial(0)]);
+}
+
+#[test]
+fn a_new_address_is_tried_beside_a_silent_connection() {
+    let mut bench = Bench::connected();
+    bench.pass(1900 * MS);
+    assert_eq!(bench.feed(Input::AddressLearned(bench.peer)), [bench.dial(0)]);
 }

@@ -46,6 +46,9 @@ pub struct PeerView {
     pub rtt: Option<Rtt>,
     /// Rate at which large frames (64 KiB and more) arrive from it.
     pub throughput_bytes_s: Option<f64>,
+    /// When each of the two was sampled last.
+    pub rtt_measured: Option<Instant>,
+    pub throughput_measured: Option<Instant>,
     /// The addresses at which it may be found, the most recently proven first.
     pub addresses: Vec<Multiaddr>,
     /// When anything came from it directly.

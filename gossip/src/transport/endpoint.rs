@@ -31,6 +31,21 @@ pub(crate) enum Standing {
     Duplicate(Duplicate),
 }
 
+/// Names the peer of an exchange that is dropped before its end.
+struct Pending<'a> {
+    wanted: &'a mpsc::Sender<PeerId>,
+    peer: Option<PeerId>,
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if let Some(peer) = self.peer {
+            // Where the queue is full, the next exchange tells.
+            let _ = self.wanted.try_send(peer);
+        }
+    }
+}
+
 pub(crate) struct Endpoint {
     pub me: PeerId,
     pub control: libp2p_stream::Control,
@@ -110,13 +125,17 @@ impl Endpoint {
         }
     }
 
-    /// Has the driver look after the connections of a peer while something that was asked of it takes long.
+    /// Has the driver look after the connections of a peer while something that was asked of it takes long, and when its caller gives it up.
     pub async fn watching<T>(&self, peer: PeerId, exchange: impl Future<Output = T>) -> T {
         let mut exchange = std::pin::pin!(exchange);
+        let mut pending = Pending { wanted: &self.wanted, peer: Some(peer) };
         loop {
             tokio::select! {
                 biased;
-                done = &mut exchange => return done,
+                done = &mut exchange => {
+                    pending.peer.take();
+                    return done;
+                }
                 () = tokio::time::sleep(SLOW) => {
                     // Where the queue is full, the next second is soon.
                     let _ = self.wanted.try_send(peer);

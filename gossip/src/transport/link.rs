@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,8 @@ pub(crate) struct Link {
     heard: AtomicU32,
     /// Whether anything but gossip was sent or came in since then.
     used: AtomicBool,
-    inbound: Mutex<Throughput>,
+    /// With the time of the last sample.
+    inbound: Mutex<(Throughput, Option<Instant>)>,
     /// Places for the peer's streams, by protocol.
     places: Mutex<HashMap<&'static str, Arc<Semaphore>>>,
     has_refused: AtomicBool,
@@ -45,7 +46,9 @@ impl Link {
     pub fn received(&self, payload_bytes: usize, took: Duration) {
         self.heard.fetch_add(1, Ordering::Relaxed);
         if payload_bytes >= TRANSFER_BYTES_MIN {
-            lock(&self.inbound).add(payload_bytes, took);
+            let (throughput, measured) = &mut *lock(&self.inbound);
+            throughput.add(payload_bytes, took);
+            *measured = Some(Instant::now());
         }
     }
 
@@ -64,8 +67,10 @@ impl Link {
         self.heard.swap(0, Ordering::Relaxed)
     }
 
-    pub fn throughput_bytes_s(&self) -> Option<f64> {
-        lock(&self.inbound).bytes_per_s()
+    /// Bytes a second of large frames, and when the last one came in.
+    pub fn throughput(&self) -> Option<(f64, Instant)> {
+        let (throughput, measured) = *lock(&self.inbound);
+        throughput.bytes_per_s().zip(measured)
     }
 
     /// Whether the peer has had no stream refused before.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`tls`] | how TCP connections are encrypted |
 //! | [`probe`] | whether one connection of several still leads anywhere |
+//! | [`knock`] | whether anything still listens at an address |
 //! | [`places`] | which strangers have a place, and who loses its own |
 //! | [`newcomers`] | connections that others begin, until it is known who they are |
 //! | [`traversal`] | relays and hole punching, for members only |
@@ -19,6 +20,7 @@
 
 pub(crate) mod endpoint;
 pub(crate) mod frame;
+pub(crate) mod knock;
 pub(crate) mod link;
 pub(crate) mod newcomers;
 pub(crate) mod original;

@@ -2,7 +2,7 @@
 //!
 //! A peer may have several connections, and streams take any of them. After a change of address one of them is dead while the others answer,
 //! and the system notices that only after minutes. So the driver asks: the handler of just that connection opens a stream for a protocol
-//! that nobody serves, and the refusal is the answer. Owns nothing but the questions; what follows is the driver's business.
+//! that nobody serves, and the refusal is the answer. Owns the questions, and which idle connections stay open; what follows is the driver's business.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -27,16 +27,28 @@ pub(crate) struct Answered {
     pub connection: ConnectionId,
 }
 
+/// What the handler of a connection is told.
+#[derive(Debug)]
+pub(crate) enum Order {
+    Ask,
+    Keep(bool),
+}
+
 #[derive(Default)]
 pub(crate) struct Behaviour {
-    questions: VecDeque<(PeerId, ConnectionId)>,
+    orders: VecDeque<(PeerId, ConnectionId, Order)>,
     answers: VecDeque<Answered>,
 }
 
 impl Behaviour {
     /// Asks on this connection. Whoever owns the swarm polls it next.
     pub fn ask(&mut self, peer: PeerId, connection: ConnectionId) {
-        self.questions.push_back((peer, connection));
+        self.orders.push_back((peer, connection, Order::Ask));
+    }
+
+    /// Says whether this connection stays open without streams. One over TCP is worth it: it reports the end of its peer's process.
+    pub fn keep(&mut self, peer: PeerId, connection: ConnectionId, is_kept: bool) {
+        self.orders.push_back((peer, connection, Order::Keep(is_kept)));
     }
 }
 
@@ -75,23 +87,24 @@ impl NetworkBehaviour for Behaviour {
         if let Some(answered) = self.answers.pop_front() {
             return Poll::Ready(ToSwarm::GenerateEvent(answered));
         }
-        let question = self.questions.pop_front().map(|(peer_id, connection)| ToSwarm::NotifyHandler {
+        let order = self.orders.pop_front().map(|(peer_id, connection, event)| ToSwarm::NotifyHandler {
             peer_id,
             handler: NotifyHandler::One(connection),
-            event: (),
+            event,
         });
-        question.map_or(Poll::Pending, Poll::Ready)
+        order.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Handler {
+    is_kept: bool,
     is_asked: bool,
     has_answered: bool,
 }
 
 impl ConnectionHandler for Handler {
-    type FromBehaviour = ();
+    type FromBehaviour = Order;
     type ToBehaviour = ();
     type InboundProtocol = DeniedUpgrade;
     type OutboundProtocol = ReadyUpgrade<StreamProtocol>;
@@ -102,8 +115,15 @@ impl ConnectionHandler for Handler {
         SubstreamProtocol::new(DeniedUpgrade, ())
     }
 
-    fn on_behaviour_event(&mut self, (): ()) {
-        self.is_asked = true;
+    fn on_behaviour_event(&mut self, order: Order) {
+        match order {
+            Order::Ask => self.is_asked = true,
+            Order::Keep(is_kept) => self.is_kept = is_kept,
+        }
+    }
+
+    fn connection_keep_alive(&self) -> bool {
+        self.is_kept
     }
 
     fn poll(&mut self, _: &mut Context<'_>) -> Poll<ConnectionHandlerEvent<ReadyUpgrade<StreamProtocol>, (), ()>> {

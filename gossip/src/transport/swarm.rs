@@ -209,6 +209,7 @@ fn listen_error(address: &Multiaddr, cause: io::Error) -> StartError {
     let address = address.clone();
     match io_kind(&cause) {
         Some(io::ErrorKind::AddrInUse) => StartError::PortInUse { address },
+        Some(io::ErrorKind::PermissionDenied) => StartError::PortDenied { address },
         _ => StartError::Listen { address, cause },
     }
 }
@@ -321,5 +322,11 @@ mod tests {
         let error = failure(&format!("/ip4/127.0.0.1/tcp/{port}")).await;
         assert!(!is_refusal(&error) && !nobody_listens(&error), "{error:?}");
         closing.join().expect("no panic").expect("accepted");
+    }
+
+    #[test]
+    fn a_privileged_port_is_refused_with_the_remedy() {
+        let address = "/ip4/0.0.0.0/tcp/443".parse().expect("a multiaddress");
+        assert!(listen_error(&address, io::ErrorKind::PermissionDenied.into()).to_string().contains("setcap"));
     }
 }

@@ -10,10 +10,13 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::driver::dials::{self, DialPurpose};
+use crate::driver::neighbours::Event;
 use crate::error::DialError;
 use crate::membership::liveness::{self, Liveness};
 use crate::membership::state;
+use crate::transport::knock::are_closed;
 use crate::transport::swarm::{is_refusal, nobody_listens};
+use crate::transport::traversal::is_relayed;
 
 /// Pause between dials of configured addresses while a member is missing.
 const SEED_PERIOD: Duration = Duration::from_secs(10);
@@ -33,6 +36,27 @@ impl Driver {
         for connection in self.connections.question(&peer, Instant::now()) {
             self.swarm.behaviour_mut().probe.ask(peer, connection);
         }
+    }
+
+    /// This node or a peer has lost an address, and with it perhaps their connections. The system would notice that only after minutes.
+    pub(super) fn on_moved(&mut self, peer: PeerId) {
+        for connection in self.connections.moved(&peer, Instant::now()) {
+            self.swarm.behaviour_mut().probe.ask(peer, connection);
+        }
+    }
+
+    /// Has the detector told if, after a pause, a neighbour listens no more at the far end of a connection.
+    pub(super) fn knock(&self, peer: PeerId, remote: &Multiaddr, pause: Duration) {
+        if !self.neighbours.contains(&peer) || is_relayed(remote) || self.paths.is_hidden(&peer) {
+            return;
+        }
+        let (ports, events) = (self.book.tcp_ports(&peer, remote), self.events.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(pause).await;
+            if are_closed(&ports).await {
+                let _ = events.send(Event::Refused { peer }).await; // the driver may be ending
+            }
+        });
     }
 
     /// Connects for a moment to a member that this node does not watch, if it has never measured the round trip to it: where experts are best

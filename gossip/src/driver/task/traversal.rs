@@ -11,7 +11,8 @@ use libp2p::{Multiaddr, PeerId, identify};
 use super::Driver;
 use crate::driver::dials::{self, DialPurpose};
 use crate::driver::paths::{Seen, Step};
-use crate::membership::addresses::is_tcp;
+use crate::membership::addresses::{is_of_one_link, is_tcp};
+use crate::membership::liveness;
 use crate::transport::traversal::{is_relayed, relay_of, relays};
 
 impl Driver {
@@ -24,8 +25,13 @@ impl Driver {
         if is_relayed(&address) {
             tracing::info!(%address, "others reach this node through a relay");
         } else {
-            self.book.add_own(&address);
             self.paths.add_own(&address);
+            if self.book.add_own(&address) && !is_of_one_link(&address) {
+                // Members that are missed may be reached from there.
+                for peer in self.neighbours.clone() {
+                    self.feed_detector(liveness::Input::AddressLearned(peer));
+                }
+            }
         }
         self.endpoint.listening.send_modify(|listening| listening.push(address));
     }
@@ -35,6 +41,12 @@ impl Driver {
         for address in addresses {
             self.paths.remove_own(address);
             self.swarm.remove_external_address(address);
+            if !is_relayed(address) && !is_of_one_link(address) {
+                self.book.remove_own(address);
+                for peer in self.members.clone() {
+                    self.on_moved(peer);
+                }
+            }
         }
         self.endpoint.listening.send_if_modified(|listening| {
             let before = listening.len();
@@ -94,7 +106,7 @@ impl Driver {
                     }
                     self.dial_path(peer, through, dials::to_peer);
                 }
-                Step::Try(peer) => self.dial_path(peer, self.book.to_dial(&peer, 0), dials::to_peer),
+                Step::Try { peer, attempt } => self.dial_path(peer, self.book.to_dial(&peer, attempt), dials::to_peer),
                 Step::Release(place) => {
                     self.swarm.remove_listener(place);
                 }
