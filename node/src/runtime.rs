@@ -261,6 +261,7 @@ async fn start_network(config: &Config, identity: Identity, port_patience: Durat
         swarm.strangers_max = strangers_max();
         swarm.announced = config.announce.clone();
         swarm.relay = config.relay;
+        swarm.status.threshold = config.load_threshold;
         match coel_gossip::start(swarm).await {
             Err(StartError::PortInUse { .. }) if tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(250)).await;
@@ -377,7 +378,7 @@ async fn serve(
     task("reports", calls.serve(reports::PROTOCOL, Access::Members, |calls| reports::serve(calls, own)));
     task("gathering", Box::pin(reports::follow(parts.measurements)));
     task("leader", Box::pin(leader::run(parts.view, parts.leader_report)));
-    task("offer", Box::pin(advert::publish(gossip.clone(), parts.offer, log.clone())));
+    task("offer", Box::pin(advert::publish(gossip.clone(), parts.offer, log.clone(), config.announce.clone())));
     task("load", Box::pin(load));
 
     let generator = Arc::new(Generator::new(parts.generator));

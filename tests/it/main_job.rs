@@ -184,6 +184,13 @@ async fn people_can_ask(data: &Path, answer: &str) {
     let status: Status = serde_json::from_str(status.printed()).unwrap();
     assert_eq!((status.nodes.len(), status.coverage, status.replicas_min), (3, 1.0, 2));
     assert!(status.own.rows_remote > 0 && status.nodes.iter().all(|node| node.voter));
+    for node in &status.nodes {
+        assert_eq!(node.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
+        assert!(node.flop_s > Some(0.0) && node.ages.speed_s.and(node.memory_headroom).is_some(), "{node:?}");
+        let ages = [node.ages.budgets_s, node.ages.load_s, node.ages.rtt_s];
+        assert!(ages.iter().all(|age| age.is_some() == (node.node_id != status.node_id)), "{node:?}");
+    }
+    assert_eq!(coel_at(data, ["status"]).await.printed().matches("GFLOP/s (").count(), 3);
     assert_eq!(get(&format!("{}/readyz", status.api)).await.0, 200);
     let (code, metrics) = get(&format!("{}/metrics", status.api)).await;
     assert!(code == 200 && metrics.trim_end().ends_with("# EOF"), "{metrics}");

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::Failure;
 use crate::config::Size;
 use crate::placement::{Alternative, Change, JudgedBy, Proposal, Share};
-use crate::status::Status;
+use crate::status::{NodeStatus, Status};
 
 /// One JSON document.
 pub fn json(value: &impl Serialize) -> Result<(), Failure> {
@@ -187,7 +187,6 @@ pub fn status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
         writeln!(out, "precision {set} was set")?;
     }
     let rows = status.nodes.iter().map(|node| {
-        let share = |share: Option<f64>| share.map_or("-".into(), |share| format!("{:.0} %", share * 100.0));
         vec![
             node.node_id.to_string(),
             node.name.clone(),
@@ -199,26 +198,49 @@ pub fn status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
                 _ => node.precisions.to_string(),
             },
             node.trunk.map_or("-".into(), |trunk| trunk.to_string()),
-            node.memory_budget_bytes.map_or("-".into(), |bytes| Size(bytes).to_string()),
+            match (node.memory_budget_bytes, node.vram_budget_bytes) {
+                (Some(all), Some(vram)) => format!("{} (GPU {})", Size(all), Size(vram.min(all))),
+                (all, _) => all.map_or("-".into(), |bytes| Size(bytes).to_string()),
+            },
             match (node.disk_budget_bytes, node.paged_bytes) {
                 (Some(disk), Some(paged)) if paged > 0 => format!("{} (pages {})", Size(disk), Size(paged)),
                 (disk, _) => disk.map_or("-".into(), |bytes| Size(bytes).to_string()),
             },
-            share(node.memory_headroom),
-            share(node.compute_headroom),
-            match (node.rtt_ms, &node.relay) {
-                (Some(rtt), Some(relay)) => format!("{rtt:.1} ms through {relay}"),
-                (rtt, _) => rtt.map_or("-".into(), |rtt| format!("{rtt:.1} ms")),
-            },
-            node.heard_s.map_or("-".into(), |seconds| format!("{} ago", age(seconds))),
+            node.version.clone().unwrap_or_else(|| "-".into()),
+            ago(node.ages.budgets_s),
         ]
     });
-    let header: Vec<_> =
-        "node|name|is|log|experts ready|held at|trunk|memory|disk|free memory|free compute|round trip|heard"
-            .split('|')
-            .collect();
+    let header =
+        ["node", "name", "is", "log", "experts ready", "held at", "trunk", "memory", "disk", "version", "said"];
     writeln!(out, "{}", table(&header, 4, rows))?;
+    let header = ["name", "free memory, compute (age)", "speed", "round trip", "throughput", "heard"];
+    writeln!(out, "{}", table(&header, 1, status.nodes.iter().map(measurements)))?;
     Ok(())
+}
+
+/// What was measured of a member and of the link to it, each with its age.
+fn measurements(node: &NodeStatus) -> Vec<String> {
+    let aged = |fact: Option<String>, seconds: Option<f64>| match (fact, seconds) {
+        (Some(fact), Some(seconds)) => format!("{fact} ({})", age(seconds)),
+        (fact, _) => fact.unwrap_or_else(|| "-".into()),
+    };
+    let load = node.memory_headroom.zip(node.compute_headroom);
+    let load = load.map(|(memory, compute)| format!("{:.0} %, {:.0} %", memory * 100.0, compute * 100.0));
+    let speed = node.read_bytes_s.zip(node.flop_s);
+    let speed = speed.map(|(bytes, flop)| format!("{:.1} GB/s, {:.0} GFLOP/s", bytes as f64 / 1e9, flop / 1e9));
+    let path = node.relay.as_ref().map_or(String::new(), |relay| format!(" through {relay}"));
+    vec![
+        node.name.clone(),
+        aged(load, node.ages.load_s),
+        aged(speed, node.ages.speed_s),
+        aged(node.rtt_ms.map(|rtt| format!("{rtt:.1} ms{path}")), node.ages.rtt_s),
+        aged(node.throughput_bytes_s.map(|bytes| format!("{:.1} MB/s", bytes / 1e6)), node.ages.throughput_s),
+        ago(node.heard_s),
+    ]
+}
+
+fn ago(seconds: Option<f64>) -> String {
+    seconds.map_or("-".into(), |seconds| format!("{} ago", age(seconds)))
 }
 
 /// A time that has passed, with the unit that says enough.

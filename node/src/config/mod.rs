@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
+use coel_gossip::status::Policy;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::rounding::WirePrecision;
 use coel_model::serve::device::Device;
@@ -132,6 +133,9 @@ pub struct NodeArgs {
     /// Let members that are behind NATs or firewalls reach one another through this node, where they reach it [default: true].
     #[arg(long, env = "COEL_RELAY", value_name = "BOOL")]
     pub relay: Option<bool>,
+    /// By how much of 255 the free memory or compute of this node must change before the others are told [default: 8].
+    #[arg(long, env = "COEL_LOAD_THRESHOLD", value_name = "N")]
+    pub load_threshold: Option<u8>,
 }
 
 /// Reads a number, or a list of them.
@@ -211,6 +215,8 @@ pub struct Config {
     pub mdns: bool,
     /// Whether it relays for members that cannot reach one another.
     pub relay: bool,
+    /// Smallest change of its load that is gossiped, of 255.
+    pub load_threshold: u8,
 }
 
 /// A configuration that cannot be run, with the values at fault.
@@ -265,6 +271,7 @@ impl NodeArgs {
             name: self.name.or(below.name),
             mdns: self.mdns.or(below.mdns),
             relay: self.relay.or(below.relay),
+            load_threshold: self.load_threshold.or(below.load_threshold),
         }
     }
 
@@ -340,6 +347,7 @@ impl NodeArgs {
             name: args.name.unwrap_or_else(system::host_name),
             mdns: args.mdns.unwrap_or(true),
             relay: args.relay.unwrap_or(true),
+            load_threshold: args.load_threshold.unwrap_or(Policy::default().threshold),
             data,
         };
         config.validate()?;
@@ -357,6 +365,9 @@ impl Config {
         let fault = |message: String| Err(ConfigError::Value(message));
         if self.name.is_empty() || self.name.len() > NAME_BYTES_MAX || self.name.chars().any(char::is_control) {
             return fault(format!("--name {:?}: 1 to {NAME_BYTES_MAX} bytes, no control characters", self.name));
+        }
+        if self.load_threshold == 0 {
+            return fault("--load-threshold 0: a load that has not changed is no news; give 1 to 255".into());
         }
         if self.limits.kv_tokens == 0 {
             return fault("--kv-tokens 0: a node that takes requests needs at least one token of KV cache".into());
@@ -428,6 +439,13 @@ mod tests {
         assert!(error.contains("'much' is not a size"), "{error}");
         let error = resolve("precision = 'q5'", NodeArgs::default()).unwrap_err().to_string();
         assert!(error.contains("q5") && error.contains("q4, q8, exact"), "{error}");
+    }
+
+    #[test]
+    fn the_threshold_of_load_can_be_set_but_not_to_nothing() {
+        let threshold = |file| resolve(file, NodeArgs::default()).map(|config| config.load_threshold);
+        assert_eq!((threshold("").unwrap(), threshold("load_threshold = 20").unwrap()), (8, 20));
+        assert!(threshold("load_threshold = 0").unwrap_err().to_string().contains("1 to 255"));
     }
 
     #[test]

@@ -2,23 +2,26 @@
 //!
 //! Owns [`OwnOffer`]. Hosting and import set what changes; gossip and the planner read the whole.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use coel_gossip::membership::overlay::FULL_MAX;
-use coel_gossip::{Handle, PeerView};
+use coel_gossip::{Handle, Multiaddr, PeerView};
 use coel_store::{Log, MeshId, ModelId, NodeId, Precision, Progress, cbor};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::warn;
 
 use super::admission::formats;
+use super::admission::handshake::ADDRESSES_MAX;
+use super::members::{own_addresses, parse_addresses};
 use crate::budget::{Holdings, Offer};
 use crate::config::Limits;
 use crate::placement::SpeedReport;
 
 /// What a member says of itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Facts {
+pub struct Facts {
     offer: Offer,
     /// How far its log has got; of which mesh, and which node's it is.
     #[serde(default)]
@@ -29,7 +32,26 @@ struct Facts {
     /// The versions that it speaks. Older releases do not say.
     #[serde(default)]
     speaks: Option<String>,
+    #[serde(default)]
+    about: About,
+    /// Where it listens, if the log may not tell the others: see [`unlogged`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    addresses: Vec<String>,
 }
+
+/// What a member says for people to read. Nothing is planned by it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct About {
+    /// The release of coel that it runs.
+    pub release: String,
+    /// How much of the memory that it offers is a GPU's.
+    pub vram_bytes: Option<u64>,
+    /// Seconds since it measured its speed.
+    pub speed_age_s: Option<u64>,
+}
+
+/// Most characters of a peer's release that are shown.
+const RELEASE_CHARS_MAX: usize = 32;
 
 /// Longest encoded facts of a peer that is read; gossip has a bound of its own.
 const BYTES_MAX: usize = 16 << 10;
@@ -63,9 +85,31 @@ pub fn spoken_by(view: &PeerView) -> Option<String> {
     decode(view).map(|facts| facts.speaks.unwrap_or_else(|| "older versions".into()))
 }
 
+/// What a peer has said for people, as of now.
+pub fn about(view: &PeerView) -> Option<About> {
+    let (said, since) = (decode(view)?.about, view.facts_said?.elapsed());
+    Some(About {
+        release: said.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect(),
+        speed_age_s: said.speed_age_s.map(|age| age.saturating_add(since.as_secs())),
+        ..said
+    })
+}
+
+/// Addresses of a peer that this node's log may lack. Any member passes them on.
+pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
+    let mut said = decode(view).map(|facts| facts.addresses).unwrap_or_default();
+    said.truncate(ADDRESSES_MAX);
+    parse_addresses(&said)
+}
+
 /// What this node offers. Cloning is cheap; all clones are the same offer.
 #[derive(Debug, Clone)]
-pub struct OwnOffer(Arc<watch::Sender<Arc<Offer>>>);
+pub struct OwnOffer {
+    offer: Arc<watch::Sender<Arc<Offer>>>,
+    vram_bytes: Option<u64>,
+    /// When the speed was measured.
+    measured: Arc<OnceLock<Instant>>,
+}
 
 impl OwnOffer {
     /// The offer of a node that knows no model yet.
@@ -78,26 +122,37 @@ impl OwnOffer {
             accepts: limits.experts,
             ..Offer::default()
         };
-        Self(Arc::new(watch::Sender::new(Arc::new(offer))))
+        Self {
+            offer: Arc::new(watch::Sender::new(Arc::new(offer))),
+            vram_bytes: limits.vram_bytes,
+            measured: Arc::default(),
+        }
+    }
+
+    /// What this node says for people.
+    pub fn about(&self) -> About {
+        let speed_age_s = self.measured.get().map(|at| at.elapsed().as_secs());
+        About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: self.vram_bytes, speed_age_s }
     }
 
     /// The offer now.
     pub fn get(&self) -> Arc<Offer> {
-        self.0.borrow().clone()
+        self.offer.borrow().clone()
     }
 
     /// Tells when the offer changes.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Offer>> {
-        self.0.subscribe()
+        self.offer.subscribe()
     }
 
     /// At which precision this node holds the trunk, once it has decided.
     pub fn trunk(&self) -> Option<Precision> {
-        self.0.borrow().trunk
+        self.offer.borrow().trunk
     }
 
     /// Sets how fast the device computes experts.
     pub fn set_speed(&self, speed: SpeedReport) {
+        self.measured.get_or_init(Instant::now);
         self.change(|offer| offer.speed = Some(speed));
     }
 
@@ -126,7 +181,7 @@ impl OwnOffer {
     }
 
     fn change(&self, change: impl FnOnce(&mut Offer)) {
-        self.0.send_if_modified(|offer| {
+        self.offer.send_if_modified(|offer| {
             let mut changed = Offer::clone(offer);
             change(&mut changed);
             let news = changed != **offer;
@@ -142,26 +197,41 @@ fn tells_progress(log: &Log) -> bool {
     log.voters().borrow().contains(&log.node_id()) || log.state().borrow().members.len() <= FULL_MAX
 }
 
+/// This node's addresses, where the log cannot be relied on to spread them: it does not have them, or this node leads it. Who does not find the
+/// leader neither hears of an entry nor can propose one.
+fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
+    let own = log.node_id();
+    let is_logged = log.state().borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
+    if is_logged && *log.leader().borrow() != Some(own) { Vec::new() } else { addresses }
+}
+
 /// Tells gossip this node's offer whenever it changes, and how far its log has got.
-pub async fn publish(gossip: Handle, offer: OwnOffer, log: Log) {
-    let (mut changes, mut standing) = (offer.subscribe(), log.standing());
+pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) {
+    let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
+    let (mut changes, mut standing) = (own.subscribe(), log.standing());
     let (mut state, mut voters) = (log.state(), log.voters());
     loop {
         state.mark_unchanged();
         voters.mark_unchanged();
+        listening.mark_unchanged();
+        leader.mark_unchanged();
+        let addresses = unlogged(&log, own_addresses(&gossip, &announced));
         let offer = Offer::clone(&changes.borrow_and_update());
         let has_lost_log = standing.borrow_and_update().is_lost();
         let progress = Some((log.mesh_id(), log.node_id(), log.progress()));
-        let encoded = encode(&Facts { offer, log: progress, has_lost_log, speaks: Some(formats::spoken()) });
         // Rollbacks are noticed by the last progress that the others have heard of a voter.
-        let is_voter = voters.borrow().contains(&log.node_id());
-        if let Err(error) = gossip.set_facts(encoded, is_voter) {
+        let is_urgent = voters.borrow().contains(&log.node_id()) || !addresses.is_empty();
+        let speaks = Some(formats::spoken());
+        let encoded = encode(&Facts { offer, log: progress, has_lost_log, speaks, about: own.about(), addresses });
+        if let Err(error) = gossip.set_facts(encoded, is_urgent) {
             warn!(%error, "what this node says of itself is too long to be gossiped");
         }
         let changed = loop {
             let changed = tokio::select! {
                 changed = changes.changed() => break changed,
                 changed = standing.changed() => break changed,
+                changed = listening.changed() => break changed,
+                changed = leader.changed() => changed,
                 changed = state.changed() => changed,
                 changed = voters.changed() => changed,
             };
@@ -188,7 +258,7 @@ mod tests {
         let offer =
             Offer { memory_bytes: 7, disk_bytes: Some(1 << 40), trunk: Some(Precision::Q4), ..Offer::default() };
         let log = Some((MeshId([1; 16]), NodeId(3), Progress::default()));
-        let facts = Facts { offer, log, has_lost_log: true, speaks: Some(formats::spoken()) };
+        let facts = Facts { offer, log, has_lost_log: true, speaks: Some(formats::spoken()), ..Facts::default() };
         assert_eq!(cbor::from_slice::<Facts>(&encode(&facts), BYTES_MAX).unwrap(), facts);
         assert!(cbor::from_slice::<Facts>(b"nonsense", BYTES_MAX).is_err());
     }

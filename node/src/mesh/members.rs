@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_gossip::{Handle, Multiaddr, PeerId, is_global, is_of_one_link, relay_of};
+use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, relay_of};
 use coel_store::{Command, Log, NodeId, Peer};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::admission::handshake::ADDRESSES_MAX;
-use super::{MeshView, ProposalError};
+use super::{MeshView, ProposalError, advert};
 use crate::ids;
 use crate::lifecycle::Lifecycle;
 use crate::system::outward_addresses;
@@ -59,7 +59,8 @@ fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr
         *known <= ADDRESSES_PER_RELAY
     });
     relayed.truncate(RELAYED_MAX);
-    direct.sort_by_key(|address| distance(address, outward));
+    // Invites name only the first few, and this port passes the most firewalls.
+    direct.sort_by_key(|address| (distance(address, outward), !address.to_string().ends_with("/tcp/443")));
     // Where a machine has no IPv6, this one looks like a fault of its own.
     let is_loopback = |address: &Multiaddr| address.to_string().starts_with("/ip6/::1/");
     if !direct.iter().all(is_loopback) {
@@ -116,6 +117,12 @@ impl AdmissionCache {
     }
 }
 
+/// Where members that this node misses are said to be now.
+fn whereabouts(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
+    let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
+    missed.map(|(peer, view)| (*peer, advert::addresses_of(view))).filter(|(_, said)| !said.is_empty()).collect()
+}
+
 /// Keeps gossip's members equal to the log's, until the log stops.
 ///
 /// A newcomer's log is empty at first and then catches up. Until it has reached this node's own admission, the members named in the
@@ -124,12 +131,18 @@ impl AdmissionCache {
 /// it does know are asked to vouch for the caller.
 pub async fn follow(gossip: Handle, log: Log) {
     let (mut state, mut voters) = (log.state(), log.voters());
-    let mut unauthorized = gossip.unauthorized_attempts();
+    let (mut unauthorized, mut peers) = (gossip.unauthorized_attempts(), gossip.peers());
     let mut told = BTreeMap::new();
     let mut cache = AdmissionCache::default();
     loop {
         let now = state.borrow_and_update().clone();
-        let admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
+        let mut admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
+        let said = whereabouts(&peers.borrow());
+        for (peer, addresses) in &mut admitted {
+            let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
+            *addresses = news.chain(&*addresses).cloned().collect();
+        }
+        let moved = async { peers.wait_for(|peers| whereabouts(peers) != said).await.map(drop) };
         let ends = cache.farewells.values().chain(cache.vouched.values()).min().copied();
         let caught_up = now.next_node_id > log.node_id().0 || !told.is_empty();
         if caught_up && told != admitted {
@@ -139,6 +152,7 @@ pub async fn follow(gossip: Handle, log: Log) {
         tokio::select! {
             changed = state.changed() => if changed.is_err() { return },
             changed = voters.changed() => if changed.is_err() { return },
+            changed = moved => if changed.is_err() { return },
             attempt = unauthorized.recv() => match attempt {
                 // Before its own admission this node knows nobody who could vouch.
                 Ok(peer) if caught_up && log.admits(&ids::peer_key(peer)).await => {
@@ -238,6 +252,13 @@ mod tests {
         addresses.sort_by_key(|address| distance(address, &outward));
         assert_eq!(addresses, wanted[..]);
         assert_eq!(distance(&"/dns4/attic.example/tcp/1".parse().unwrap(), &outward), 0);
+    }
+
+    #[test]
+    fn port_443_is_told_first() {
+        let [usual, https] =
+            [4600, 443].map(|port| format!("/ip4/203.0.113.1/tcp/{port}").parse::<Multiaddr>().unwrap());
+        assert_eq!(to_tell(&[], vec![usual.clone(), https.clone()], &[]), [https, usual]);
     }
 
     #[test]

@@ -274,6 +274,11 @@ impl MeshView {
         if node == self.node() { Some(self.offer.get()) } else { view.and_then(offer_of).map(Arc::new) }
     }
 
+    /// What a member says for people to read.
+    pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<advert::About> {
+        if node == self.node() { Some(self.offer.about()) } else { view.and_then(advert::about) }
+    }
+
     /// Members that gossip takes for dead.
     pub fn down(&self) -> BTreeSet<NodeId> {
         let (state, peers) = (self.state(), self.peers());

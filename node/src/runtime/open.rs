@@ -73,8 +73,12 @@ pub(super) async fn open(
                     open_existing(gossip, data, transport, timing).await?
                 }
                 (Err(error), Some((_, mesh))) if mesh == invite.mesh => {
-                    info!(%error, "this node is a member already; it goes on as one");
-                    open_existing(gossip, data, transport, timing).await?
+                    info!(%error, "this node has joined before; it goes on with its log");
+                    match open_existing(gossip, data, transport, timing).await {
+                        // It had been removed, so it did need the invite.
+                        Err(RunError::NoMesh(_)) => return Err(error.into()),
+                        opened => opened?,
+                    }
                 }
                 (Err(error), _) => return Err(error.into()),
                 (Ok(admitted), _) => {

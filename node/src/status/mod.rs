@@ -131,6 +131,29 @@ pub struct NodeStatus {
     pub expert_bytes: Option<u64>,
     /// At which precision it holds the trunk.
     pub trunk: Option<Precision>,
+    /// The release of coel that it runs.
+    pub version: Option<String>,
+    /// How much of its memory budget is a GPU's.
+    pub vram_budget_bytes: Option<u64>,
+    /// Bytes of experts that its device reads in a second, as measured at its start.
+    pub read_bytes_s: Option<u64>,
+    /// Operations that it computes in a second for a prompt, likewise; as far as the node asked knows the model.
+    pub flop_s: Option<f64>,
+    /// Rate at which large frames arrive from it.
+    pub throughput_bytes_s: Option<f64>,
+    /// How old these facts are.
+    #[serde(default)]
+    pub ages: Ages,
+}
+
+/// Seconds since a member's facts were said or measured. Budgets and load are said again when they change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Ages {
+    pub budgets_s: Option<f64>,
+    pub load_s: Option<f64>,
+    pub speed_s: Option<f64>,
+    pub rtt_s: Option<f64>,
+    pub throughput_s: Option<f64>,
 }
 
 /// Experts by precision.

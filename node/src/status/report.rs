@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
-use coel_gossip::{Liveness, Path};
+use coel_gossip::{Liveness, Path, PeerView};
 use coel_store::{Blobs, Member, NodeId, Placement, State, cbor};
 
 use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
-use super::{Counts, NodeStatus, OwnStatus, ReadinessView, ReplicaStatus, Status, expert_key};
+use super::{Ages, Counts, NodeStatus, OwnStatus, ReadinessView, ReplicaStatus, Status, expert_key};
 use crate::budget::Limits;
 use crate::hosting::Loaded;
 use crate::ids;
@@ -151,12 +152,15 @@ impl StatusView {
         &self,
         node_id: NodeId,
         member: &Member,
-        view: Option<&coel_gossip::PeerView>,
+        view: Option<&PeerView>,
         placement: Option<&Placement>,
         meta: Option<&ModelMeta>,
     ) -> NodeStatus {
         let offer = self.view.offer_of(node_id, view);
-        let headroom = view.and_then(|view| view.status);
+        let (about, speed) = (self.view.about(node_id, view), offer.as_ref().and_then(|offer| offer.speed));
+        let is_own = node_id == self.view.node();
+        let headroom = if is_own { self.view.gossip().status() } else { view.and_then(|view| view.status) };
+        let age = |of: fn(&PeerView) -> Option<Instant>| view.and_then(of).map(|at| at.elapsed().as_secs_f64());
         let placed = || placement.into_iter().flat_map(|placement| placement.of(node_id));
         let served = || placed().filter_map(|(expert, replica)| Some((expert, replica.ready?)));
         NodeStatus {
@@ -164,7 +168,7 @@ impl StatusView {
             name: member.name.clone(),
             peer_id: ids::peer_id(&member.peer).map(|peer| peer.to_string()).unwrap_or_default(),
             liveness: match view.map(|view| view.liveness) {
-                _ if node_id == self.view.node() => "self",
+                _ if is_own => "self",
                 Some(Liveness::Up) => "up",
                 Some(Liveness::Suspect) => "suspect",
                 Some(Liveness::Down) | None => "down",
@@ -176,7 +180,7 @@ impl StatusView {
                 Some(addresses) => addresses.iter().map(ToString::to_string).collect(),
                 None => member.addresses.clone(),
             },
-            heard_s: view.and_then(|view| view.last_heard).map(|heard| heard.elapsed().as_secs_f64()),
+            heard_s: age(|view| view.last_heard),
             rtt_ms: view.and_then(|view| view.rtt).map(|rtt| rtt.smoothed.as_secs_f64() * 1e3),
             relay: view.filter(|view| view.connected).and_then(|view| self.relay(view.path)),
             memory_headroom: headroom.map(|status| f64::from(status.memory) / 255.0),
@@ -194,6 +198,21 @@ impl StatusView {
             expert_bytes: meta
                 .map(|meta| served().map(|(expert, precision)| meta.sizes.expert_bytes(expert, precision)).sum()),
             trunk: offer.and_then(|offer| offer.trunk),
+            vram_budget_bytes: about.as_ref().and_then(|about| about.vram_bytes),
+            read_bytes_s: speed.map(|speed| speed.bytes_s),
+            // A row is multiplied with each weight of three matrices, and added.
+            flop_s: speed.zip(meta).map(|(speed, meta)| {
+                speed.rows_s as f64 * (6 * meta.config.hidden_size * meta.config.moe_intermediate_size) as f64
+            }),
+            throughput_bytes_s: view.and_then(|view| view.throughput_bytes_s),
+            ages: Ages {
+                budgets_s: age(|view| view.facts_said),
+                load_s: age(|view| view.status_said),
+                speed_s: about.as_ref().and_then(|about| about.speed_age_s).map(|seconds| seconds as f64),
+                rtt_s: age(|view| view.rtt_measured),
+                throughput_s: age(|view| view.throughput_measured),
+            },
+            version: about.map(|about| about.release),
         }
     }
 
