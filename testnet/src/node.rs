@@ -39,7 +39,7 @@ pub struct NodeSpec {
     pub memory_bytes: u64,
     /// `--kv-tokens`.
     pub kv_tokens: usize,
-    /// More flags, as they are.
+    /// More flags, as they are. `--listen` replaces the usual addresses.
     pub flags: Vec<OsString>,
     /// Variables of its environment, beside its parent's.
     pub env: Vec<(OsString, OsString)>,
@@ -180,8 +180,10 @@ impl Node {
         let mut flag = |name: &str, value: OsString| args.extend([name.into(), value]);
         flag("--data", self.data().into());
         let address = self.host.as_ref().map_or(Ipv4Addr::LOCALHOST, |host| host.address());
-        flag("--listen", format!("/ip4/{address}/udp/{}/quic-v1", self.port).into());
-        flag("--listen", format!("/ip4/{address}/tcp/{}", self.port).into());
+        if !self.spec.flags.iter().any(|given| given == "--listen") {
+            flag("--listen", format!("/ip4/{address}/udp/{}/quic-v1", self.port).into());
+            flag("--listen", format!("/ip4/{address}/tcp/{}", self.port).into());
+        }
         // On a machine of its own nobody else has the port, so the node keeps it over restarts.
         let is_alone = self.host.is_some() && !self.is_second;
         flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());

@@ -19,6 +19,7 @@ mod killed_tools;
 mod laboratory;
 mod main_job;
 mod membership;
+mod moving;
 mod nat;
 mod page;
 mod paging;

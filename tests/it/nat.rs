@@ -9,7 +9,7 @@ use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network::link::Shape;
 use coel_testnet::network::nat::{self, Ports};
-use coel_testnet::network::{self, Host};
+use coel_testnet::network::{self, Host, Links};
 use coel_testnet::node::{NodeSpec, Start};
 
 use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
@@ -19,6 +19,8 @@ const NAMES: [&str; 3] = ["public", "home", "away"];
 const DELAY: Duration = Duration::from_millis(10);
 /// More packets than it takes to punch a hole, or to fail.
 const ATTEMPTS: u64 = 100;
+/// Packets that a bad relay drops while others chat.
+const LOST: u64 = 50;
 
 /// What a node answers to a prompt, by its own word on its own machine.
 async fn answer(mesh: &Mesh, index: usize) -> String {
@@ -34,8 +36,20 @@ fn path(status: &Status, to: usize) -> Option<Option<&str>> {
     node.filter(|node| node.liveness == "up").map(|node| node.relay.as_deref())
 }
 
+/// What the homes are like.
+#[derive(Clone, Copy)]
+struct Homes {
+    ports: Ports,
+    /// Their routers drop UDP, and TCP to any port but 443.
+    only_https: bool,
+    /// Share of the experts for which each node has room.
+    percent: u64,
+}
+
+const USUAL: Homes = Homes { ports: Ports::Kept, only_https: false, percent: 50 };
+
 /// Two nodes behind NATs join, the second one by an invite of the first. Then they reach each other as told, and answers need them all.
-async fn joins(ports: Ports, relay: Option<&str>) {
+async fn joins(Homes { ports, only_https, percent }: Homes, relay: Option<&str>) -> (Mesh, Links) {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let folder = mesh.folder().to_owned();
     let (links, hosts) = network::hosts(NAMES.len() as u8, 1, &folder).await.unwrap();
@@ -44,8 +58,15 @@ async fn joins(ports: Ports, relay: Option<&str>) {
     }
     let budget = Budget::of(&fixture()).unwrap();
     for (index, (name, host)) in NAMES.into_iter().zip(hosts).enumerate() {
+        if only_https && index > 0 {
+            nat::allow_only_https(&host).unwrap();
+        }
         let host: Host = if index == 0 { host } else { nat::behind(host, ports, &folder).await.unwrap() };
-        mesh.add(NodeSpec { memory_bytes: budget.bytes(50), ..spec(name) }).unwrap().place(host);
+        mesh.add(NodeSpec { memory_bytes: budget.bytes(percent), ..spec(name) }).unwrap().place(host);
+    }
+    if only_https {
+        let listen = "/ip4/0.0.0.0/tcp/4600,/ip4/0.0.0.0/udp/4600/quic-v1,/ip4/0.0.0.0/tcp/443";
+        mesh.node(0).set_flags(vec!["--listen".into(), listen.into()]);
     }
     mesh.node(0).start(&Start::New).await.unwrap();
     let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
@@ -81,13 +102,14 @@ async fn joins(ports: Ports, relay: Option<&str>) {
     for (node, other) in [(2, 1), (1, 2)] {
         assert_eq!(path(&mesh.nodes()[node].status().await.unwrap(), other), Some(relay));
     }
+    (mesh, links)
 }
 
 #[tokio::test]
 async fn nodes_behind_two_nats_find_a_direct_path() {
     let _turn = turn().await;
     if has_nats("nat::nodes_behind_two_nats_find_a_direct_path").await {
-        joins(Ports::Kept, None).await;
+        joins(USUAL, None).await;
     }
 }
 
@@ -95,8 +117,41 @@ async fn nodes_behind_two_nats_find_a_direct_path() {
 async fn nodes_behind_symmetric_nats_are_relayed() {
     let _turn = turn().await;
     if has_nats("nat::nodes_behind_symmetric_nats_are_relayed").await {
-        joins(Ports::Random, Some(NAMES[0])).await;
+        joins(Homes { ports: Ports::Random, ..USUAL }, Some(NAMES[0])).await;
     }
+}
+
+#[tokio::test]
+async fn tcp_to_port_443_is_enough() {
+    let _turn = turn().await;
+    if has_nats("nat::tcp_to_port_443_is_enough").await {
+        joins(Homes { only_https: true, ..USUAL }, Some(NAMES[0])).await;
+    }
+}
+
+#[tokio::test]
+async fn chats_go_on_beside_a_relay_that_drops_half() {
+    let _turn = turn().await;
+    if !has_nats("nat::chats_go_on_beside_a_relay_that_drops_half").await {
+        return;
+    }
+    let (mut mesh, links) = joins(Homes { ports: Ports::Random, percent: 70, ..USUAL }, Some(NAMES[0])).await;
+    for index in [0, 1] {
+        until(&mut mesh, index, "two replicas of every expert", |status| status.replicas_min == 2).await;
+    }
+    let before = answer(&mesh, 1).await;
+    // The relay is the only way to that home.
+    links.lock().link(0, 2).reshape(Shape { delay: DELAY, loss: 0.5, ..Shape::default() });
+    let lost = || links.lock().traffic()[2].lost;
+    guarded(async {
+        while lost() < LOST {
+            assert_eq!([answer(&mesh, 0).await, answer(&mesh, 1).await], [before.as_str(); 2]);
+        }
+    })
+    .await;
+    links.lock().link(0, 2).reshape(Shape { delay: DELAY, ..Shape::default() });
+    until(&mut mesh, 2, "its peers", |status| status.readiness.ready && path(status, 1).is_some()).await;
+    assert_eq!(answer(&mesh, 2).await, before);
 }
 
 async fn has_nats(test: &str) -> bool {

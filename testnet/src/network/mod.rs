@@ -93,7 +93,7 @@ impl Host {
         let mut give = Command::new("ip");
         give.args(["link", "set", &name, "netns", &host.keeper.pid().to_string(), "name", "eth0"]);
         finish(give)?;
-        let address = format!("{}/24", host.address);
+        let address = format!("{}/23", host.address);
         for inside in [
             &["addr", "add", &address, "dev", "eth0"][..],
             &["link", "set", "eth0", "up"],
@@ -114,6 +114,16 @@ impl Host {
     /// Where the others reach it, or those at its home.
     pub fn address(&self) -> Ipv4Addr {
         self.address
+    }
+
+    /// Takes that address away and gives it another one, as DHCP may. What is sent to the old one is lost.
+    ///
+    /// # Errors
+    /// A machine that has moved before, or is behind a NAT.
+    pub fn change_address(&self) -> Result<Ipv4Addr> {
+        let (old, new) = (self.address, switch::second_address(self.address));
+        shell(self, &format!("ip addr del {old}/23 dev eth0; ip addr add {new}/23 dev eth0"))?;
+        Ok(new)
     }
 
     /// The same command, on this machine.
@@ -173,4 +183,11 @@ fn finish(mut command: Command) -> Result<()> {
         bail!("{command:?}: {}", String::from_utf8_lossy(&ended.stderr).trim());
     }
     Ok(())
+}
+
+/// Runs lines of a shell on a machine, until one fails.
+fn shell(host: &Host, lines: &str) -> Result<()> {
+    let mut command = Command::new("sh");
+    command.args(["-ec", lines]);
+    finish(host.run(&command))
 }

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::{CLOSED_PORT, Host, finish};
+use super::{CLOSED_PORT, Host, shell};
 
 /// Address of the machine at home, and of its router there.
 const HOME: (Ipv4Addr, Ipv4Addr) = (Ipv4Addr::new(192, 168, 7, 2), Ipv4Addr::new(192, 168, 7, 1));
@@ -63,9 +63,10 @@ pub async fn behind(router: Host, ports: Ports, folder: &Path) -> Result<Host> {
     Ok(machine)
 }
 
-/// Runs lines of a shell on a machine, until one fails.
-fn shell(host: &Host, lines: &str) -> Result<()> {
-    let mut command = Command::new("sh");
-    command.args(["-ec", lines]);
-    finish(host.run(&command))
+/// Has a router let out nothing but TCP to port 443, as those of hotels and offices do.
+///
+/// # Errors
+/// A system without `iptables`.
+pub fn allow_only_https(router: &Host) -> Result<()> {
+    shell(router, "iptables -A FORWARD -o eth0 -p tcp --dport 443 -j ACCEPT; iptables -A FORWARD -o eth0 -j DROP")
 }

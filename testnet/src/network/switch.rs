@@ -112,11 +112,16 @@ pub fn address(machine: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 46, 0, machine as u8 + 1)
 }
 
+/// The second address that leads to the machine with this one.
+pub fn second_address(first: Ipv4Addr) -> Ipv4Addr {
+    Ipv4Addr::new(10, 46, 1, first.octets()[3])
+}
+
 /// The machine that a packet is for, if it is for one.
 fn receiver(packet: &[u8]) -> Option<usize> {
     let is_ipv4 = packet.first().is_some_and(|first| first >> 4 == 4);
     match packet.get(16..20)? {
-        [10, 46, 0, number] if is_ipv4 => usize::from(*number).checked_sub(1),
+        [10, 46, 0 | 1, number] if is_ipv4 => usize::from(*number).checked_sub(1),
         _ => None,
     }
 }
@@ -173,7 +178,7 @@ mod tests {
         let mut switch = Switch::new(3, 1, Instant::now());
         assert_eq!(reached(&mut switch), [vec![1, 2], vec![0, 2], vec![0, 1]]);
         let now = Instant::now();
-        for stranger in [[10, 46, 0, 0], [10, 46, 0, 4], [10, 46, 1, 1], [224, 0, 0, 251]] {
+        for stranger in [[10, 46, 0, 0], [10, 46, 0, 4], [10, 46, 2, 1], [224, 0, 0, 251]] {
             assert_eq!(switch.send(0, &packet(stranger.into()), now), None, "{stranger:?}");
         }
         let mut ipv6 = packet(address(1));

@@ -1,0 +1,104 @@
+//! Machines that get another address while their nodes run. Nobody tells the others, and multicast reaches nobody.
+
+use std::net::Ipv4Addr;
+
+use coel_node::control::Request;
+use coel_node::service::ModelInfo;
+use coel_node::status::Status;
+use coel_testnet::budget::Budget;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::network::{self, Links};
+use coel_testnet::node::{NodeSpec, Start};
+use tokio::sync::oneshot;
+
+use crate::golden::Alone;
+use crate::support::{MODEL, continue_tokens, fixture, guarded, has_namespaces, launcher, spec, turn, until};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+/// Long enough to move well before the answer ends.
+const TOKENS: usize = 120;
+
+/// Three voters, each on a machine of its own, with room for less than half of the experts.
+async fn three_machines() -> (Mesh, Links) {
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let (links, hosts) = network::hosts(NAMES.len() as u8, 1, mesh.folder()).await.unwrap();
+    let memory_bytes = Budget::of(&fixture()).unwrap().bytes(40);
+    let flags = ["--listen", "/ip4/0.0.0.0/tcp/4600,/ip4/0.0.0.0/udp/4600/quic-v1", "--precision", "exact"];
+    for (name, host) in NAMES.into_iter().zip(hosts) {
+        mesh.add(NodeSpec { memory_bytes, flags: flags.map(Into::into).into(), ..spec(name) }).unwrap().place(host);
+    }
+    mesh.node(0).start(&Start::New).await.unwrap();
+    let invite = mesh.invite(2).await.unwrap();
+    mesh.join_from(1, &invite).await.unwrap();
+    for index in 0..NAMES.len() {
+        let all_vote = |status: &Status| status.nodes.iter().filter(|node| node.voter).count() == NAMES.len();
+        until(&mut mesh, index, "three voters", all_vote).await;
+    }
+    (mesh, links)
+}
+
+/// Waits until all nodes reach this one at its new address, and have forgotten the old one.
+async fn is_found(mesh: &mut Mesh, moved: usize, new: Ipv4Addr) {
+    let old = mesh.nodes()[moved].host().unwrap().address();
+    let knows = |status: &Status| {
+        let node = status.nodes.iter().find(|node| node.name == NAMES[moved]).unwrap();
+        let is_at = |ip: Ipv4Addr| node.addresses.iter().any(|address| address.contains(&format!("/{ip}/")));
+        ["up", "self"].contains(&node.liveness.as_str()) && node.relay.is_none() && is_at(new) && !is_at(old)
+    };
+    for index in 0..NAMES.len() {
+        until(mesh, index, &format!("{} at {new}", NAMES[moved]), knows).await;
+    }
+}
+
+#[tokio::test]
+async fn an_answer_goes_on_when_its_home_changes_its_address() {
+    let _turn = turn().await;
+    if !has_namespaces("moving::an_answer_goes_on_when_its_home_changes_its_address", &["--net"]).await {
+        return;
+    }
+    let (mut mesh, links) = three_machines().await;
+    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
+    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    until(&mut mesh, 1, "readiness", |status| status.readiness.ready).await;
+    let (home, prompt) = (&mesh.nodes()[1], Alone::new().story());
+    let host = home.host().unwrap();
+    let ask = |mut on_text: Box<dyn FnMut() + Send>| {
+        let (api, prompt) = (home.api().unwrap(), prompt.clone());
+        network::visit(host.namespace(), async move || continue_tokens(&api, &prompt, TOKENS, |_| on_text()).await)
+    };
+    let whole = ask(Box::new(|| ())).await.unwrap().unwrap();
+
+    // With the first word the cable is pulled, and the machine comes back at another address.
+    let (pulled, is_pulled) = oneshot::channel();
+    let mut once = Some((pulled, links.clone()));
+    let answer = ask(Box::new(move || {
+        if let Some((pulled, links)) = once.take() {
+            links.lock().cut_off(&[1]);
+            pulled.send(()).unwrap();
+        }
+    }));
+    let moves = async {
+        is_pulled.await.unwrap();
+        let (new, rows) = (host.change_address().unwrap(), home.status().await.unwrap().own.rows_remote);
+        links.lock().cut_off(&[]);
+        (new, rows)
+    };
+    let (answer, (new, rows)) = tokio::join!(answer, moves);
+    assert_eq!(answer.unwrap().unwrap().tokens, whole.tokens);
+    assert!(home.status().await.unwrap().own.rows_remote > rows, "peers have computed the rest");
+    is_found(&mut mesh, 1, new).await;
+}
+
+/// The log is no help here: the follower can neither hear the leader's new address from it, nor propose its own.
+#[tokio::test]
+async fn two_that_move_at_once_find_each_other_through_a_third() {
+    let _turn = turn().await;
+    if !has_namespaces("moving::two_that_move_at_once_find_each_other_through_a_third", &["--net"]).await {
+        return;
+    }
+    let (mut mesh, _links) = three_machines().await;
+    let moved = [0, 1].map(|index| (index, mesh.nodes()[index].host().unwrap().change_address().unwrap()));
+    for (index, new) in moved {
+        is_found(&mut mesh, index, new).await;
+    }
+}
