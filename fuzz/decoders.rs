@@ -13,7 +13,6 @@ use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
 use coel_model::weights::config::ModelConfig;
 use coel_model::weights::tensors::Tensors;
-use coel_node::budget::Offer;
 use coel_node::control::Request;
 use coel_node::dashboard::stats::NodeStats;
 use coel_node::experts::wire as experts;
@@ -21,6 +20,7 @@ use coel_node::http::{anthropic, openai, responses};
 use coel_node::import::pull::wire as pull;
 use coel_node::mesh::admission::handshake;
 use coel_node::mesh::admission::invite::Invite;
+use coel_node::mesh::advert::Facts;
 use coel_node::placement::HomeReport;
 use coel_node::weights::tools::parts::Selection;
 use coel_node::weights::wire as weights;
@@ -76,7 +76,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "pull-request", accepts: is_cbor::<pull::Ask>, samples: || vec![cbor_of(&pull::Ask::Part(3))] },
     Decoder { name: "pull-reply", accepts: is_cbor::<pull::Answer>, samples: pull_replies },
     Decoder { name: "push-selection", accepts: is_cbor::<Selection>, samples: selections },
-    Decoder { name: "offer", accepts: is_cbor::<Offer>, samples: || vec![cbor_of(&Offer::default())] },
+    Decoder { name: "facts", accepts: is_cbor::<Facts>, samples: || vec![cbor_of(&Facts::default())] },
     Decoder { name: "report", accepts: is_cbor::<HomeReport>, samples: || vec![cbor_of(&HomeReport::default())] },
     Decoder { name: "stats", accepts: is_cbor::<NodeStats>, samples: || vec![cbor_of(&NodeStats::default())] },
     Decoder { name: "control-request", accepts: is_control_request, samples: control_requests },

@@ -167,7 +167,7 @@ fn the_workspace_is_these_crates() {
     let members = manifest["workspace"]["members"].as_array().unwrap();
     let members: BTreeSet<_> = members.iter().filter_map(|member| member.as_str()).collect();
     let inner = INNER.map(|(name, _)| name);
-    assert_eq!(members, CRATES.into_iter().chain(inner).chain([UNIFY]).collect());
+    assert_eq!(members, CRATES.into_iter().chain(inner).chain([UNIFY, "fuzz"]).collect());
     assert!(!manifest.contains_key("package"), "the root is virtual");
 }
 
