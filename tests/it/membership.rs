@@ -134,7 +134,10 @@ async fn a_kicked_node_ends_and_says_why_though_it_was_asleep_or_off() {
         if state == "awake" {
             drop(mesh.node(3).start(&Start::Join(line.clone())).await);
             let said = last_words(&mut mesh, 3).await;
-            assert!(!said.contains("belongs to no mesh"), "its old invite is at fault: {said}");
+            assert!(
+                said.contains("the mesh refused") && !said.contains("belongs to no mesh"),
+                "its old invite is at fault: {said}"
+            );
         }
         let line = coel_at(&data, ["invite"]).await.printed().to_owned();
         mesh.node(3).start(&Start::Join(line)).await.unwrap();

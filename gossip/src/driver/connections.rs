@@ -20,7 +20,7 @@ const CONNECTIONS_PER_PEER_MAX: usize = 8;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The same over TCP, where a question waits behind all that fills the send buffer: 4 MB take 8 s at 4 Mbit/s.
 const PATIENCE_TCP: Duration = Duration::from_secs(10);
-/// The same after either end has lost an address.
+/// The same after either end has lost its address.
 const PATIENCE_MOVED: Duration = Duration::from_millis(500);
 /// A connection that has answered nothing for so long has missed a ping.
 const OVERDUE: Duration = Duration::from_secs(16);
@@ -41,7 +41,7 @@ struct Connection {
     asked: Option<Instant>,
     /// When another one answered meanwhile.
     outdone: Option<Instant>,
-    /// An end has lost an address since it answered last.
+    /// An end has lost its address since it answered last.
     moved: bool,
 }
 
@@ -66,7 +66,6 @@ impl Connections {
             closing: false,
             asked: None,
             outdone: None,
-
             moved: false,
         });
         let open = connections.iter_mut().filter(|connection| !connection.closing);
@@ -94,10 +93,11 @@ impl Connections {
         self.0.iter().filter(|(_, all)| all.len() > 1 && all.iter().any(is_due)).map(|(peer, _)| *peer).collect()
     }
 
-    /// This node or the peer has lost an address. Returns the connections to ask: all, whatever they have answered before.
-    pub fn moved(&mut self, peer: &PeerId, now: Instant) -> Vec<ConnectionId> {
+    /// This node or the peer has lost the address of some connections. Returns those to ask: all, whatever they have answered before.
+    pub fn moved(&mut self, peer: &PeerId, affected: &[ConnectionId], now: Instant) -> Vec<ConnectionId> {
         let ask = |connection: &mut Connection| {
-            (connection.asked, connection.moved) = (Some(now), true);
+            connection.asked = Some(now);
+            connection.moved |= affected.contains(&connection.id);
             connection.id
         };
         self.0.get_mut(peer).into_iter().flatten().map(ask).collect()
@@ -271,11 +271,11 @@ mod tests {
     fn after_a_move_a_silent_connection_goes_soon_but_only_for_one_that_answers() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
-        (1..=2).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
-        assert_eq!(table.moved(&peer, start), [id(1), id(2)]);
+        (1..=3).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
+        assert_eq!(table.moved(&peer, &[id(1)], start), [id(1), id(2), id(3)]);
         assert_eq!(table.stale(start + SECOND), []);
         table.answered(&peer, id(2), start + SECOND);
-        assert_eq!(table.stale(start + SECOND + PATIENCE_MOVED), [id(1)]);
+        assert_eq!(table.stale(start + SECOND + PATIENCE_MOVED), [id(1)], "the third may carry a transfer");
     }
 
     #[test]

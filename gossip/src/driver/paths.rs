@@ -244,6 +244,14 @@ impl Paths {
         }
     }
 
+    /// The connections of a peer that are known to have an end at the IP address of `address`.
+    pub fn ending_at(&self, peer: &PeerId, address: &Multiaddr) -> Vec<ConnectionId> {
+        let ends_there = |connection: &&Connection| {
+            connection.seen.iter().chain([connection.end.get_remote_address()]).any(|end| ip(end) == ip(address))
+        };
+        self.connections.get(peer).into_iter().flatten().filter(ends_there).map(|connection| connection.id).collect()
+    }
+
     /// A new process of a member does not know who has reached the former one.
     pub fn restarted(&mut self, peer: &PeerId) {
         self.assured.remove(peer);

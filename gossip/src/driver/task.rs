@@ -449,8 +449,8 @@ impl Driver {
         if self.book.identified(peer, &info.listen_addrs, remote) {
             self.feed_detector(liveness::Input::AddressLearned(peer));
         }
-        if self.book.retract(peer, &info.listen_addrs) {
-            self.on_moved(peer);
+        for lost in self.book.retract(peer, &info.listen_addrs) {
+            self.on_moved(peer, &lost);
         }
         self.on_seen(peer, id, info);
     }

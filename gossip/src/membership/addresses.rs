@@ -39,6 +39,8 @@ struct Entry {
     learned: VecDeque<Multiaddr>,
     /// Where it said last that it listens.
     listens: Vec<Multiaddr>,
+    /// Where this node has reached it last over TCP.
+    reached: Option<SocketAddr>,
 }
 
 impl Entry {
@@ -134,7 +136,12 @@ impl AddressBook {
 
     /// An address that was proven by an outgoing connection. Returns whether it was unknown.
     pub fn confirm(&mut self, peer: PeerId, address: &Multiaddr) -> bool {
-        stripped(peer, address).is_some_and(|address| self.entry(peer).learn(address))
+        let Some(address) = stripped(peer, address) else { return false };
+        let entry = self.entry(peer);
+        if let (Some(ip), Some(Protocol::Tcp(port))) = (ip(&address), address.iter().last()) {
+            entry.reached = Some(SocketAddr::new(ip, port));
+        }
+        entry.learn(address)
     }
 
     /// The addresses that a connected peer says it listens on; `remote` is the far end of its connection. Returns whether
@@ -144,15 +151,16 @@ impl AddressBook {
         self.learn_all(peer, listens, neighbour)
     }
 
-    /// Forgets the addresses that a peer named before and does not name any more. Returns whether there are any: it has moved.
-    pub fn retract(&mut self, peer: PeerId, listens: &[Multiaddr]) -> bool {
+    /// Forgets the addresses that a peer named before and does not name any more. Returns them: it has moved.
+    pub fn retract(&mut self, peer: PeerId, listens: &[Multiaddr]) -> Vec<Multiaddr> {
         let direct = listens.iter().filter(|address| !is_of_one_link(address));
         let direct: Vec<_> = direct.filter_map(|address| stripped(peer, address)).collect();
         let entry = self.entry(peer);
         let mut gone = std::mem::replace(&mut entry.listens, direct.iter().take(LEARNED_MAX).cloned().collect());
         gone.retain(|address| !direct.contains(address));
         entry.learned.retain(|address| !gone.contains(address));
-        !gone.is_empty()
+        entry.reached.take_if(|port| gone.contains(&Multiaddr::from(port.ip()).with(Protocol::Tcp(port.port()))));
+        gone
     }
 
     /// The addresses that a peer announces on the local network. Returns whether any was unknown.
@@ -191,13 +199,10 @@ impl AddressBook {
         self.members.get(peer).or_else(|| self.strangers.get(peer)).map(Entry::addresses).unwrap_or_default()
     }
 
-    /// The TCP ports of `peer` at the far end of one of its connections.
-    pub fn tcp_ports(&self, peer: &PeerId, remote: &Multiaddr) -> Vec<SocketAddr> {
-        let port = |address: &Multiaddr| match address.iter().nth(1)? {
-            Protocol::Tcp(port) if ip(address) == ip(remote) => Some(SocketAddr::new(ip(address)?, port)),
-            _ => None,
-        };
-        self.of(peer).iter().filter_map(port).collect()
+    /// The TCP port of a member at the far end of one of its connections, if this node has found it open. A firewall may refuse any
+    /// other while the member lives.
+    pub fn open_port(&self, peer: &PeerId, remote: &Multiaddr) -> Option<SocketAddr> {
+        self.members.get(peer)?.reached.filter(|port| Some(port.ip()) == ip(remote))
     }
 
     /// The addresses worth dialling at the `attempt`-th try since the last connection. Most tries go to TCP alone where there is any:
@@ -342,12 +347,27 @@ mod tests {
     }
 
     #[test]
+    fn only_a_port_that_was_reached_counts_as_open() {
+        let (peer, mut book) = (PeerId::random(), AddressBook::default());
+        let all = addresses(&["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.1/udp/1/quic-v1", "/ip4/10.0.0.2/tcp/1"]);
+        book.set_members(&[(peer, all.clone())].into());
+        book.retract(peer, &all);
+        book.confirm(peer, &all[1]);
+        assert_eq!(book.open_port(&peer, &all[1]), None, "a firewall may refuse TCP");
+        book.confirm(peer, &all[0]);
+        assert_eq!(book.open_port(&peer, &all[1]), "10.0.0.1:1".parse().ok());
+        assert_eq!(book.open_port(&peer, &all[2]), None);
+        book.retract(peer, &all[1..]);
+        assert_eq!(book.open_port(&peer, &all[1]), None, "it listens elsewhere now");
+    }
+
+    #[test]
     fn an_address_that_a_peer_names_no_more_is_forgotten() {
         let (peer, mut book) = (PeerId::random(), AddressBook::default());
         let all = addresses(&["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.2/tcp/1", "/ip4/203.0.113.1/tcp/1"]);
         all.iter().rev().for_each(|address| assert!(book.confirm(peer, address)));
-        assert!(!book.retract(peer, &all[..1]) && !book.retract(peer, &all[..2]));
-        assert!(book.retract(peer, &all[1..2]));
+        assert!(book.retract(peer, &all[..1]).is_empty() && book.retract(peer, &all[..2]).is_empty());
+        assert_eq!(book.retract(peer, &all[1..2]), all[..1]);
         assert_eq!(book.of(&peer), all[1..], "it never named the port that a router maps to it");
     }
 }

@@ -43,25 +43,23 @@ async fn a_killed_peer_goes_down_and_what_was_pending_fails_retryably() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_port_is_evidence_over_quic_too_and_beside_an_address_that_says_nothing() {
-    for listen in [TCP, QUIC] {
-        let mut patient = config(&Identity::generate(), listen);
-        // So patient that silence cannot bring the peer down.
-        patient.liveness.suspect_after = GUARD * 2;
-        patient.liveness.down_after = GUARD * 3;
-        let a = coel_gossip::start(patient).await.expect("starts");
-        let victim = Process::start(config(&Identity::generate(), listen)).await;
-        let peer = victim.handle.local_peer_id();
-        join(&[&a, &victim.handle]).await;
-        // A TCP port of the victim that no connection uses, and one on another interface that swallows everything.
-        let unused = "/ip4/127.0.0.1/tcp/9".parse().expect("an address");
-        let silent = std::net::TcpListener::bind("127.0.0.2:0").expect("a port");
-        let silent_at = format!("/ip4/127.0.0.2/tcp/{}", silent.local_addr().expect("bound").port());
-        a.set_members([(peer, vec![unused, silent_at.parse().expect("an address")])].into());
-        crate::bench::until(&a, |peers| peers[&peer].addresses.len() == 3).await;
-        victim.kill();
-        until_liveness(&a, peer, Liveness::Down).await;
-    }
+async fn a_closed_port_is_evidence_beside_an_address_that_says_nothing() {
+    let mut patient = config(&Identity::generate(), TCP);
+    // So patient that silence cannot bring the peer down.
+    patient.liveness.suspect_after = GUARD * 2;
+    patient.liveness.down_after = GUARD * 3;
+    let a = coel_gossip::start(patient).await.expect("starts");
+    let victim = Process::start(config(&Identity::generate(), TCP)).await;
+    let peer = victim.handle.local_peer_id();
+    a.dial(victim.handle.listen_addresses(), Some(peer), GUARD).await.expect("its port is open");
+    join(&[&a, &victim.handle]).await;
+    // A port on another interface that swallows everything.
+    let silent = std::net::TcpListener::bind("127.0.0.2:0").expect("a port");
+    let silent_at = format!("/ip4/127.0.0.2/tcp/{}", silent.local_addr().expect("bound").port());
+    a.set_members([(peer, vec![silent_at.parse().expect("an address")])].into());
+    crate::bench::until(&a, |peers| peers[&peer].addresses.len() == 2).await;
+    victim.kill();
+    until_liveness(&a, peer, Liveness::Down).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

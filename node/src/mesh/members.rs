@@ -117,6 +117,15 @@ impl AdmissionCache {
     }
 }
 
+/// Least time between two looks at gossiped addresses. Each new one is dialled, and a member can name any number.
+const WHEREABOUTS_GAP: Duration = Duration::from_millis(500);
+
+/// What [`whereabouts`] depends on, without decoding it.
+fn missed_facts(peers: &Peers) -> impl PartialEq + use<> {
+    let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
+    missed.map(|(peer, view)| (*peer, view.facts.clone())).collect::<Vec<_>>()
+}
+
 /// Where members that this node misses are said to be now.
 fn whereabouts(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
     let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
@@ -137,12 +146,16 @@ pub async fn follow(gossip: Handle, log: Log) {
     loop {
         let now = state.borrow_and_update().clone();
         let mut admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
+        let missed = missed_facts(&peers.borrow());
         let said = whereabouts(&peers.borrow());
         for (peer, addresses) in &mut admitted {
             let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
             *addresses = news.chain(&*addresses).cloned().collect();
         }
-        let moved = async { peers.wait_for(|peers| whereabouts(peers) != said).await.map(drop) };
+        let moved = async {
+            sleep_until(Instant::now() + WHEREABOUTS_GAP).await;
+            peers.wait_for(|peers| missed_facts(peers) != missed).await.map(drop)
+        };
         let ends = cache.farewells.values().chain(cache.vouched.values()).min().copied();
         let caught_up = now.next_node_id > log.node_id().0 || !told.is_empty();
         if caught_up && told != admitted {

@@ -14,7 +14,7 @@ use crate::driver::neighbours::Event;
 use crate::error::DialError;
 use crate::membership::liveness::{self, Liveness};
 use crate::membership::state;
-use crate::transport::knock::are_closed;
+use crate::transport::knock::is_closed;
 use crate::transport::swarm::{is_refusal, nobody_listens};
 use crate::transport::traversal::is_relayed;
 
@@ -39,8 +39,8 @@ impl Driver {
     }
 
     /// This node or a peer has lost an address, and with it perhaps their connections. The system would notice that only after minutes.
-    pub(super) fn on_moved(&mut self, peer: PeerId) {
-        for connection in self.connections.moved(&peer, Instant::now()) {
+    pub(super) fn on_moved(&mut self, peer: PeerId, lost: &Multiaddr) {
+        for connection in self.connections.moved(&peer, &self.paths.ending_at(&peer, lost), Instant::now()) {
             self.swarm.behaviour_mut().probe.ask(peer, connection);
         }
     }
@@ -50,10 +50,11 @@ impl Driver {
         if !self.neighbours.contains(&peer) || is_relayed(remote) || self.paths.is_hidden(&peer) {
             return;
         }
-        let (ports, events) = (self.book.tcp_ports(&peer, remote), self.events.clone());
+        let Some(port) = self.book.open_port(&peer, remote) else { return };
+        let events = self.events.clone();
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
-            if are_closed(&ports).await {
+            if is_closed(port).await {
                 let _ = events.send(Event::Refused { peer }).await; // the driver may be ending
             }
         });

@@ -39,14 +39,14 @@ impl Driver {
     /// This node does not listen there any more.
     pub(super) fn on_expired(&mut self, addresses: &[Multiaddr]) {
         for address in addresses {
-            self.paths.remove_own(address);
             self.swarm.remove_external_address(address);
             if !is_relayed(address) && !is_of_one_link(address) {
                 self.book.remove_own(address);
                 for peer in self.members.clone() {
-                    self.on_moved(peer);
+                    self.on_moved(peer, address);
                 }
             }
+            self.paths.remove_own(address);
         }
         self.endpoint.listening.send_if_modified(|listening| {
             let before = listening.len();
