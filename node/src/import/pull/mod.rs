@@ -9,6 +9,7 @@
 mod experts;
 pub mod helper;
 pub mod part;
+mod spot_checks;
 pub mod wire;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -45,6 +46,7 @@ use crate::weights::exact::mapped_tensors;
 use crate::weights::sources::{BlobSource, Likelihood, Priority, Source};
 use experts::{AHEAD, PulledExperts};
 use part::PartPuller;
+use spot_checks::SpotChecks;
 use wire::{Answer, Ask, PROTOCOL, VERSION, decode, encode};
 
 /// Parts that one node pulls at once: enough to keep its line busy while one of them is sliced.
@@ -54,8 +56,6 @@ const HELPER_DEADLINE: Duration = Duration::from_secs(30);
 /// Longest time for a part, beside what it takes over the slowest line worth having.
 const PART_DEADLINE: Duration = Duration::from_secs(600);
 const LEAST_BYTES_S: u64 = 250_000;
-/// Of so many parts that members pulled, a chunk of one is compared with the cloud.
-const SAMPLED: usize = 32;
 /// Parts of which a chunk is compared with the model that the mesh serves, at most.
 const COMPARED: usize = 16;
 /// Longest wait until a member has read the checkpoint's headers.
@@ -339,6 +339,7 @@ impl Lanes {
     ) -> Result<Vec<Pulled>, String> {
         let parts = checkpoint.parts();
         let total = parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()).sum();
+        let checks = SpotChecks::of(total);
         let (came, mut arrivals) = unbounded_channel();
         let (mut running, mut done) = (FuturesUnordered::new(), 0u64);
         let mut open: BTreeSet<usize> = (0..parts.len()).collect();
@@ -348,7 +349,7 @@ impl Lanes {
                 match next_part(&open, &lane.kept, |index| self.lies_somewhere(index)) {
                     Some(index) if self.has_room(&lane, checkpoint, index, &pulled.borrow()) => {
                         open.remove(&index);
-                        running.push(lane.pull(checkpoint, index, came.clone()));
+                        running.push(lane.pull(checkpoint, index, &checks, came.clone()));
                     }
                     _ => self.idle.push(lane),
                 }
@@ -411,6 +412,7 @@ impl Lane {
         mut self,
         checkpoint: &Arc<CloudCheckpoint>,
         index: usize,
+        checks: &SpotChecks,
         came: UnboundedSender<u64>,
     ) -> (Self, usize, Result<Slices, String>) {
         let came = |bytes| {
@@ -421,7 +423,7 @@ impl Lane {
             Puller::Member { stream, .. } => {
                 let bytes = checkpoint.parts()[index].data_bytes();
                 let limit = PART_DEADLINE + Duration::from_secs(bytes / LEAST_BYTES_S);
-                match timeout(limit, ask_for(stream, checkpoint, index, came)).await {
+                match timeout(limit, ask_for(stream, checkpoint, index, checks, came)).await {
                     Ok(slices) => slices,
                     Err(_) => Err(format!("{} did not come in {} s", checkpoint.parts()[index].kind, limit.as_secs())),
                 }
@@ -446,8 +448,14 @@ fn has_lengths_of(part: &Part, slices: &Slices) -> bool {
 }
 
 /// Reads a chunk of some parts again: a member whose line or memory is bad must not decide what the model's weights are.
-async fn check_sample(checkpoint: &CloudCheckpoint, part: &Part, slices: &Slices) -> Result<(), String> {
-    if rand::random_range(0..SAMPLED) > 0 || has_chunk_of(checkpoint, part, &slices.exact).await? {
+async fn check_sample(
+    checkpoint: &CloudCheckpoint,
+    part: &Part,
+    slices: &Slices,
+    checks: &SpotChecks,
+) -> Result<(), String> {
+    let is_drawn = checks.draw(slices.exact.bytes, &mut rand::rng());
+    if !is_drawn || has_chunk_of(checkpoint, part, &slices.exact).await? {
         return Ok(());
     }
     Err(format!("it has other weights of {} than the cloud", part.kind))
@@ -482,6 +490,7 @@ async fn ask_for(
     stream: &mut FrameStream,
     checkpoint: &CloudCheckpoint,
     index: usize,
+    checks: &SpotChecks,
     came: impl Fn(u64),
 ) -> Result<Slices, String> {
     stream.send(&encode(&Ask::Part(index as u32))).await.map_err(|error| error.to_string())?;
@@ -494,7 +503,7 @@ async fn ask_for(
                 came(more);
             }
             Answer::Pulled(slices) if slices.exact.bytes == bytes && has_lengths_of(part, &slices) => {
-                check_sample(checkpoint, part, &slices).await?;
+                check_sample(checkpoint, part, &slices, checks).await?;
                 came(bytes.saturating_sub(told));
                 return Ok(slices);
             }
