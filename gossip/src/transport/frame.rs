@@ -19,8 +19,10 @@ use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// A frame up to this size is read into one allocation of its promised length; a larger one must deliver this much first. A payload of
 /// 1 MiB fits with its header: growing for the last few bytes would copy all of it.
 const TRUSTED_BYTES: usize = (1 << 20) + (64 << 10);
-/// A payload up to this size is copied behind its header, so that the frame leaves in one write.
+/// The payload is copied behind its header up to this size in all, so that no header leaves in a packet of its own.
 const JOINED_BYTES: usize = 16 * 1024;
+/// The memory of a received frame up to this size serves the next one, if the frame has been dropped by then.
+const REUSED_BYTES: usize = 128 << 10;
 const HEADER_LENGTH_BYTES: usize = 2;
 
 /// A named stream protocol and the largest frame it carries.
@@ -97,6 +99,9 @@ pub(crate) struct Framed<S> {
     length_read: usize,
     body: Option<Body>,
     sending: bool,
+    /// The memory of the last frame each way.
+    sent: BytesMut,
+    received: BytesMut,
 }
 
 #[derive(Debug)]
@@ -111,7 +116,16 @@ struct Body {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
     pub fn new(io: S, max: u32) -> Framed<S> {
-        Framed { io, max, length: [0; 4], length_read: 0, body: None, sending: false }
+        Framed {
+            io,
+            max,
+            length: [0; 4],
+            length_read: 0,
+            body: None,
+            sending: false,
+            sent: BytesMut::new(),
+            received: BytesMut::new(),
+        }
     }
 
     pub fn io(&mut self) -> &mut S {
@@ -136,20 +150,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         let Ok(header_length) = u16::try_from(frame.header.len()) else {
             return Err(FrameError::HeaderTooLarge { bytes: frame.header.len() });
         };
-        let joined = frame.payload.len() <= JOINED_BYTES;
-        let room = if joined { 4 + bytes } else { 4 + HEADER_LENGTH_BYTES + frame.header.len() };
-        let mut head = BytesMut::with_capacity(room);
+        let head = &mut self.sent;
+        head.clear();
+        head.reserve(JOINED_BYTES.min(4 + bytes));
         head.put_u32_le(length);
         head.put_u16_le(header_length);
         head.put_slice(&frame.header);
-        if joined {
-            head.put_slice(&frame.payload);
-        }
+        let (joined, rest) = frame.payload.split_at(JOINED_BYTES.saturating_sub(head.len()).min(frame.payload.len()));
+        head.put_slice(joined);
         self.sending = true;
-        self.io.write_all(&head).await?;
-        if !joined {
-            self.io.write_all(&frame.payload).await?;
-        }
+        self.io.write_all(head).await?;
+        self.io.write_all(rest).await?;
         self.io.flush().await?;
         self.sending = false;
         Ok(())
@@ -171,9 +182,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
                 read => body.read += read,
             }
         }
-        let Body { length, buffer, since, .. } = self.body.take().expect("begun above");
+        let Body { length, mut buffer, since, .. } = self.body.take().expect("begun above");
         self.length_read = 0;
-        let mut rest = buffer.freeze();
+        let mut rest = buffer.split().freeze();
+        if length <= REUSED_BYTES {
+            self.received = buffer;
+        }
         let header = usize::from(rest.get_u16_le());
         if header > rest.len() {
             return Err(FrameError::Malformed { header, frame: length });
@@ -199,7 +213,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         if length < HEADER_LENGTH_BYTES {
             return Err(FrameError::Malformed { header: 0, frame: length });
         }
-        self.body = Some(Body { length, read: 0, buffer: BytesMut::new(), since: Instant::now() });
+        let mut spare = std::mem::take(&mut self.received);
+        let buffer = if spare.try_reclaim(length) { spare } else { BytesMut::new() };
+        self.body = Some(Body { length, read: 0, buffer, since: Instant::now() });
         Ok(true)
     }
 }
@@ -321,5 +337,22 @@ mod tests {
         let mut near = Framed::new(near.compat(), 1000);
         assert!(near.send(&Frame::new("", vec![0; 100])).now_or_never().is_none());
         assert!(matches!(near.send(&Frame::default()).await, Err(FrameError::Torn)));
+    }
+
+    #[tokio::test]
+    async fn the_memory_of_a_dropped_frame_serves_the_next_and_that_of_a_held_one_does_not() {
+        let frames = [1, 2, 3].map(|byte| Frame::new(vec![byte], vec![byte; 5000]));
+        let mut framed = Framed::new(Cursor::new(Vec::new()), 1 << 20);
+        for frame in &frames {
+            framed.send(frame).await.unwrap();
+        }
+        framed.io().set_position(0);
+        let first = framed.recv().await.unwrap().unwrap().frame.payload.as_ptr();
+        // Had the memory been freed, this would take it.
+        let _other = std::hint::black_box(vec![1u8; frames[0].wire_bytes()]);
+        let second = framed.recv().await.unwrap().unwrap().frame;
+        assert_eq!(second.payload.as_ptr(), first);
+        let third = framed.recv().await.unwrap().unwrap().frame;
+        assert_eq!([second, third], frames[1..]);
     }
 }

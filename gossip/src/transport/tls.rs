@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::io::BufWriter;
+use futures::io::{BufReader, BufWriter};
 use futures::{AsyncRead, AsyncWrite, FutureExt};
 use futures_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use libp2p::PeerId;
@@ -205,12 +205,14 @@ fn no_name() -> ServerName<'static> {
     ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// The multiplexer writes a frame's header and its body apart. Together they are one record, which saves 22 bytes and a packet for each message
-/// that fits; what is longer passes by without a copy.
-type Encrypted<C> = BufWriter<TlsStream<C>>;
-const JOINED_BYTES: usize = 4 << 10;
+/// The multiplexer writes a frame's header and its body apart: joined, they take one system call, and a short message one record and one
+/// packet. rustls reads 4 KiB at a time: from a buffer, that takes no system call.
+type Encrypted<C> = BufWriter<TlsStream<BufReader<C>>>;
+/// The multiplexer's largest frame: 16 KiB and a header.
+const JOINED_BYTES: usize = 17 << 10;
+const READ_BYTES: usize = 2 * JOINED_BYTES;
 
-fn joined<C: AsyncRead + AsyncWrite + Unpin>(stream: TlsStream<C>) -> Encrypted<C> {
+fn joined<C: AsyncRead + AsyncWrite + Unpin>(stream: TlsStream<BufReader<C>>) -> Encrypted<C> {
     BufWriter::with_capacity(JOINED_BYTES, stream)
 }
 
@@ -230,6 +232,7 @@ impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
 
     fn upgrade_inbound(self, socket: C, _protocol: Self::Info) -> Self::Future {
         async move {
+            let socket = BufReader::with_capacity(READ_BYTES, socket);
             let stream = TlsAcceptor::from(self.server).accept(socket).await?;
             Ok((peer_of(stream.get_ref().1)?, joined(stream.into())))
         }
@@ -244,6 +247,7 @@ impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
 
     fn upgrade_outbound(self, socket: C, _protocol: Self::Info) -> Self::Future {
         async move {
+            let socket = BufReader::with_capacity(READ_BYTES, socket);
             let stream = TlsConnector::from(self.client).connect(no_name(), socket).await?;
             Ok((peer_of(stream.get_ref().1)?, joined(stream.into())))
         }
