@@ -720,6 +720,7 @@ fn a_lost_device_ends_the_thread_by_name() {
     assert!(matches!(&refused, EngineError::Failed(why) if why.contains("device lost")), "{refused}");
 }
 
+mod coalescing;
 mod prefix;
 
 #[test]
