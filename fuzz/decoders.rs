@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coel_gossip::membership::message::{Message, Stamp};
 use coel_gossip::membership::process::Incarnation;
 use coel_gossip::{Frame, Identity, PeerId, fuzzing as frames};
-use coel_model::nn::codec::RowFormat;
+use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
@@ -25,9 +25,7 @@ use coel_node::placement::HomeReport;
 use coel_node::weights::tools::parts::Selection;
 use coel_node::weights::wire as weights;
 use coel_store::log::fuzzing as log;
-use coel_store::{
-    BlobEntry, BlobId, Epoch, ExpertId, FileEntry, Manifest, MeshId, NodeId, PartEntry, Slices, cbor, manifest,
-};
+use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeId, PartEntry, Slices, cbor, manifest};
 use data_encoding::BASE64URL_NOPAD;
 
 /// Longest message that these tests have a decoder accept.
@@ -178,29 +176,36 @@ fn invites() -> Vec<Vec<u8>> {
     vec![body]
 }
 
-fn expert_call() -> ExpertCall {
+fn expert_call(format: RowFormat, sums: SumFormat) -> experts::Call {
     let rows: Vec<f32> = (0..64).map(|index| index as f32 / 7.0).collect();
     let steps = rows.chunks(32).map(SumStep::below).collect();
     let routes = vec![vec![Route { expert: 3, weight: 0.5 }], vec![Route { expert: 9, weight: 0.25 }]];
-    ExpertCall { layer: 5, hidden: 32, rows, routes, steps }
+    experts::Call { model: 4, format, sums, experts: ExpertCall { layer: 5, hidden: 32, rows, routes, steps } }
 }
 
 fn expert_calls() -> Vec<Vec<u8>> {
-    let call = |format| experts::Call { model: 4, epoch: Epoch(7), format, experts: expert_call() };
-    [RowFormat::F32, RowFormat::Quantized].map(|format| bytes_of(&experts::encode_call(&call(format)))).into()
+    let formats = [RowFormat::F32, RowFormat::Quantized, RowFormat::Rounded, RowFormat::Bf16];
+    formats.map(|format| bytes_of(&experts::encode_call(&expert_call(format, SumFormat::Whole)))).into()
 }
 
 fn is_expert_reply(bytes: &[u8]) -> bool {
-    experts::decode_reply(&frame(bytes), &expert_call()).is_ok()
+    let is_reply = |sums| experts::decode_reply(&frame(bytes), &expert_call(RowFormat::F32, sums)).is_ok();
+    is_reply(SumFormat::Whole) || is_reply(SumFormat::Bf16)
 }
 
 fn expert_replies() -> Vec<Vec<u8>> {
-    let call = expert_call();
-    let sums = call.sums(&vec![0.25; call.slots() * call.hidden]);
+    let call = expert_call(RowFormat::F32, SumFormat::Whole).experts;
+    let done = |output, format| experts::encode_done("cpu-avx2/exact", 70, &call.sums(&[output; 64]), format);
     let missing = experts::ReplyHeader::NotHeld(vec![ExpertId::new(5, 3)]);
-    [experts::encode_done("cpu-avx2/exact".into(), 70, &sums), experts::encode_reply(&missing)]
-        .map(|frame| bytes_of(&frame))
-        .into()
+    // Small sums have Rice codes.
+    [
+        done(0.25, SumFormat::Whole),
+        done(1e-4, SumFormat::Whole),
+        done(0.25, SumFormat::Bf16),
+        experts::encode_reply(&missing),
+    ]
+    .map(|frame| bytes_of(&frame))
+    .into()
 }
 
 fn weight_requests() -> Vec<Vec<u8>> {

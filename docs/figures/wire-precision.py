@@ -12,16 +12,16 @@ import subprocess
 import sys
 
 COEL, MODEL, OUT, *TEXTS = sys.argv[1:]
-MODES = [f"int{bits}" for bits in range(8, 3, -1)]
+MODES = ["bf16"] + [f"int{bits}" for bits in range(8, 3, -1)]
 PRESETS = {"int8": "high", "int6": "balanced"}
 # Bytes a token and divergence.
 BASELINES = {"8 bits": (3090, 5.2e-5), "6 bits": (2360, 2.8e-4), "5 bits": (2000, 7.8e-4), "4 bits": (1630, 2.7e-3)}
 WIDTH, HEIGHT, LEFT, TOP, BOTTOM = 900, 420, 60, 40, 370
-X_MOST, Y_DECADES = 4000, (-5, -2)
+X_MOST, Y_DECADES = 7000, (-6, -2)
 
 
 def measure(mode):
-    command = [COEL, "eval", "--model", MODEL, "--quality", mode, "--held", "50", "--json", "--text", *TEXTS]
+    command = [COEL, "eval", "--model", MODEL, "--wire", mode, "--held", "50", "--json", "--text", *TEXTS]
     report = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
     print(f"{mode:8} {report['bytes_per_token']:6} bytes a token  KL {report['kl_divergence']:.1e}", flush=True)
     return report["bytes_per_token"], report["kl_divergence"]

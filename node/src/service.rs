@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_model::text::chat::Conversation;
 use coel_model::text::grammar::Form;
 use coel_model::text::sampling::{Logprobs, SamplingPreferences};
@@ -77,7 +77,7 @@ pub struct Usage {
     pub gate_biased: bool,
     /// How exactly rows travelled to peers, and their sums back.
     #[serde(default)]
-    pub quality: WirePrecision,
+    pub quality: WireMode,
 }
 
 impl Usage {
@@ -90,7 +90,7 @@ impl Usage {
         self.rows_remote += other.rows_remote;
         self.precisions.extend(other.precisions);
         self.gate_biased |= other.gate_biased;
-        if other.quality != WirePrecision::Exact {
+        if other.quality != WireMode::EXACT {
             self.quality = other.quality;
         }
         for class in other.other_classes {

@@ -1,6 +1,6 @@
 //! CBOR in and out: the only module of this crate that knows the encoder.
 //!
-//! serde_cbor is no longer maintained, so it stays behind two functions. Invariant: a stranger's bytes never panic, never
+//! serde_cbor is no longer maintained, so it stays behind three functions. Invariant: a stranger's bytes never panic, never
 //! allocate more than their own length justifies, and never pass with something left over. The length is compared with the
 //! caller's limit before anything is decoded; the decoder itself bounds nesting (128 deep).
 //!
@@ -32,6 +32,11 @@ pub enum CborError {
 /// `value` as CBOR.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CborError> {
     serde_cbor::to_vec(&value).map_err(|error| CborError::Unencodable(error.to_string()))
+}
+
+/// Writes `value` as CBOR, without allocating.
+pub fn to_writer<T: Serialize + ?Sized>(to: impl std::io::Write, value: &T) -> Result<(), CborError> {
+    serde_cbor::to_writer(to, &value).map_err(|error| CborError::Unencodable(error.to_string()))
 }
 
 /// The value that exactly these bytes encode; `limit` is the most bytes to accept.

@@ -1,21 +1,22 @@
 //! What an expert call takes besides the computing, between two swarms on this machine.
 //!
-//! Invariant: calls and replies are encoded, sent and decoded as nodes do it, one after the other; the host has its answer ready.
+//! Invariant: calls are assigned, rounded, encoded, sent and decoded, and their sums added, as nodes do it, one after the other; the host has its answer ready.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use coel_gossip::{Access, Config, Handle};
-use coel_model::nn::codec::RowFormat;
+use anyhow::{Result, bail};
+use coel_gossip::{Access, Config, Frame, Handle, PeerId};
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_model::nn::router::Route;
-use coel_model::nn::sums::{ExpertSums, SumStep};
-use coel_node::experts::wire::{Call, PROTOCOL, decode_call, decode_reply, encode_call, encode_done};
+use coel_model::nn::sums::SumStep;
+use coel_node::experts::call::{CallEffect, CallInput, LayerCall};
+use coel_node::experts::dispatch::LayerReplicas;
+use coel_node::experts::hosts::HostTable;
+use coel_node::experts::wire::{PROTOCOL, decode_call, encode_done};
 use coel_node::mesh::identity::load_or_create;
-use coel_store::Epoch;
+use coel_store::{ModelId, NodeId, Precision};
 use comfy_table::{CellAlignment, Table, presets};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -24,7 +25,7 @@ const HIDDEN: usize = 2048;
 const ROWS: usize = 8;
 const EXPERTS: u16 = 4;
 const CALLS: usize = 2000;
-const DEADLINE: Duration = Duration::from_secs(5);
+const HOST: NodeId = NodeId(2);
 
 /// Prints a table: how long calls of eight rows take, and how many bytes, by how exactly values travel.
 ///
@@ -32,30 +33,24 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// Swarms that do not start, or do not find each other.
 pub async fn measure(folder: &Path) -> Result<()> {
     let mut table = Table::new();
-    let header = ["values travel", "bytes out", "bytes back", "median", "99 % within"];
+    let header = ["wire", "experts", "bytes out", "bytes back", "of them headers", "median", "99 % within"];
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header);
     let home = swarm(folder, "home").await?;
-    for precision in [WirePrecision::Exact, WirePrecision::HIGH, WirePrecision::BALANCED] {
-        let host = swarm(folder, &format!("host-{precision}")).await?;
+    let exact = ["exact", "bf16", "int8", "int6", "int4"].map(|wire| (wire, Precision::Exact));
+    for (wire, held) in exact.into_iter().chain([("exact", Precision::Q8)]) {
+        let host = swarm(folder, &format!("host-{wire}-{held}")).await?;
         let members = [&home, &host].map(|swarm| (swarm.local_peer_id(), swarm.listen_addresses()));
         [&home, &host].iter().for_each(|swarm| swarm.set_members(members.clone().into()));
-        let (call, sums) = call(precision);
-        let (out, back) = (encode_call(&call), encode_done("cpu-avx512/exact".into(), 1, &sums));
-        answer(&host, Arc::new(sums))?;
-        let mut took = Vec::with_capacity(CALLS);
-        for _ in 0..CALLS {
-            let since = Instant::now();
-            let reply = home.request(host.local_peer_id(), PROTOCOL, encode_call(&call), DEADLINE).await?;
-            ensure!(decode_reply(&reply, &call.experts)?.1.is_some(), "a reply without sums");
-            took.push(since.elapsed());
-        }
+        answer(&host)?;
+        // In a task, as a node's calls are.
+        let (mut took, frames) = tokio::spawn(ask(home.clone(), host.local_peer_id(), wire.parse()?, held)).await??;
         took.sort_unstable();
         let us = |percent: usize| format!("{} us", took[CALLS * percent / 100].as_micros());
-        let bytes = [&out, &back].map(|frame| (frame.header.len() + frame.payload.len()).to_string());
-        let [out, back] = bytes;
-        table.add_row([precision.to_string(), out, back, us(50), us(99)]);
+        let headers = frames.iter().map(|frame| frame.header.len()).sum::<usize>().to_string();
+        let [out, back] = frames.map(|frame| (frame.header.len() + frame.payload.len()).to_string());
+        table.add_row([wire.to_owned(), held.to_string(), out, back, headers, us(50), us(99)]);
     }
-    for column in table.column_iter_mut().skip(1) {
+    for column in table.column_iter_mut().skip(2) {
         column.set_cell_alignment(CellAlignment::Right);
     }
     println!("{table}");
@@ -69,31 +64,50 @@ async fn swarm(folder: &Path, name: &str) -> Result<Handle> {
     Ok(coel_gossip::start(config).await?)
 }
 
-/// A call of random rows, and the sums that answer it.
-fn call(precision: WirePrecision) -> (Call, ExpertSums) {
-    let mut random = SmallRng::seed_from_u64(1);
-    // Bell-shaped, as rows are.
-    let mut values =
-        |count| -> Vec<f32> { (0..count).map(|_| (0..4).map(|_| random.random_range(-1f32..1.0)).sum()).collect() };
-    let (rows, outputs) = (values(ROWS * HIDDEN), values(ROWS * usize::from(EXPERTS) * HIDDEN));
-    let routes = vec![(0..EXPERTS).map(|expert| Route { expert, weight: 0.25 }).collect(); ROWS];
-    let steps = rows.chunks(HIDDEN).map(SumStep::below).collect();
-    let mut experts = ExpertCall { layer: 1, hidden: HIDDEN, rows, routes, steps };
-    let format = if precision.round(&mut experts) { RowFormat::Rounded } else { RowFormat::F32 };
-    let sums = experts.sums(&outputs);
-    (Call { model: 1, epoch: Epoch(1), format, experts }, sums)
+/// Random rows, bell-shaped as real ones are.
+fn random_rows(count: usize) -> Vec<f32> {
+    let mut random = SmallRng::seed_from_u64(count as u64);
+    (0..count * HIDDEN).map(|_| (0..4).map(|_| random.random_range(-1f32..1.0)).sum()).collect()
 }
 
-/// Has the host answer every call with these sums.
-fn answer(host: &Handle, sums: Arc<ExpertSums>) -> Result<()> {
+/// Makes the same call again and again: what each took, and the last one's frames.
+async fn ask(home: Handle, host: PeerId, wire: WireMode, held: Precision) -> Result<(Vec<Duration>, [Frame; 2])> {
+    let rows = random_rows(ROWS);
+    let routes = vec![(0..EXPERTS).map(|expert| Route { expert, weight: 0.25 }).collect(); ROWS];
+    let steps = rows.chunks(HIDDEN).map(SumStep::below).collect();
+    let experts = ExpertCall { layer: 0, hidden: HIDDEN, rows, routes, steps };
+    let holders = (0..EXPERTS).map(|expert| (expert, [(HOST, held)].into())).collect();
+    let replicas = LayerReplicas { holders, live: [(HOST, None)].into(), ..LayerReplicas::default() };
+    let (mut hosts, mut took) = (HostTable::default(), Vec::with_capacity(CALLS));
+    loop {
+        let (experts, since) = (experts.clone(), Instant::now());
+        let mut call = LayerCall::new(ModelId([7; 32]), experts, replicas.clone()).rounded(wire);
+        let mut handle = |input| call.handle(input, &mut hosts, Instant::now(), &mut rand::rng()).pop();
+        let Some(CallEffect::Send { attempt, frame, deadline, .. }) = handle(CallInput::Start) else {
+            bail!("the host is not asked");
+        };
+        let reply = home.request(host, PROTOCOL, frame.clone(), deadline).await?;
+        let Some(CallEffect::Finish(Ok(_))) = handle(CallInput::Reply { attempt, frame: reply.clone() }) else {
+            bail!("a reply without sums");
+        };
+        took.push(since.elapsed());
+        if took.len() == CALLS {
+            return Ok((took, [frame, reply]));
+        }
+    }
+}
+
+/// Has the host answer every call with the sums that it has made up for the first.
+fn answer(host: &Handle) -> Result<()> {
     let mut incoming = host.serve(PROTOCOL, Access::Members)?;
     tokio::spawn(async move {
         while let Some((_, mut stream)) = incoming.next().await {
-            let sums = sums.clone();
             tokio::spawn(async move {
+                let mut sums = None;
                 while let Ok(Some(frame)) = stream.recv().await {
-                    let is_valid = decode_call(&frame).is_ok_and(|call| call.experts.steps.len() == sums.rows());
-                    if !is_valid || stream.send(&encode_done("cpu-avx512/exact".into(), 1, &sums)).await.is_err() {
+                    let Ok(call) = decode_call(&frame) else { return };
+                    let sums = sums.get_or_insert_with(|| call.experts.sums(&random_rows(call.experts.slots())));
+                    if stream.send(&encode_done("cpu-avx512/exact", 500, sums, call.sums)).await.is_err() {
                         return;
                     }
                 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand};
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_store::Bounds;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -56,9 +56,9 @@ struct Args {
     /// At which precisions each node accepts experts and the trunk: `auto`, `q4`, `q8`, `exact`, or bounds such as `..q8`.
     #[arg(long, value_name = "PRECISION", default_value_t)]
     precision: Bounds,
-    /// How exactly values travel between nodes: `exact`, `high`, `balanced`, or `int4` to `int8`.
-    #[arg(long, value_name = "QUALITY", default_value_t)]
-    quality: WirePrecision,
+    /// How exactly values travel between nodes: `exact`, `high`, `balanced`, `bf16`, `int4` to `int8`, or `auto`.
+    #[arg(long, value_name = "QUALITY", visible_alias = "wire", default_value_t)]
+    quality: WireMode,
     /// What to ask.
     #[arg(long, value_name = "TEXT", default_value = "What is the capital of France?")]
     question: String,

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
@@ -41,7 +41,7 @@ pub struct Job {
     /// At which precisions each node accepts experts and the trunk.
     pub precision: Bounds,
     /// How exactly values travel between nodes.
-    pub quality: WirePrecision,
+    pub quality: WireMode,
     /// Checkpoint folder.
     pub model: PathBuf,
     /// Name to register it under.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_gossip::{FrameStream, Multiaddr, PeerId};
-use coel_model::nn::codec::RowFormat;
+use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
@@ -22,7 +22,7 @@ use coel_node::mesh::identity::load_or_create;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_node::weights::tools::parts::Selection;
-use coel_store::{Epoch, ExpertId, Precision};
+use coel_store::{ExpertId, Precision};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 use serde_json::json;
@@ -522,7 +522,7 @@ impl Caller {
         let steps = vec![SumStep::below(&rows)];
         let call = Call {
             model: model_tag(model.parse()?),
-            epoch: Epoch(status.epoch),
+            sums: SumFormat::Whole,
             format: RowFormat::F32,
             experts: ExpertCall { layer: 0, hidden: HIDDEN, rows, routes: Vec::new(), steps },
         };
@@ -545,7 +545,7 @@ impl Caller {
             self.stream.send(&frame).await?;
             let reply = self.stream.recv().await?.context("the host hung up")?;
             let took = since.elapsed().as_secs_f64();
-            match decode_reply(&reply, &self.call.experts)?.0 {
+            match decode_reply(&reply, &self.call)?.0 {
                 ReplyHeader::Done { .. } => return Ok(took),
                 // The placement gave them to another node meanwhile.
                 ReplyHeader::NotHeld(gone) => experts.retain(|expert| gone.iter().all(|gone| gone.index != *expert)),

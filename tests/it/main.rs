@@ -36,3 +36,4 @@ mod support;
 mod tidy;
 mod unread;
 mod weights;
+mod wire;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_node::status::Status;
 use coel_store::Bounds;
 use coel_testnet::budget::Budget;
@@ -163,7 +163,7 @@ pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
         nodes,
         percent,
         precision: Bounds::AUTO,
-        quality: WirePrecision::Exact,
+        quality: WireMode::EXACT,
         model: fixture(),
         model_name: MODEL.into(),
         question: QUESTION.into(),

@@ -156,7 +156,7 @@ impl Home {
             for effect in effects {
                 match effect {
                     CallEffect::Send { attempt, host, frame, deadline } => {
-                        asked.insert(attempt, decode_call(&frame).expect("a valid call").experts);
+                        asked.insert(attempt, decode_call(&frame).expect("a valid call"));
                         pending.push(self.send(attempt, host, frame, deadline));
                     }
                     CallEffect::Compute { attempt, experts } => {
@@ -204,11 +204,11 @@ impl Home {
 
 /// A host's side of a call.
 async fn serve(simulation: Simulation, there: Port, frame: Frame) -> Option<Frame> {
-    let call = decode_call(&frame).ok()?.experts;
+    let call = decode_call(&frame).ok()?;
     simulation.sleep(COMPUTE).await;
-    let sums = compute(&call, &there.held.lock().unwrap());
+    let sums = compute(&call.experts, &there.held.lock().unwrap());
     Some(match sums {
-        Ok(sums) => encode_done("simulated/exact".into(), 0, &sums),
+        Ok(sums) => encode_done("simulated/exact", 0, &sums, call.sums),
         Err(missing) => encode_reply(&ReplyHeader::NotHeld(missing)),
     })
 }

@@ -1,31 +1,58 @@
 //! What rows and sums may lose on their way between machines, so that they take fewer bytes.
 //!
-//! Owns [`WirePrecision`]. A home rounds the rows that it sends and names a coarser step for the outputs that come back; all else is as for
+//! Owns [`WirePrecision`] and [`WireMode`]. A home rounds the rows that it sends and names a coarser step for the outputs that come back; all else is as for
 //! exact calls. So the invariant holds for both: whoever computes a row's experts, and however they are shared out, the sum has the same bits.
+//! BF16, which rounds each host's sum, and `auto`, which follows the links, give that up.
 //!
 //! What a rounding costs the answer hangs on what it is added to, not on the value that is rounded. So the step of outputs follows the
 //! residual, and that of a row is the finer the more its experts count ([wire-precision](../../../docs/decisions/wire-precision.md)).
 
 use std::{fmt, str::FromStr};
 
+use coel_weights::slices::GROUP;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    expert_call::ExpertCall,
+    codec::{RowFormat, SUM_BYTES, SumFormat, vectorized},
     router::Route,
     sums::{FINER_BITS, SumStep},
 };
 
 /// How exactly rows and sums travel between machines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WirePrecision {
     /// As they are.
     #[default]
     Exact,
+    /// As BF16.
+    Bf16,
     /// As whole numbers of about so many bits.
     Bits(u8),
 }
+
+/// How a home chooses the precision of its calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub enum WireMode {
+    /// The same on every link.
+    Fixed(WirePrecision),
+    /// For each call by the time that it would take on its link: this precision, or a finer one.
+    Auto(WirePrecision),
+}
+
+/// Every precision, the finest first, with the KL divergence that a budget counts for it, in nats: about twice the bundled model's mean on its
+/// held-out texts where all experts are remote.
+pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
+    (WirePrecision::Exact, 0.0),
+    (WirePrecision::Bf16, 5e-5),
+    (WirePrecision::Bits(8), 1e-4),
+    (WirePrecision::Bits(7), 3e-4),
+    (WirePrecision::Bits(6), 6e-4),
+    (WirePrecision::Bits(5), 2e-3),
+    (WirePrecision::Bits(4), 6e-3),
+];
+/// The budget of plain `auto`, in nats.
+const AUTO_BUDGET: f64 = 1e-3;
 
 /// Outputs are rounded to so many bits fewer below the residual's magnitude than they are said to take, ...
 const SUM_BITS: i32 = 1;
@@ -37,19 +64,70 @@ impl WirePrecision {
     pub const HIGH: Self = Self::Bits(8);
     /// Moves them by less than 1e-3.
     pub const BALANCED: Self = Self::Bits(6);
-    /// Fewest and most bits.
-    const BITS: std::ops::RangeInclusive<u8> = 4..=8;
 
-    /// Rounds the rows of a call, and has their outputs rounded. `false` where they stay as they are.
-    pub fn round(self, call: &mut ExpertCall) -> bool {
-        let Self::Bits(bits) = self else { return false };
-        let rows = call.rows.chunks_exact_mut(call.hidden.max(1)).zip(&call.routes);
-        for ((row, routes), step) in rows.zip(&mut call.steps) {
-            *step = step.coarser(FINER_BITS - i32::from(bits) + SUM_BITS);
-            let of_row = SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + ROW_BITS - weight(routes)).value();
-            row.iter_mut().for_each(|value| *value = (*value / of_row).round_ties_even() * of_row);
+    /// The coarsest precision within a budget of KL divergence; `None` where that is negative or NaN.
+    fn within(budget: f64) -> Option<Self> {
+        DIVERGENCES.into_iter().rfind(|(_, nats)| *nats <= budget).map(|(precision, _)| precision)
+    }
+
+    /// All precisions from the exact one down to this.
+    pub fn and_finer(self) -> impl Iterator<Item = Self> {
+        DIVERGENCES.into_iter().map(|(precision, _)| precision).take_while(move |finer| *finer != self).chain([self])
+    }
+
+    /// About how many bytes a value of a row and that of its sum take together, by whether the host has sliced the experts.
+    pub fn bytes(self, is_sliced: bool) -> f64 {
+        let row = |format| if is_sliced { RowFormat::Quantized } else { format }.bytes(GROUP) as f64 / GROUP as f64;
+        match self {
+            Self::Exact => row(RowFormat::F32) + SUM_BYTES as f64,
+            Self::Bf16 => row(RowFormat::Bf16) + 2.0,
+            // Measured: each takes a bit less than its name says.
+            Self::Bits(bits) => 2.0 * (f64::from(bits) - 1.0) / 8.0,
         }
-        true
+    }
+
+    /// Rounds a row, and coarsens the step of its outputs. `routes` are all of its remote ones, whichever hosts have them.
+    pub fn round(self, row: &mut [f32], routes: &[Route], step: &mut SumStep) {
+        let Self::Bits(bits) = self else { return };
+        *step = step.coarser(FINER_BITS - i32::from(bits) + SUM_BITS);
+        let of_row = SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + ROW_BITS - weight(routes)).value();
+        vectorized(
+            #[inline(always)]
+            move || {
+                let inverse = of_row.recip();
+                for value in row {
+                    *value = (*value * inverse).round_ties_even() * of_row;
+                }
+            },
+        );
+    }
+
+    /// How rows `[n, width]` that were [rounded](Self::round) travel, and their sums, by whether the host has sliced the experts.
+    pub fn formats(self, rows: &[f32], width: usize, is_sliced: bool) -> (RowFormat, SumFormat) {
+        let rows = match self {
+            Self::Bits(_) => RowFormat::for_rounded(rows),
+            _ if is_sliced => RowFormat::for_sliced(rows, width),
+            Self::Exact => RowFormat::F32,
+            Self::Bf16 => RowFormat::Bf16,
+        };
+        (rows, if self == Self::Bf16 { SumFormat::Bf16 } else { SumFormat::Whole })
+    }
+}
+
+impl WireMode {
+    /// Nothing is rounded.
+    pub const EXACT: Self = Self::Fixed(WirePrecision::Exact);
+
+    /// The precision on the slowest links.
+    pub fn coarsest(self) -> WirePrecision {
+        let (Self::Fixed(precision) | Self::Auto(precision)) = self;
+        precision
+    }
+}
+
+impl Default for WireMode {
+    fn default() -> Self {
+        Self::EXACT
     }
 }
 
@@ -63,41 +141,57 @@ impl fmt::Display for WirePrecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exact => f.write_str("exact"),
+            Self::Bf16 => f.write_str("bf16"),
             Self::Bits(bits) => write!(f, "int{bits}"),
         }
     }
 }
 
-impl From<WirePrecision> for String {
-    fn from(precision: WirePrecision) -> Self {
-        precision.to_string()
+impl fmt::Display for WireMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed(precision) => write!(f, "{precision}"),
+            Self::Auto(coarsest) => write!(f, "auto:{coarsest}"),
+        }
     }
 }
 
-impl TryFrom<String> for WirePrecision {
-    type Error = BadWirePrecision;
+impl From<WireMode> for String {
+    fn from(mode: WireMode) -> Self {
+        mode.to_string()
+    }
+}
+
+impl TryFrom<String> for WireMode {
+    type Error = BadWireMode;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
     }
 }
 
-/// Text that names no [`WirePrecision`].
+/// Text that names no [`WireMode`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not known; write exact, high, balanced, or int4 to int8")]
-pub struct BadWirePrecision(String);
+#[error(
+    "'{0}' is not known; write exact, high, balanced, bf16, int4 to int8, auto, or auto with a limit: auto:1e-4 (nats), auto:int8"
+)]
+pub struct BadWireMode(String);
 
-impl FromStr for WirePrecision {
-    type Err = BadWirePrecision;
+impl FromStr for WireMode {
+    type Err = BadWireMode;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let bits = || text.strip_prefix("int")?.parse().ok().filter(|bits| Self::BITS.contains(bits));
-        match text {
-            "exact" => Ok(Self::Exact),
-            "high" => Ok(Self::HIGH),
-            "balanced" => Ok(Self::BALANCED),
-            _ => bits().map(Self::Bits).ok_or_else(|| BadWirePrecision(text.to_owned())),
-        }
+        let named = |name: &str| match name {
+            "high" => Some(WirePrecision::HIGH),
+            "balanced" => Some(WirePrecision::BALANCED),
+            _ => DIVERGENCES.into_iter().map(|(precision, _)| precision).find(|known| known.to_string() == name),
+        };
+        let mode = match text.strip_prefix("auto:") {
+            Some(limit) => named(limit).or_else(|| WirePrecision::within(limit.parse().ok()?)).map(Self::Auto),
+            None if text == "auto" => WirePrecision::within(AUTO_BUDGET).map(Self::Auto),
+            None => named(text).map(Self::Fixed),
+        };
+        mode.ok_or_else(|| BadWireMode(text.to_owned()))
     }
 }
 
@@ -106,19 +200,26 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::nn::codec::RowFormat;
+    use crate::nn::expert_call::ExpertCall;
 
     #[test]
     fn names_are_read_as_they_are_written() {
-        for (text, precision) in
-            [("exact", WirePrecision::Exact), ("high", WirePrecision::HIGH), ("int4", WirePrecision::Bits(4))]
-        {
-            assert_eq!(text.parse(), Ok(precision));
-            assert_eq!(precision.to_string().parse(), Ok(precision));
+        for (text, mode) in [
+            ("exact", WireMode::EXACT),
+            ("bf16", WireMode::Fixed(WirePrecision::Bf16)),
+            ("high", WireMode::Fixed(WirePrecision::HIGH)),
+            ("int4", WireMode::Fixed(WirePrecision::Bits(4))),
+            ("auto", WireMode::Auto(WirePrecision::BALANCED)),
+            ("auto:1e-4", WireMode::Auto(WirePrecision::HIGH)),
+            ("auto:1e-9", WireMode::Auto(WirePrecision::Exact)),
+            ("auto:high", WireMode::Auto(WirePrecision::HIGH)),
+        ] {
+            assert_eq!(text.parse(), Ok(mode));
+            assert_eq!(mode.to_string().parse(), Ok(mode));
         }
-        for bad in ["", "int3", "int9", "bf16", "8"] {
-            let error = bad.parse::<WirePrecision>().unwrap_err().to_string();
-            assert!(error.contains("exact, high, balanced, or int4 to int8"), "{error}");
+        for bad in ["", "int3", "int9", "f16", "8", "auto:", "auto:-1", "auto:nan", "auto:auto"] {
+            let error = bad.parse::<WireMode>().unwrap_err().to_string();
+            assert!(error.contains("exact, high, balanced, bf16, int4 to int8, auto"), "{error}");
         }
     }
 
@@ -134,11 +235,11 @@ mod tests {
             let routes = (0..).zip(weights).map(|(expert, weight)| Route { expert, weight }).collect();
             let steps = vec![SumStep::below(&[1.0])];
             let mut call = ExpertCall { layer: 0, hidden: 512, rows: rows.clone(), routes: vec![routes], steps };
-            prop_assert!(!WirePrecision::Exact.round(&mut call));
+            WirePrecision::Exact.round(&mut call.rows, &call.routes[0], &mut call.steps[0]);
             prop_assert_eq!(&call.rows, &rows);
-            prop_assert!(WirePrecision::Bits(bits).round(&mut call));
+            WirePrecision::Bits(bits).round(&mut call.rows, &call.routes[0], &mut call.steps[0]);
             let format = RowFormat::for_rounded(&call.rows);
-            let mut bytes = Vec::new();
+            let mut bytes = bytes::BytesMut::new();
             format.encode(&call.rows, 512, &mut bytes);
             prop_assert_eq!(format.width(&bytes, 1), Some(512));
             prop_assert_eq!(format.decode(&bytes, 1, 512), Some(call.rows.clone()));

@@ -111,7 +111,7 @@ impl ExpertSums {
             debug_assert!(self.steps[row].0 <= step.0);
             let ratio = f64::from(step.value() / self.steps[row].value());
             let sums = &mut self.multiples[row * self.width..][..self.width];
-            sums.iter_mut().zip(others).for_each(|(sum, other)| *sum += other * ratio);
+            add_scaled(sums, others, ratio);
         }
         self.added += other.added;
     }
@@ -125,6 +125,12 @@ impl ExpertSums {
         });
         rows.collect()
     }
+}
+
+/// Not generic, so that it is optimized with this crate whoever joins sums.
+#[inline(never)]
+fn add_scaled(sums: &mut [f64], others: &[f64], ratio: f64) {
+    sums.iter_mut().zip(others).for_each(|(sum, other)| *sum += other * ratio);
 }
 
 #[cfg(test)]

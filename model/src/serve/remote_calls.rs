@@ -85,7 +85,11 @@ impl PendingCall {
     fn finish(self) -> Computed {
         let names: Vec<_> = self.on_cpu.iter().map(|precision| precision.name()).collect();
         let cpu_class = (!names.is_empty()).then(|| format!("{}/{}", CpuOffload::class(), names.join("+")));
-        Computed { outputs: self.outputs.into_iter().flatten().flatten().collect(), cpu_class }
+        // As a rule the first has them all, and nothing is copied.
+        let mut parts = self.outputs.into_iter().flatten();
+        let mut outputs = parts.next().unwrap_or_default();
+        parts.for_each(|part| outputs.extend(part));
+        Computed { outputs, cpu_class }
     }
 }
 

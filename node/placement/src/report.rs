@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use coel_model::kernels::speed::ExpertSpeed;
+use coel_model::nn::rounding::WireMode;
 use coel_store::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,9 @@ pub struct HomeReport {
     /// What its calls of experts on other nodes cost besides pings and the computing, once there were enough to tell.
     #[serde(default)]
     pub ways: BTreeMap<NodeId, WayReport>,
+    /// How exactly its calls travel.
+    #[serde(default)]
+    pub wire: WireMode,
     /// How fast it computes experts at work.
     #[serde(default)]
     pub speed: Option<SpeedReport>,
@@ -81,6 +85,7 @@ impl HomeReport {
         };
         let [written, wrote] = [self.written, before.written].map(|tokens| f64::from(tokens) + WRITTEN);
         self.traffic != before.traffic
+            || self.wire != before.wire
             || !are_alike(written, wrote)
             || !self.round_trip_us.iter().all(is_same_ping)
             || !self.ways.iter().all(is_same_way)

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coel_model::nn::rounding::WirePrecision;
 use coel_store::{NodeId, Precision};
 
 use super::homes::Kept;
@@ -47,6 +48,8 @@ pub struct Speeds {
     pub sliced_row_bytes: f64,
     /// Hosts that have sliced experts only, where that was looked at.
     pub sliced_hosts: BTreeSet<NodeId>,
+    /// How exactly the calls of homes travel where the link matters; exactly where nothing is said.
+    pub wire: BTreeMap<NodeId, WirePrecision>,
     /// What a row passes at its home in each layer with those that it chose, in experts: the shared one.
     pub shared_experts: f64,
     /// What a row of a prompt passes in all layers besides these, in experts.
@@ -90,6 +93,7 @@ impl Speeds {
         let worked = reports.iter().filter_map(|(&home, report)| Some((home, report.speed?)));
         let nodes = offered.into_iter().chain(worked).filter(|(_, speed)| speed.is_plausible());
         let nodes: BTreeMap<NodeId, SpeedReport> = nodes.collect();
+        let wire = reports.iter().map(|(&home, report)| (home, report.wire.coarsest()));
         Self {
             bytes_s: nodes.iter().map(|(&node, speed)| (node, speed.bytes_s as f64)).collect(),
             sliced_bytes_s: nodes
@@ -99,6 +103,7 @@ impl Speeds {
             rows_s: nodes.iter().map(|(&node, speed)| (node, speed.rows_s as f64)).collect(),
             round_trip_s: round_trips,
             link_bytes_s: links,
+            wire: wire.filter(|(_, precision)| *precision != WirePrecision::Exact).collect(),
             ..Self::default()
         }
     }
@@ -185,7 +190,10 @@ impl Speeds {
 
     /// Seconds that a row and its sum take on the link, however long that is.
     pub(super) fn row_s(&self, home: NodeId, host: NodeId) -> f64 {
-        let bytes = if self.sliced_hosts.contains(&host) { self.sliced_row_bytes } else { self.row_bytes };
+        let is_sliced = self.sliced_hosts.contains(&host);
+        let share = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
+        let exact = if is_sliced { self.sliced_row_bytes } else { self.row_bytes };
+        let bytes = exact * self.wire.get(&home).map_or(1.0, share);
         bytes / self.link_bytes_s.get(&(home.min(host), home.max(host))).copied().unwrap_or(LINK_BYTES_S)
     }
 
@@ -481,5 +489,17 @@ mod tests {
         let speeds = Speeds::measured([], &reports);
         assert!((round_trip(&speeds, 4) - 1e-3).abs() < 1e-9, "a ping and what calls take besides");
         assert_eq!(speeds.link_bytes_s, [((NodeId(1), NodeId(4)), 5e3)].into());
+    }
+
+    #[test]
+    fn rows_of_a_home_that_rounds_take_less_of_a_link() {
+        let [a, b] = [NodeId(1), NodeId(2)];
+        for (wire, seconds) in [("bf16", 4.0), ("high", 1.75), ("auto:high", 1.75)] {
+            let report = HomeReport { wire: wire.parse().unwrap(), ..HomeReport::default() };
+            assert!(report.is_news_after(&HomeReport::default()));
+            let measured = Speeds::measured([], &[(a, report), (b, HomeReport::default())].into());
+            let speeds = Speeds { row_bytes: 7.0, link_bytes_s: [((a, b), 1.0)].into(), ..measured }.levelled();
+            assert_eq!([speeds.row_s(a, b), speeds.row_s(b, a)], [seconds, 7.0], "{wire}");
+        }
     }
 }

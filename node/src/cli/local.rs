@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use coel_model::kernels::kv::KvPrecision;
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::block_on;
 use coel_model::text::sampling::SamplingParams;
@@ -339,11 +339,11 @@ pub struct Eval {
     /// The same model exact: with --text, also prints how far predictions are from its own. Held in memory whole; not with --memory.
     #[arg(long, value_name = "DIR", requires = "text", conflicts_with_all = ["reference", "qa"])]
     against: Option<PathBuf>,
-    /// The same model with its experts on another machine, and values that travel like this: `exact`, `high`, `balanced`, or `int4` to
-    /// `int8`. With --text, also prints how far predictions are from its own, and the bytes that a token takes.
+    /// The same model with its experts on another machine, and values that travel like this: `exact`, `high`, `balanced`, `bf16`, `int4` to
+    /// `int8`, or `auto` as on the slowest link. With --text, also prints how far predictions are from its own, and the bytes that a token takes.
     #[arg(long, value_name = "QUALITY", visible_alias = "wire")]
     #[arg(conflicts_with_all = ["reference", "against", "policies", "memory", "vram", "kv", "recall"])]
-    quality: Option<WirePrecision>,
+    quality: Option<WireMode>,
     /// With --quality: percent of each layer's experts that are not on the other machine.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, requires = "quality", value_parser = clap::value_parser!(u8).range(..100))]
     held: u8,
@@ -443,8 +443,8 @@ impl Eval {
     }
 
     /// The figures of a model whose experts are elsewhere.
-    fn at_quality(&self, whole: &LocalModel, wire: WirePrecision) -> Result<(), Failure> {
-        let (trunk, experts) = (self.local.trunk(), self.local.precision);
+    fn at_quality(&self, whole: &LocalModel, wire: WireMode) -> Result<(), Failure> {
+        let (trunk, experts, wire) = (self.local.trunk(), self.local.precision, wire.coarsest());
         let home = Loopback::open(&self.local.model, whole, LoopbackOptions { held: self.held, trunk, experts, wire })?;
         if let Some(file) = &self.measure.qa {
             return self.verdict(&home.model, &eval_qa(&home.model, file)?, None, "");

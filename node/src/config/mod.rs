@@ -11,7 +11,7 @@ use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
 use coel_model::kernels::kv::KvPrecision;
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use coel_model::system::memory_bytes;
 use coel_store::Bounds;
@@ -120,10 +120,14 @@ pub struct NodeArgs {
     #[arg(long, env = "COEL_GATE_BIAS", value_name = "NUMBER", value_delimiter = ',')]
     #[serde(deserialize_with = "one_or_more")]
     pub gate_bias: Vec<f32>,
-    /// How exactly values travel to other nodes and back: `exact`, `high` or `balanced`, or `int4` to `int8` for about so many bits each.
-    /// Fewer bytes, and other answers: see `coel eval --quality` [default: exact].
+    /// How exactly values travel to other nodes and back: `exact`, `bf16`, `int8` down to `int4`, a preset, or `auto` [default: exact].
+    ///
+    /// Fewer bytes give other answers. The preset `high` (int8) moves the bundled model's predictions by a KL divergence below 1e-4 nats,
+    /// `balanced` (int6) below 1e-3; `coel eval --wire` measures another model. `auto` rounds only where a link is slow, within 1e-3 nats or a
+    /// limit such as `auto:1e-4` or `auto:int8`. With `auto` and `bf16`, the same request may get different answers.
+    #[serde(alias = "wire")]
     #[arg(long, env = "COEL_QUALITY", value_name = "QUALITY", visible_alias = "wire")]
-    pub quality: Option<WirePrecision>,
+    pub quality: Option<WireMode>,
     /// Name of the node, for people [default: the host's name].
     #[arg(long, env = "COEL_NAME", value_name = "NAME")]
     pub name: Option<String>,
@@ -208,7 +212,7 @@ pub struct Config {
     /// holds for all others too.
     pub gate_bias: Vec<f32>,
     /// How exactly values travel to other nodes and back.
-    pub quality: WirePrecision,
+    pub quality: WireMode,
     /// Name of the node.
     pub name: String,
     /// Whether to look for peers on the LAN.

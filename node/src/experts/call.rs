@@ -24,13 +24,13 @@ use std::time::{Duration, Instant};
 use coel_gossip::Frame;
 use coel_model::nn::codec::RowFormat;
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::WirePrecision;
-use coel_model::nn::router::Route;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::nn::sums::ExpertSums;
 use coel_model::serve::expert_source::{ExpertOutputs, Share};
 use coel_store::{ExpertId, ModelId, NodeId, Precision};
 use rand::Rng;
 
+use super::auto::CallSize;
 use super::class::precisions;
 use super::dispatch::{Assignment, DispatchContext, Exclusions, LayerReplicas, MissingExperts, Pair, assign};
 use super::hosts::{Answered, HostTable};
@@ -156,9 +156,7 @@ fn named(failures: &[(NodeId, HostFailure)]) -> String {
 struct Attempt {
     assignment: Assignment,
     /// What was asked for, without the rows.
-    part: ExpertCall,
-    /// How its rows travel.
-    format: RowFormat,
+    asked: Call,
     /// Bytes of rows that were sent.
     bytes: usize,
     sent_at: Instant,
@@ -187,8 +185,8 @@ pub struct LayerCall {
     chances_left: u32,
     /// The pause that is running.
     chance: Option<ChanceId>,
-    /// Its rows were rounded, so that they take fewer bytes.
-    is_rounded: bool,
+    /// How exactly rows and sums travel.
+    wire: WireMode,
     /// Hosts that have the experts exactly, whatever the placement says.
     exact: BTreeSet<NodeId>,
     sums: ExpertSums,
@@ -208,7 +206,7 @@ impl LayerCall {
     pub fn new(model: ModelId, call: ExpertCall, replicas: LayerReplicas) -> Self {
         Self {
             sums: ExpertSums::new(call.steps.clone(), call.hidden),
-            is_rounded: false,
+            wire: WireMode::EXACT,
             exact: BTreeSet::new(),
             call,
             model,
@@ -228,10 +226,8 @@ impl LayerCall {
     }
 
     /// The same, not started yet, with rows and outputs that are rounded like this.
-    pub fn rounded(mut self, precision: WirePrecision) -> Self {
-        self.is_rounded = precision.round(&mut self.call);
-        self.sums = ExpertSums::new(self.call.steps.clone(), self.call.hidden);
-        self
+    pub fn rounded(self, wire: WireMode) -> Self {
+        Self { wire, ..self }
     }
 
     /// Takes what happened, and says what to do. `hosts` is shared by all calls of this home.
@@ -362,49 +358,51 @@ impl LayerCall {
         let (host, count) = (assignment.host, assignment.pairs.len());
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
-        let mut part = self.part(&assignment);
-        let (mut deadline, mut rows_ahead, mut bytes, mut format) = (Duration::ZERO, 0, 0, RowFormat::F32);
-        if host == self.replicas.home {
-            let rows = std::mem::take(&mut part.rows);
-            turn.effects.push(CallEffect::Compute { attempt, experts: ExpertCall { rows, ..part.clone() } });
+        let is_here = host == self.replicas.home;
+        let is_sliced = !is_here && self.has_sliced(&assignment) && !turn.hosts.wants_rows(host, turn.now);
+        let rows = assignment.rows();
+        let precision = match self.wire {
+            WireMode::Fixed(precision) => precision,
+            WireMode::Auto(_) if is_here => WirePrecision::Exact,
+            WireMode::Auto(coarsest) => {
+                let size = CallSize { values: rows.len() * self.call.hidden, pairs: count, is_sliced };
+                turn.hosts.times(host).choose(coarsest, size)
+            }
+        };
+        let experts = self.part(&assignment, &rows, precision);
+        let (format, sums) = precision.formats(&experts.rows, experts.hidden, is_sliced);
+        let mut asked = Call { model: model_tag(self.model), format, sums, experts };
+        let (mut deadline, mut rows_ahead, mut bytes) = (Duration::ZERO, 0, 0);
+        if is_here {
+            let rows = std::mem::take(&mut asked.experts.rows);
+            turn.effects.push(CallEffect::Compute { attempt, experts: ExpertCall { rows, ..asked.experts.clone() } });
         } else {
             deadline = turn.hosts.deadline(host, self.replicas.round_trip(host), count, self.has_spares(&assignment));
             rows_ahead = turn.hosts.rows_in_flight(host);
             turn.hosts.sent(host, count);
             self.contacted.insert(host);
-            let is_sliced = self.has_sliced(&assignment) && !turn.hosts.wants_rows(host, turn.now);
-            if self.is_rounded {
-                format = RowFormat::for_rounded(&part.rows);
-            } else if is_sliced {
-                format = RowFormat::for_sliced(&part.rows, part.hidden);
-            }
-            let model = model_tag(self.model);
-            let call = Call { model, epoch: self.replicas.epoch, format, experts: part };
-            let frame = encode_call(&call);
-            part = ExpertCall { rows: Vec::new(), ..call.experts };
+            let frame = encode_call(&asked);
+            asked.experts.rows = Vec::new();
             bytes = frame.payload.len();
             turn.effects.push(CallEffect::Send { attempt, host, frame, deadline });
         }
         let sent_at = turn.now;
-        self.attempts.insert(attempt, Attempt { assignment, part, format, bytes, sent_at, deadline, rows_ahead });
+        self.attempts.insert(attempt, Attempt { assignment, asked, bytes, sent_at, deadline, rows_ahead });
     }
 
-    /// The rows of an assignment, and of each the experts that are asked of its host.
-    fn part(&self, assignment: &Assignment) -> ExpertCall {
+    /// The `rows` of an assignment, rounded, and of each the experts that are asked of its host.
+    fn part(&self, assignment: &Assignment, rows: &[u16], precision: WirePrecision) -> ExpertCall {
         let ExpertCall { layer, hidden, .. } = self.call;
-        let mut experts = BTreeMap::<u16, Vec<u16>>::new();
-        assignment.pairs.iter().for_each(|pair| experts.entry(pair.row).or_default().push(pair.expert));
-        let chosen = |(row, experts): (&u16, &Vec<u16>)| -> Vec<Route> {
-            let routes = self.call.routes[usize::from(*row)].iter();
-            routes.filter(|route| experts.contains(&route.expert)).copied().collect()
-        };
-        ExpertCall {
-            layer,
-            hidden,
-            rows: experts.keys().flat_map(|row| self.call.row((*row).into())).copied().collect(),
-            routes: experts.iter().map(chosen).collect(),
-            steps: experts.keys().map(|row| self.call.steps[usize::from(*row)]).collect(),
+        let (routes, steps) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
+        let mut part = ExpertCall { layer, hidden, rows: Vec::with_capacity(rows.len() * hidden), routes, steps };
+        for (index, &row) in rows.iter().enumerate() {
+            let (routes, mut step) = (&self.call.routes[usize::from(row)], self.call.steps[usize::from(row)]);
+            part.rows.extend_from_slice(self.call.row(row.into()));
+            precision.round(&mut part.rows[index * hidden..], routes, &mut step);
+            part.routes.push(routes.iter().filter(|route| assignment.has(row, route.expert)).copied().collect());
+            part.steps.push(step);
         }
+        part
     }
 
     /// Whether the host has sliced all experts that it is asked for.
@@ -442,25 +440,27 @@ impl LayerCall {
     }
 
     fn on_reply(&mut self, attempt: Attempt, frame: &Frame, turn: &mut Turn<'_, impl Rng>) {
-        let Attempt { assignment, part, format, bytes, sent_at, rows_ahead, .. } = attempt;
+        let Attempt { assignment, asked, bytes, sent_at, rows_ahead, .. } = attempt;
         let host = assignment.host;
-        let (header, sums) = match decode_reply(frame, &part) {
+        let (header, sums) = match decode_reply(frame, &asked) {
             Ok(reply) => reply,
             Err(error) => return self.on_failure(assignment, error.into(), turn),
         };
         match header {
             ReplyHeader::Done { class, took_us } => {
                 let took = turn.now.saturating_duration_since(sent_at);
-                let (rows, pairs) = (part.steps.len(), assignment.pairs.len());
+                let (rows, pairs) = (asked.experts.steps.len(), assignment.pairs.len());
                 let bytes = bytes + frame.payload.len();
                 let round_trip = self.replicas.round_trip(host);
-                let known = Duration::from_micros(took_us.into()).saturating_add(round_trip.unwrap_or_default());
+                let at_host = Duration::from_micros(took_us.into());
+                turn.hosts.times(host).note(pairs, bytes, took, at_host);
+                let known = at_host.saturating_add(round_trip.unwrap_or_default());
                 turn.hosts.answered(host, Answered { rows: pairs, rows_ahead, took, round_trip });
                 turn.hosts.travelled(host, rows, bytes, took.saturating_sub(known), turn.now);
                 let class = turn.hosts.intern_class(host, &class);
                 self.accept(&assignment, &sums.unwrap_or_default(), Some(class.as_ref().into()));
             }
-            ReplyHeader::RowsWanted if format == RowFormat::Quantized => {
+            ReplyHeader::RowsWanted if asked.format == RowFormat::Quantized => {
                 self.exact.insert(host);
                 turn.hosts.wanted_rows(host, turn.now);
                 self.place(assignment.pairs, turn);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use coel_gossip::{Frame, Handle, PeerId, RequestError};
 use coel_model::nn::codec::RowFormat;
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_store::NodeId;
@@ -38,7 +38,7 @@ pub struct CallerHandles {
     /// Counts failed calls.
     pub metrics: Arc<Metrics>,
     /// How exactly rows and their sums travel.
-    pub precision: WirePrecision,
+    pub wire: WireMode,
 }
 
 /// A home's way to experts of other nodes.
@@ -120,7 +120,7 @@ async fn drive(
     let layer = call.layer;
     let experts = call.routes.iter().flatten().map(|route| route.expert).collect();
     let mut mesh = ReplicaWatch::new(&handles.view, loaded, layer, experts);
-    let call = LayerCall::new(model.meta.id, call, mesh.replicas_to_ask(arrangement)).rounded(handles.precision);
+    let call = LayerCall::new(model.meta.id, call, mesh.replicas_to_ask(arrangement)).rounded(handles.wire);
     let mut running = Running { call, hosts };
     let mut pending = FuturesUnordered::<BoxFuture<'static, CallInput>>::new();
     let mut input = CallInput::Start;

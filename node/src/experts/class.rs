@@ -15,6 +15,22 @@ pub const CLASS_BYTES_MAX: usize = 384;
 /// Joins the classes of two devices that shared a call.
 pub const AND: &str = " and ";
 
+/// A class of one of these devices at one of these sets of precisions travels as a number. Both lists are part of the protocol.
+const DEVICES: [&str; 4] = ["cpu-avx2", "cpu-avx512", "cpu-portable", "cuda"];
+const PRECISIONS: [&str; 7] = ["exact", "q4", "q8", "q4+q8", "q4+exact", "q8+exact", "q4+q8+exact"];
+
+/// The number of a common class.
+pub fn number(class: &str) -> Option<usize> {
+    let (device, precisions) = class.split_once('/')?;
+    let device = DEVICES.iter().position(|known| *known == device)?;
+    Some(device * PRECISIONS.len() + PRECISIONS.iter().position(|known| *known == precisions)?)
+}
+
+/// The class that has this [`number`].
+pub fn numbered(number: usize) -> Option<String> {
+    Some([*DEVICES.get(number / PRECISIONS.len())?, PRECISIONS[number % PRECISIONS.len()]].join("/"))
+}
+
 /// Whether `text` is printable ASCII of at most `bytes_max` bytes.
 fn is_printable(text: &str, bytes_max: usize) -> bool {
     text.len() <= bytes_max && text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
@@ -85,5 +101,13 @@ mod tests {
         for unknown in ["", "cpu", "cpu/", "cpu/q5", "unlisted"] {
             assert_eq!(precisions(unknown), BTreeSet::new(), "{unknown:?}");
         }
+    }
+
+    #[test]
+    fn common_classes_have_numbers() {
+        let classes: Vec<_> = (0..).map_while(numbered).collect();
+        assert_eq!(classes.len(), DEVICES.len() * PRECISIONS.len());
+        assert!(classes.iter().enumerate().all(|(index, class)| check(class) && number(class) == Some(index)));
+        assert_eq!(number("cuda/exact and cpu-avx2/q4"), None);
     }
 }

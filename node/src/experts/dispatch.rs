@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::{Epoch, ExpertId, NodeId, Precision, State};
+use coel_store::{ExpertId, NodeId, Precision, State};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -46,8 +46,6 @@ pub struct LayerReplicas {
     pub home: NodeId,
     /// The decoder layer.
     pub layer: u16,
-    /// The placement that this comes from.
-    pub epoch: Epoch,
     /// By expert index, the nodes with a ready replica, reachable or not. The home is among them if it holds the expert.
     pub holders: BTreeMap<u16, BTreeMap<NodeId, Precision>>,
     /// By expert index, the nodes that are to have a replica by the placement and have none ready.
@@ -76,7 +74,7 @@ impl LayerReplicas {
             loading.insert(index, placed().map(|(&node, _)| node).filter(|node| !ready.contains_key(node)).collect());
             holders.insert(index, ready);
         }
-        Self { home, layer, epoch: state.epoch(), holders, loading, live }
+        Self { home, layer, holders, loading, live }
     }
 
     /// Whether the node could be asked now.
@@ -143,7 +141,15 @@ pub struct Assignment {
 impl Assignment {
     /// Rows that the host needs, ascending, each once.
     pub fn rows(&self) -> Vec<u16> {
-        self.pairs.iter().map(|pair| pair.row).collect::<BTreeSet<_>>().into_iter().collect()
+        let mut rows: Vec<_> = self.pairs.iter().map(|pair| pair.row).collect();
+        rows.sort_unstable();
+        rows.dedup();
+        rows
+    }
+
+    /// Whether the host is to compute this expert for this row.
+    pub fn has(&self, row: u16, expert: u16) -> bool {
+        self.pairs.binary_search_by_key(&(expert, row), |pair| (pair.expert, pair.row)).is_ok()
     }
 }
 
@@ -298,7 +304,7 @@ fn soonest(nodes: &[NodeId], estimate: impl Fn(&NodeId) -> f64, rng: &mut impl R
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{ModelId, Placement, Replica};
+    use coel_store::{Epoch, ModelId, Placement, Replica};
     use proptest::prelude::*;
     use rand::SeedableRng;
     use rand::rngs::SmallRng;

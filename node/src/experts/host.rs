@@ -62,14 +62,14 @@ async fn answer(peer: PeerId, mut stream: FrameStream, handles: &HostHandles) ->
 
 async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
     let since = Instant::now();
-    let Call { model, epoch, format, experts: call } = match decode_call(frame) {
+    let Call { model, format, sums: sum_format, experts: call } = match decode_call(frame) {
         Ok(call) => call,
         Err(error) => {
             debug!(%peer, %error, "a malformed expert call");
             return encode_reply(&ReplyHeader::Refused(error.to_string()));
         }
     };
-    let span = debug_span!("experts", %peer, %epoch, layer = call.layer);
+    let span = debug_span!("experts", %peer, layer = call.layer);
     let asked: BTreeSet<_> =
         call.routes.iter().flatten().map(|route| ExpertId { layer: call.layer, index: route.expert }).collect();
     let Some(serving) = handles.loaded.model().filter(|loaded| model_tag(loaded.meta.id) == model) else {
@@ -93,7 +93,7 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
             handles.metrics.rows_served.inc_by(served);
             span.in_scope(|| debug!(served, "computed"));
             let took_us = u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX);
-            encode_done(class, took_us, &sums)
+            encode_done(&class, took_us, &sums, sum_format)
         }
         Err(EngineError::RowsWanted(_)) => encode_reply(&ReplyHeader::RowsWanted),
         Err(EngineError::NotHeld(expert)) => encode_reply(&ReplyHeader::NotHeld(vec![ids::to_store(expert)])),

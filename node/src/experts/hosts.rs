@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::NodeId;
 
+use super::auto::CallTimes;
 use super::class;
 use super::way::Way;
 use crate::placement::WayReport;
@@ -53,6 +54,7 @@ struct HostRecord {
     failed_at: Option<Instant>,
     wanted_rows_at: Option<Instant>,
     way: Way,
+    times: CallTimes,
     answered_at: Option<Instant>,
     /// It has not answered for a while, so its pace may have changed.
     is_old: bool,
@@ -117,6 +119,11 @@ impl HostTable {
         let host = self.0.entry(node).or_default();
         host.way.note(rows, bytes, took.as_secs_f64(), now);
         (host.answered_at, host.is_old) = (Some(now), false);
+    }
+
+    /// What calls to the host took, by their size.
+    pub fn times(&mut self, node: NodeId) -> &mut CallTimes {
+        &mut self.0.entry(node).or_default().times
     }
 
     /// Counts hosts that have not answered for a while as if they were never measured: one that was slow then is tried again.

@@ -10,7 +10,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use coel_gossip::Frame;
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::serve::engine::{Engine, EngineOptions, block_on};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_model::tools::local::{LocalError, LocalModel};
@@ -101,7 +101,7 @@ fn serve(request: ExpertRequest, host: &Engine, options: LoopbackOptions, counte
         live: [(HOST, None)].into(),
         ..LayerReplicas::default()
     };
-    let mut call = LayerCall::new(ModelId([0; 32]), call, replicas).rounded(options.wire);
+    let mut call = LayerCall::new(ModelId([0; 32]), call, replicas).rounded(WireMode::Fixed(options.wire));
     let (mut hosts, mut input) = (HostTable::default(), CallInput::Start);
     loop {
         let effects = call.handle(input, &mut hosts, Instant::now(), &mut rand::rng());
@@ -130,7 +130,7 @@ fn compute(host: &Engine, frame: &Frame) -> Frame {
         Err(error) => return refused(error.to_string()),
     };
     match block_on(host.sum_experts(call.experts, call.format)) {
-        Ok(summed) => encode_done("cpu-avx512/exact".into(), 0, &summed.sums),
+        Ok(summed) => encode_done("cpu-avx512/exact", 0, &summed.sums, call.sums),
         Err(error) => refused(error.to_string()),
     }
 }

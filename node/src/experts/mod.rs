@@ -8,6 +8,8 @@
 //! | [`dispatch`] | assigns (row, expert) pairs to hosts; pure |
 //! | [`hosts`] | what a home has measured of its hosts: speed, queued rows, recent failures; pure |
 //! | [`way`] | what calls cost besides the computing; pure |
+//! | [`auto`] | which precision a call travels at, by its predicted time; pure |
+//! | `buffers` | the memory of outgoing frames |
 //! | [`wire`] | calls and replies as frames; pure |
 //! | [`class`] | kernel classes as text, and the bounds on it; pure |
 //! | [`caller`] | the home's driver: sends, waits, and feeds the state machine |
@@ -23,6 +25,8 @@
 //! - a host computes only experts that it holds, from bytes that it has checked;
 //! - a call ends exactly once: with every output, or with an error that names the missing experts and the nodes that should have them.
 
+pub mod auto;
+mod buffers;
 pub mod call;
 pub mod caller;
 pub mod class;

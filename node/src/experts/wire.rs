@@ -1,29 +1,36 @@
 //! Expert calls as frames: a small CBOR header, and rows as bytes. Tensors are never CBOR.
 //!
 //! A call carries each row once, for all experts that the host has for it, with their weights; the reply is one sum for each row.
-//! Nothing is lost on the way: [`codec`](coel_model::nn::codec) says how they travel. What may be rounded was
-//! [rounded before](coel_model::nn::rounding).
+//! [`codec`](coel_model::nn::codec) says how they travel, and [`rounding`](coel_model::nn::rounding) what they may lose. Encoding allocates
+//! nothing, and decoding only what it returns.
 //!
 //! The invariant: a peer's bytes never panic this node, and what is decoded from them is bounded by sizes that were checked
 //! first. Text that may be kept (a class, a refusal) is short and printable. This module does not know who computes what.
 
+use bytes::{Buf, BufMut, BytesMut};
 use coel_gossip::{Frame, Protocol};
-use coel_model::nn::codec::{RowFormat, decode_sums, encode_sums};
+use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::{ExpertSums, SumStep};
-use coel_store::{Epoch, ExpertId, ModelId, cbor};
+use coel_store::{ExpertId, ModelId, cbor};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::class;
+use super::{buffers, class};
 use crate::mesh::admission::formats::EXPERT_PROTOCOL;
 
 /// Largest frame: [`ROW_BYTES_MAX`] of rows and the longest header.
 pub const PROTOCOL: Protocol = Protocol::new(EXPERT_PROTOCOL, (ROW_BYTES_MAX + HEADER_BYTES_MAX + 64) as u32);
 /// Payload of one call or reply, in bytes. The home cuts a prompt so that both fit.
 pub const ROW_BYTES_MAX: usize = 16 << 20;
-/// A header lists at most every (row, expert) pair of a call.
+/// The longest header lists experts that are not held.
 pub const HEADER_BYTES_MAX: usize = 60 << 10;
+/// Most (row, expert) pairs of a call.
+const PAIRS_MAX: usize = 20 << 10;
+/// Bytes of a row's step and of the number of its routes; bytes of a route's expert and weight.
+const ROW_PREFIX_BYTES: usize = 3;
+const ROUTE_BYTES: usize = 6;
 /// What is kept of a refusal's reason, in bytes.
 const REASON_BYTES_MAX: usize = 256;
 /// Most bytes that one value of a sum takes, with its part of what stands before a block.
@@ -33,18 +40,22 @@ const SUM_BYTES_MAX: usize = 9;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
     /// Tells models apart: see [`model_tag`].
-    pub model: u64,
-    /// The placement that the home goes by. It serves the host's log only: an expert's weights never change within a model.
-    pub epoch: Epoch,
+    pub model: u32,
     /// How the rows travel. [`RowFormat::Quantized`] is for hosts that have sliced experts only.
     pub format: RowFormat,
+    /// How their sums are to come back.
+    pub sums: SumFormat,
     /// The rows of a layer, with the experts that the host is to compute for each.
     pub experts: ExpertCall,
 }
 
-/// A call without its rows and weights. A CBOR array: names would take more bytes than everything else.
+/// Model, layer, formats and number of rows. A CBOR array: names would take more bytes than everything else.
 #[derive(Serialize, Deserialize)]
-struct CallHeader(u64, Epoch, u16, RowFormat, Vec<Vec<u16>>);
+struct CallHeader(u32, u16, RowFormat, SumFormat, u16);
+
+/// [`ReplyHeader::Done`] in short, where its class has a [number](class::number).
+#[derive(Serialize, Deserialize)]
+struct ShortDone(usize, u32);
 
 /// What a host answers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -82,23 +93,30 @@ pub enum WireError {
 }
 
 /// Enough of a model's id to tell it from the others of a mesh.
-pub fn model_tag(model: ModelId) -> u64 {
-    u64::from_le_bytes(*model.0.first_chunk().expect("an id has 32 bytes"))
+pub fn model_tag(model: ModelId) -> u32 {
+    u32::from_le_bytes(*model.0.first_chunk().expect("an id has 32 bytes"))
 }
 
-fn frame(header: &impl Serialize, payload: Vec<u8>) -> Frame {
-    Frame { header: cbor::to_vec(header).expect("headers are plain data").into(), payload: payload.into() }
+fn header<T: DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
+    cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| WireError::Header(error.to_string()))
 }
 
-/// A call as a frame: of each row the step of its sum, of each pair its weight, then the rows.
+/// A call as a frame: of each row the step of its sum and its routes, then the rows.
 pub fn encode_call(call: &Call) -> Frame {
-    let Call { model, epoch, format, experts: ExpertCall { layer, hidden, rows, routes, steps } } = call;
-    let experts = routes.iter().map(|routes| routes.iter().map(|route| route.expert).collect()).collect();
-    let weights = routes.iter().flatten().flat_map(|route| route.weight.to_le_bytes());
-    let mut payload = Vec::with_capacity(steps.len() + rows.len() * 4 + 64);
-    payload.extend(steps.iter().map(|step| step.exponent() as u8).chain(weights));
-    format.encode(rows, *hidden, &mut payload);
-    frame(&CallHeader(*model, *epoch, *layer, *format, experts), payload)
+    let Call { model, format, sums, experts: ExpertCall { layer, hidden, rows, routes, steps } } = call;
+    let header = CallHeader(*model, *layer, *format, *sums, routes.len() as u16);
+    let bytes = routes.len() * ROW_PREFIX_BYTES + call.experts.slots() * ROUTE_BYTES + rows.len() * 4;
+    buffers::frame(&header, bytes, |payload| {
+        for (step, routes) in steps.iter().zip(routes) {
+            payload.put_i8(step.exponent());
+            payload.put_u16_le(routes.len() as u16);
+            for route in routes {
+                payload.put_u16_le(route.expert);
+                payload.put_f32_le(route.weight);
+            }
+        }
+        format.encode(rows, *hidden, payload);
+    })
 }
 
 /// A frame as a call, checked: the payload has what the header announces, and the reply will fit into a frame.
@@ -106,40 +124,49 @@ pub fn encode_call(call: &Call) -> Frame {
 /// # Errors
 /// [`WireError`]; then nothing of the frame was used.
 pub fn decode_call(frame: &Frame) -> Result<Call, WireError> {
-    let header = cbor::from_slice(&frame.header, HEADER_BYTES_MAX);
-    let CallHeader(model, epoch, layer, format, experts) =
-        header.map_err(|error| WireError::Header(error.to_string()))?;
-    let (count, pairs) = (experts.len(), experts.iter().map(Vec::len).sum::<usize>());
-    if pairs == 0 || experts.iter().any(|experts| !experts.is_sorted_by(|a, b| a < b)) {
+    let CallHeader(model, layer, format, sums, count) = header(frame)?;
+    let payload = || WireError::Payload { bytes: frame.payload.len() };
+    let (count, mut rest, mut pairs) = (usize::from(count), &frame.payload[..], 0);
+    if rest.len() < count * ROW_PREFIX_BYTES {
+        return Err(payload());
+    }
+    let (mut steps, mut routes) = (Vec::with_capacity(count), Vec::<Vec<Route>>::with_capacity(count));
+    for _ in 0..count {
+        let mut prefix = rest.split_off(..ROW_PREFIX_BYTES).ok_or_else(payload)?;
+        let (exponent, of_row) = (prefix.get_i8(), usize::from(prefix.get_u16_le()));
+        let listed = rest.split_off(..of_row * ROUTE_BYTES).ok_or_else(payload)?;
+        pairs += of_row;
+        if pairs > PAIRS_MAX {
+            return Err(WireError::Invalid("the call asks for too many outputs"));
+        }
+        let route = |mut bytes: &[u8]| Route { expert: bytes.get_u16_le(), weight: bytes.get_f32_le() };
+        routes.push(listed.chunks_exact(ROUTE_BYTES).map(route).collect());
+        steps.push(SumStep::from_exponent(exponent).ok_or(WireError::Invalid("a step that no row has"))?);
+    }
+    if pairs == 0 || routes.iter().any(|routes| !routes.is_sorted_by(|a, b| a.expert < b.expert)) {
         return Err(WireError::Invalid("the call has no work, or names an expert twice for a row"));
     }
-    let payload = || WireError::Payload { bytes: frame.payload.len() };
-    let (steps, rest) = frame.payload.split_at_checked(count).ok_or_else(payload)?;
-    let (weights, rows) = rest.split_at_checked(pairs * 4).ok_or_else(payload)?;
-    let hidden = format.width(rows, count).ok_or_else(payload)?;
+    let hidden = format.width(rest, count).ok_or_else(payload)?;
     if count.checked_mul(hidden * SUM_BYTES_MAX).is_none_or(|bytes| bytes > ROW_BYTES_MAX) {
         return Err(WireError::Invalid("the call has more rows than one reply can carry"));
     }
-    let steps = steps.iter().map(|exponent| SumStep::from_exponent(*exponent as i8)).collect::<Option<_>>();
-    let steps = steps.ok_or(WireError::Invalid("a step that no row has"))?;
-    let mut weights = weights.as_chunks().0.iter().map(|weight| f32::from_le_bytes(*weight));
-    let mut route = |expert| Route { expert, weight: weights.next().unwrap_or_default() };
-    let routes = experts.into_iter().map(|experts| experts.into_iter().map(&mut route).collect()).collect();
-    let rows = format.decode(rows, count, hidden).ok_or_else(payload)?;
-    let experts = ExpertCall { layer, hidden, rows, routes, steps };
-    Ok(Call { model, epoch, format, experts })
+    let rows = format.decode(rest, count, hidden).ok_or_else(payload)?;
+    Ok(Call { model, format, sums, experts: ExpertCall { layer, hidden, rows, routes, steps } })
 }
 
 /// The reply to a call that was computed.
-pub fn encode_done(class: String, took_us: u32, sums: &ExpertSums) -> Frame {
-    let mut payload = Vec::with_capacity(sums.multiples().len() * 4);
-    sums.multiples().chunks_exact(sums.width()).for_each(|sums| encode_sums(sums, &mut payload));
-    frame(&ReplyHeader::Done { class, took_us }, payload)
+pub fn encode_done(class: &str, took_us: u32, sums: &ExpertSums, format: SumFormat) -> Frame {
+    let bytes = sums.multiples().len() * 4;
+    let write = |payload: &mut BytesMut| format.encode(sums.multiples(), sums.width(), payload);
+    match class::number(class) {
+        Some(number) => buffers::frame(&ShortDone(number, took_us), bytes, write),
+        None => buffers::frame(&ReplyHeader::Done { class: class.into(), took_us }, bytes, write),
+    }
 }
 
 /// A reply that brings no sums.
 pub fn encode_reply(header: &ReplyHeader) -> Frame {
-    frame(header, Vec::new())
+    buffers::frame(header, 0, |_| ())
 }
 
 /// A frame as a reply to `call`, checked; the sums come with [`ReplyHeader::Done`]. A refusal's reason is cut to what may be kept.
@@ -147,19 +174,22 @@ pub fn encode_reply(header: &ReplyHeader) -> Frame {
 /// # Errors
 /// [`WireError`]: among others where the sums are more or fewer than were asked for, where the class is long or not printable,
 /// and where more experts are not held than were asked for.
-pub fn decode_reply(frame: &Frame, call: &ExpertCall) -> Result<(ReplyHeader, Option<ExpertSums>), WireError> {
-    let mut header: ReplyHeader =
-        cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| WireError::Header(error.to_string()))?;
+pub fn decode_reply(frame: &Frame, call: &Call) -> Result<(ReplyHeader, Option<ExpertSums>), WireError> {
+    let Call { sums: format, experts: call, .. } = call;
     let payload = || WireError::Payload { bytes: frame.payload.len() };
+    let mut header = match header(frame) {
+        Ok(ShortDone(number, took_us)) => {
+            let class = class::numbered(number).ok_or(WireError::Invalid("no kernel class has this number"))?;
+            ReplyHeader::Done { class, took_us }
+        }
+        Err(_) => header(frame)?,
+    };
     match &mut header {
         ReplyHeader::Done { class, .. } => {
             if !class::check(class) {
                 return Err(WireError::Invalid("the kernel class is too long, not printable, or names no precision"));
             }
-            let mut multiples = Vec::with_capacity(call.steps.len() * call.hidden);
-            let mut rest = &frame.payload[..];
-            let rows = call.steps.iter().try_for_each(|_| decode_sums(&mut rest, call.hidden, &mut multiples));
-            rows.filter(|()| rest.is_empty()).ok_or_else(payload)?;
+            let multiples = format.decode(&frame.payload, call.steps.len(), call.hidden).ok_or_else(payload)?;
             let sums = ExpertSums::from_multiples(call.steps.clone(), call.hidden, multiples, call.slots());
             return Ok((header, sums));
         }
@@ -175,8 +205,8 @@ pub fn decode_reply(frame: &Frame, call: &ExpertCall) -> Result<(ReplyHeader, Op
 /// Most rows of a prompt that may go through the decoder at once, so that the calls and replies of one layer fit their frames.
 pub fn rows_max(hidden_size: usize, experts_per_token: usize) -> usize {
     let pairs = experts_per_token.max(1);
-    let bytes = hidden_size.max(1) * SUM_BYTES_MAX + pairs * 4 + 1;
-    (ROW_BYTES_MAX / bytes).min(HEADER_BYTES_MAX / (3 * pairs + 3)).clamp(1, 256)
+    let bytes = hidden_size.max(1) * SUM_BYTES_MAX + pairs * ROUTE_BYTES + ROW_PREFIX_BYTES;
+    (ROW_BYTES_MAX / bytes).min(PAIRS_MAX / pairs).clamp(1, 256)
 }
 
 #[cfg(test)]
@@ -194,12 +224,12 @@ mod tests {
         let route = |expert| Route { expert, weight: f32::from(expert) / 60.0 };
         let routes = vec![vec![route(3), route(9)], vec![], vec![route(3)]];
         let steps = rows.chunks(hidden).map(SumStep::below).collect();
-        Call { model: 4, epoch: Epoch(7), format, experts: ExpertCall { layer: 5, hidden, rows, routes, steps } }
+        Call { model: 4, format, sums: SumFormat::Whole, experts: ExpertCall { layer: 5, hidden, rows, routes, steps } }
     }
 
-    fn done(call: &ExpertCall) -> (ExpertSums, Frame) {
+    fn done(Call { experts: call, sums: format, .. }: &Call) -> (ExpertSums, Frame) {
         let sums = call.sums(&vec![0.25; call.slots() * call.hidden]);
-        let frame = encode_done(CLASS.into(), 70, &sums);
+        let frame = encode_done(CLASS, 70, &sums, *format);
         (sums, frame)
     }
 
@@ -217,8 +247,8 @@ mod tests {
         call.experts.routes.truncate(1);
         call.experts.steps.truncate(1);
         let frame = encode_call(&call);
-        assert_eq!(frame.payload.len(), 2048 / 32 * 36 + 1 + 2 * 4);
-        assert!(frame.header.len() <= 24, "{} bytes", frame.header.len());
+        assert_eq!(frame.payload.len(), 2048 / 32 * 36 + 3 + 2 * 6);
+        assert!(frame.header.len() <= 10, "{} bytes", frame.header.len());
         assert_eq!(decode_call(&frame), Ok(call));
     }
 
@@ -238,13 +268,14 @@ mod tests {
 
     #[test]
     fn a_reply_brings_exactly_the_sums_asked_for() {
-        let call = call(RowFormat::F32).experts;
+        let call = call(RowFormat::F32);
         let (sums, frame) = done(&call);
         let header = ReplyHeader::Done { class: CLASS.into(), took_us: 70 };
         assert_eq!(decode_reply(&frame, &call), Ok((header, Some(sums))));
-        let fewer = ExpertCall { steps: call.steps[..2].to_vec(), ..call.clone() };
+        let (mut fewer, mut more) = (call.clone(), call.clone());
+        fewer.experts.steps.pop();
         assert!(matches!(decode_reply(&frame, &fewer), Err(WireError::Payload { .. })));
-        let more = ExpertCall { hidden: 512, ..call.clone() };
+        more.experts.hidden = 512;
         assert!(decode_reply(&frame, &more).is_err());
         let missing = ReplyHeader::NotHeld(vec![ExpertId { layer: 5, index: 3 }]);
         assert_eq!(decode_reply(&encode_reply(&missing), &call), Ok((missing, None)));
@@ -264,16 +295,19 @@ mod tests {
             let frame = encode_call(&Call { experts, ..call(RowFormat::F32) });
             assert!(frame.header.len() <= HEADER_BYTES_MAX && frame.payload.len() <= ROW_BYTES_MAX, "{hidden} {k}");
             let wide = ExpertSums::from_multiples(vec![SumStep::default(); rows], hidden, vec![1e12; rows * hidden], 1);
-            assert!(encode_done(CLASS.into(), 1, &wide.unwrap()).payload.len() <= ROW_BYTES_MAX, "{hidden} {k}");
+            assert!(
+                encode_done(CLASS, 1, &wide.unwrap(), SumFormat::Whole).payload.len() <= ROW_BYTES_MAX,
+                "{hidden} {k}"
+            );
             assert!(decode_call(&frame).is_ok(), "{hidden} {k}");
         }
     }
 
     #[test]
     fn what_may_be_kept_of_a_reply_is_bounded() {
-        let call = call(RowFormat::F32).experts;
-        let class = |class: String| decode_reply(&encode_done(class, 0, &done(&call).0), &call);
-        assert!(class("cpu-avx2/q4+q8".into()).is_ok());
+        let call = call(RowFormat::F32);
+        let class = |class: String| decode_reply(&encode_done(&class, 0, &done(&call).0, call.sums), &call);
+        assert!(class("cpu-avx2/q4+q8".into()).is_ok() && class("vulkan Some GPU/q4".into()).is_ok());
         let long = |bytes| format!("{}/exact", "x".repeat(bytes));
         for bad in
             [String::new(), long(class::CLASS_BYTES_MAX), long(60_000), "cpu\nfake log/exact".into(), "cpu".into()]
@@ -357,9 +391,8 @@ mod tests {
         Frame::new(header, payload)
     }
 
-    /// Mostly the header is changed: the payload has no structure but its length.
     fn mutations() -> impl Strategy<Value = Vec<(bool, Mutation)>> {
-        proptest::collection::vec((proptest::bool::weighted(0.8), mutation()), 1..4)
+        proptest::collection::vec((any::<bool>(), mutation()), 1..4)
     }
 
     /// What a decoded call promises to those that compute it.
@@ -369,7 +402,7 @@ mod tests {
         prop_assert!(experts.hidden > 0 && rows > 0 && experts.slots() > 0);
         prop_assert_eq!((experts.routes.len(), experts.rows.len()), (rows, rows * experts.hidden));
         prop_assert!(experts.rows.len() * SUM_BYTES_MAX <= ROW_BYTES_MAX);
-        prop_assert!(experts.slots() <= frame.header.len(), "every expert takes a byte of the header");
+        prop_assert!(experts.slots() <= PAIRS_MAX.min(frame.payload.len() / ROUTE_BYTES));
         Ok(())
     }
 
@@ -377,14 +410,15 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1024))]
 
         #[test]
-        fn a_mutated_call_is_refused_or_still_a_valid_call(format in 0u8..3, mutations in mutations()) {
+        fn a_mutated_call_is_refused_or_still_a_valid_call(format in 0u8..4, mutations in mutations()) {
             let format = RowFormat::try_from(format).unwrap();
             check_call(&mutated(&encode_call(&call(format)), &mutations))?;
         }
 
         #[test]
         fn a_mutated_reply_is_refused_or_still_a_valid_reply(kind in 0..4usize, mutations in mutations()) {
-            let call = call(RowFormat::F32).experts;
+            let sums = if kind == 3 { SumFormat::Bf16 } else { SumFormat::Whole };
+            let call = Call { sums, ..call(RowFormat::F32) };
             let frame = match kind {
                 0 => encode_reply(&ReplyHeader::Refused("rows of another model".into())),
                 1 => encode_reply(&ReplyHeader::NotHeld(vec![ExpertId { layer: 5, index: 3 }])),
@@ -394,7 +428,7 @@ mod tests {
             match (header, sums) {
                 (ReplyHeader::Done { class, .. }, Some(sums)) => {
                     prop_assert!(class::check(&class));
-                    prop_assert_eq!((sums.rows(), sums.width(), sums.added()), (3, call.hidden, 3));
+                    prop_assert_eq!((sums.rows(), sums.width(), sums.added()), (3, call.experts.hidden, 3));
                 }
                 (ReplyHeader::NotHeld(experts), None) => prop_assert!((1..=3).contains(&experts.len())),
                 (ReplyHeader::Refused(reason), None) => prop_assert!(reason.len() <= REASON_BYTES_MAX),
@@ -410,7 +444,7 @@ mod tests {
         ) {
             let frame = Frame { header: header.into(), payload: payload.into() };
             check_call(&frame)?;
-            let _ = decode_reply(&frame, &call(RowFormat::F32).experts);
+            let _ = decode_reply(&frame, &call(RowFormat::F32));
         }
     }
 }

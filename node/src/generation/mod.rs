@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coel_model::nn::batch::Want;
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_model::nn::router::Route;
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -87,7 +87,7 @@ pub struct GeneratorHandles {
     /// Routers prefer experts that this node holds.
     pub gate_biased: bool,
     /// How exactly rows travel to other nodes, and their sums back.
-    pub quality: WirePrecision,
+    pub quality: WireMode,
     /// KV cache that was configured, in tokens.
     pub kv_tokens: usize,
     /// Memory for models that was configured, in bytes.

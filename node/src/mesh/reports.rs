@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_gossip::{Incoming, Protocol};
+use coel_model::nn::rounding::WireMode;
 use coel_store::{ExpertId, NodeId, cbor};
 use tokio::time::sleep;
 
@@ -71,6 +72,8 @@ pub struct OwnMeasurements {
     pub view: MeshView,
     /// What this home's tokens need.
     pub traffic: OwnTraffic,
+    /// How exactly its calls travel.
+    pub wire: WireMode,
     /// What calls of experts cost besides the computing.
     pub ways: Arc<dyn Fn() -> BTreeMap<NodeId, WayReport> + Send + Sync>,
     /// How fast this node computes experts at work.
@@ -87,6 +90,7 @@ impl OwnMeasurements {
             written: own.written.tokens(now) as u32,
             busy_percent: (own.written.busy(now) * 100.0) as u8,
             round_trip_us: self.view.round_trips_us(),
+            wire: self.wire,
             ways: (self.ways)(),
             speed: (self.speed)(),
         }

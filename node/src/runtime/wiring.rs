@@ -92,11 +92,12 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
         loaded: loaded.downgrade(),
         view: view.clone(),
         metrics: metrics.clone(),
-        precision: config.quality,
+        wire: config.quality,
     }));
     let measurements = OwnMeasurements {
         view: view.clone(),
         traffic: traffic.clone(),
+        wire: config.quality,
         ways: Arc::new({
             let caller = caller.clone();
             move || caller.ways()

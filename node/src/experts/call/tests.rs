@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use coel_gossip::Frame;
-use coel_model::nn::codec::RowFormat;
+use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::{ExpertSums, SumStep};
@@ -91,7 +91,7 @@ impl Got {
     }
 
     fn done_by(&self, class: &str) -> CallInput {
-        CallInput::Reply { attempt: self.attempt, frame: encode_done(class.into(), 0, &self.sums) }
+        CallInput::Reply { attempt: self.attempt, frame: encode_done(class, 0, &self.sums, SumFormat::Whole) }
     }
 
     fn reply(&self, header: &ReplyHeader) -> CallInput {
@@ -372,7 +372,8 @@ fn rounded_calls_have_the_same_sums_however_they_are_shared_out() {
     };
     let sums = |holders: &[(u16, &[u64])]| {
         let mut home = home(&[&[0]], holders);
-        let machine = LayerCall::new(MODEL, call.clone(), home.replicas.clone()).rounded(WirePrecision::Bits(5));
+        let machine =
+            LayerCall::new(MODEL, call.clone(), home.replicas.clone()).rounded(WireMode::Fixed(WirePrecision::Bits(5)));
         home.machine = machine;
         let mut inputs = vec![CallInput::Start];
         while let Some(input) = inputs.pop() {
@@ -381,7 +382,7 @@ fn rounded_calls_have_the_same_sums_however_they_are_shared_out() {
                     CallEffect::Send { attempt, frame, .. } => {
                         let call = decode_call(&frame).unwrap();
                         assert_eq!(call.format, RowFormat::Rounded);
-                        let frame = encode_done("cpu/exact".into(), 1, &outputs(&call.experts));
+                        let frame = encode_done("cpu/exact", 1, &outputs(&call.experts), call.sums);
                         inputs.push(CallInput::Reply { attempt, frame });
                     }
                     CallEffect::Compute { attempt, experts } => {
@@ -398,6 +399,34 @@ fn rounded_calls_have_the_same_sums_however_they_are_shared_out() {
     assert_ne!(alone.total(), outputs(&call).total(), "something was rounded");
     assert_eq!(sums(&[(0, &[2]), (1, &[3]), (2, &[4])]), alone);
     assert_eq!(sums(&[(0, &[1]), (1, &[3]), (2, &[3])]), alone);
+}
+
+#[test]
+fn auto_learns_which_link_is_slow_and_rounds_on_that_one_alone() {
+    let (fast, slow) = (NodeId(2), NodeId(3));
+    let mut home = home(&[&[0, 1]], &[(0, &[2]), (1, &[3])]);
+    let mut formats = Vec::new();
+    for rows in 1..12 {
+        let call = layer_call(&vec![&[0u16, 1][..]; rows]);
+        let call = ExpertCall { hidden: 256, rows: (0..rows * 256).map(|at| (at as f32).sin()).collect(), ..call };
+        let wanted: Vec<_> = call.rows.clone();
+        home.machine = LayerCall::new(MODEL, call, home.replicas.clone()).rounded(WireMode::Auto(WirePrecision::HIGH));
+        let mut last = None;
+        for effect in home.handle(CallInput::Start) {
+            let CallEffect::Send { attempt, host, frame, .. } = effect else { panic!("{effect:?}") };
+            let call = decode_call(&frame).unwrap();
+            formats.push((host, call.format));
+            // Both experts return their row, at half the weight.
+            let reply = encode_done(CLASS, 0, &call.experts.sums(&call.experts.rows), call.sums);
+            let bytes = (frame.payload.len() + reply.payload.len()) as u64;
+            home.now += Duration::from_micros(if host == slow { bytes } else { 100 });
+            last = home.handle(CallInput::Reply { attempt, frame: reply }).pop();
+        }
+        let Some(CallEffect::Finish(Ok(outputs))) = last else { panic!("{last:?}") };
+        assert!(outputs.sums.total().iter().zip(wanted).all(|(sum, wanted)| (sum - wanted).abs() < 0.02));
+    }
+    assert_eq!(formats[..2], [(fast, RowFormat::F32), (slow, RowFormat::F32)]);
+    assert_eq!(formats[20..], [(fast, RowFormat::F32), (slow, RowFormat::Rounded)]);
 }
 
 #[test]

@@ -17,7 +17,7 @@ mod requests;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::text::grammar::Form;
 use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
@@ -170,7 +170,7 @@ fn usage() -> Usage {
         precisions: [Precision::Q8, Precision::Exact].into(),
         other_classes: vec!["avx2/q8".into()],
         gate_biased: false,
-        quality: WirePrecision::HIGH,
+        quality: WireMode::Fixed(WirePrecision::HIGH),
     }
 }
 

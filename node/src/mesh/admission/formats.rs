@@ -9,7 +9,7 @@ use coel_store::{RPC_VERSION, manifest};
 use crate::weights::wire;
 
 /// The protocol by which nodes compute experts for one another.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/3";
+pub const EXPERT_PROTOCOL: &str = "/coel/expert/4";
 
 /// The versions that this release speaks.
 pub fn spoken() -> String {

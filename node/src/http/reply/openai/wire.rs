@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_model::nn::rounding::WireMode;
 use coel_store::Precision;
 use serde::Serialize;
 
@@ -112,11 +112,11 @@ pub struct CoelUsage {
     pub gate_biased: bool,
     /// What travelled to peers and back was rounded.
     #[serde(skip_serializing_if = "is_exact")]
-    pub quality: WirePrecision,
+    pub quality: WireMode,
 }
 
-fn is_exact(precision: &WirePrecision) -> bool {
-    *precision == WirePrecision::Exact
+fn is_exact(precision: &WireMode) -> bool {
+    *precision == WireMode::EXACT
 }
 
 impl From<Usage> for UsageCounts {

@@ -1,0 +1,158 @@
+//! Blocks of whole numbers, in as many bits as they need.
+//!
+//! Owns the format of a block: a tag, then the numbers bit-packed, as Rice codes, or as f64. Rice codes are split: first the low bits of
+//! all numbers, bit-packed, then all quotients in unary. So no number's code waits for the one before it, and vector instructions do most of
+//! the work. The invariant: a block decodes to what was encoded. It does not know what the numbers count.
+
+use bitpacking::{BitPacker, BitPacker4x};
+use bytes::{BufMut, BytesMut};
+
+use super::is_sum;
+
+/// Numbers of a block. A shorter one is padded with zeros.
+const BLOCK: usize = BitPacker4x::BLOCK_LEN;
+/// Tags up to 32 are the width of bit-packed numbers. This one says that some value is no i32: eight bytes for each follow.
+const WIDE: u8 = 64;
+/// This tag, plus the number of low bits, announces Rice codes.
+const RICE: u8 = 128;
+/// Numbers of up to so many bits get Rice codes, which save half a bit of each.
+const RICE_BITS_MAX: u8 = 16;
+/// More than the length of a block's quotients in unary: see [`rice_parameter`].
+const UNARY_BITS_MAX: usize = 3 * BLOCK;
+/// Adding 1.5 * 2^52 moves a whole number into the low bits of an f64. Unlike a saturating cast, that is one vector instruction.
+const TO_LOW_BITS: f64 = 6_755_399_441_055_744.0;
+
+/// For each byte the positions of its ones, a byte for each, the lowest first.
+static ONES: [u64; 256] = {
+    let (mut table, mut byte) = ([0; 256], 1usize);
+    while byte < 256 {
+        table[byte] = table[byte & (byte - 1)] << 8 | byte.trailing_zeros() as u64;
+        byte += 1;
+    }
+    table
+};
+
+/// Appends `values`, of which `whole` makes whole numbers or NaN.
+#[inline(always)]
+pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut BytesMut) {
+    let (packer, mut block, mut packed) = (BitPacker4x::new(), [0u32; BLOCK], [0; 4 * BLOCK]);
+    for values in values.chunks(BLOCK) {
+        let mut beyond = 0;
+        for (number, value) in block.iter_mut().zip(values) {
+            let signed = (whole(*value) + TO_LOW_BITS).to_bits().wrapping_sub(TO_LOW_BITS.to_bits());
+            beyond |= signed.wrapping_add(1 << 31);
+            *number = signed as u32;
+        }
+        if beyond >> 32 != 0 {
+            to.put_u8(WIDE);
+            values.iter().for_each(|value| to.put_f64_le(whole(*value)));
+            continue;
+        }
+        block[values.len()..].fill(0);
+        let mut any = 0;
+        for number in &mut block {
+            // Zigzag: small numbers of both signs have few bits.
+            *number = *number << 1 ^ (*number as i32 >> 31) as u32;
+            any |= *number;
+        }
+        let bits = (u32::BITS - any.leading_zeros()) as u8;
+        let low = if (1..=RICE_BITS_MAX).contains(&bits) { Some(rice_parameter(&block)) } else { None };
+        let mut quotients = [0; BLOCK];
+        if let Some(low) = low {
+            for (quotient, number) in quotients.iter_mut().zip(&mut block) {
+                (*quotient, *number) = ((*number >> low) as u8, *number & ((1 << low) - 1));
+            }
+        }
+        let bytes = packer.compress(&block, &mut packed, low.unwrap_or(bits));
+        to.extend_from_slice(&[low.map_or(bits, |low| RICE + low)]);
+        to.extend_from_slice(&packed[..bytes]);
+        if low.is_some() {
+            encode_unary(&quotients, to);
+        }
+    }
+}
+
+/// The number of low bits that gives the shortest codes. One more would halve the quotients and save less than a bit a number, so the
+/// quotients add up to less than 256.
+#[inline(always)]
+fn rice_parameter(block: &[u32; BLOCK]) -> u8 {
+    let mut low = (sum_of(block, |number| number) / BLOCK as u32 / 2).max(1).ilog2();
+    while sum_of(block, |number| ((number >> low) + 1) >> 1) >= BLOCK as u32 {
+        low += 1;
+    }
+    low as u8
+}
+
+/// A plain loop, which is inlined and vectorized where `Iterator::sum` is not.
+#[inline(always)]
+fn sum_of(block: &[u32; BLOCK], term: impl Fn(u32) -> u32) -> u32 {
+    let mut sum = 0;
+    for number in block {
+        sum += term(*number);
+    }
+    sum
+}
+
+/// Appends each quotient as so many zeros and a one.
+#[inline(always)]
+fn encode_unary(quotients: &[u8; BLOCK], to: &mut BytesMut) {
+    let (mut bits, mut zeros) = ([0u8; UNARY_BITS_MAX], 0u8);
+    for (ones, quotient) in quotients.iter().enumerate() {
+        zeros += quotient;
+        bits[usize::from(zeros) + ones] = 1;
+    }
+    let mut bytes = [0; UNARY_BITS_MAX / 8];
+    for (byte, bits) in bytes.iter_mut().zip(bits.as_chunks().0) {
+        // The product gathers the lowest bits of eight bytes in its highest byte.
+        *byte = (u64::from_le_bytes(*bits).wrapping_mul(0x0102_0408_1020_4080) >> 56) as u8;
+    }
+    to.extend_from_slice(&bytes[..(usize::from(zeros) + BLOCK).div_ceil(8)]);
+}
+
+/// Takes a block's quotients off the front of `bytes`, and puts them above the `low` bits of its numbers.
+#[inline(always)]
+fn decode_unary(bytes: &mut &[u8], low: u8, block: &mut [u32; BLOCK]) -> Option<()> {
+    // The positions of the ones modulo 256, after one at -1.
+    let mut positions = [u8::MAX; 1 + BLOCK + 8];
+    let (mut found, mut read) = (0, 0);
+    while found < BLOCK {
+        let byte = *bytes.get(read)?;
+        let ones = ONES[usize::from(byte)] | u64::from_le_bytes([(read * 8) as u8; 8]);
+        positions[1 + found..][..8].copy_from_slice(&ones.to_le_bytes());
+        found += byte.count_ones() as usize;
+        read += 1;
+    }
+    for (index, number) in block.iter_mut().enumerate() {
+        *number |= u32::from(positions[index + 1].wrapping_sub(positions[index]).wrapping_sub(1)) << low;
+    }
+    *bytes = &bytes[read..];
+    (found == BLOCK && read * 8 <= UNARY_BITS_MAX).then_some(())
+}
+
+/// Fills `values` with what `value` makes of the numbers at the front of `bytes`; `None` if these are no blocks.
+#[inline(always)]
+pub(super) fn decode<T>(bytes: &mut &[u8], value: impl Fn(f64) -> T, values: &mut [T]) -> Option<()> {
+    let (packer, mut block) = (BitPacker4x::new(), [0u32; BLOCK]);
+    for values in values.chunks_mut(BLOCK) {
+        let tag = *bytes.split_off_first()?;
+        let bits = match tag {
+            0..=32 => tag,
+            RICE.. if tag - RICE <= RICE_BITS_MAX => tag - RICE,
+            WIDE => {
+                for (wide, to) in bytes.split_off(..8 * values.len())?.as_chunks().0.iter().zip(values) {
+                    *to = value(Some(f64::from_le_bytes(*wide)).filter(|wide| is_sum(*wide))?);
+                }
+                continue;
+            }
+            _ => return None,
+        };
+        packer.decompress(bytes.split_off(..BitPacker4x::compressed_block_size(bits))?, &mut block, bits);
+        if tag >= RICE {
+            decode_unary(bytes, bits, &mut block)?;
+        }
+        for (to, number) in values.iter_mut().zip(&block) {
+            *to = value(f64::from((number >> 1) as i32 ^ -((number & 1) as i32)));
+        }
+    }
+    Some(())
+}

@@ -1,0 +1,144 @@
+//! Which precision a call travels at under `--wire auto`.
+//!
+//! Owns [`CallTimes`], which is pure: it predicts what a call to one host takes from the calls before it. The invariant: nothing is rounded
+//! unless the link was shown to be slow, and never more coarsely than allowed. Where all calls have had one size for long, the evidence fades
+//! and a finer precision is chosen, which measures the link anew. It does not know what a precision costs the answer.
+
+use std::time::Duration;
+
+use coel_model::nn::rounding::WirePrecision;
+
+/// Of what was seen before, so much still counts after each call.
+const KEPT: f64 = 0.99;
+/// Calls after which there is something to say.
+const CALLS_MIN: f64 = 4.0;
+/// A finer precision is preferred unless the call takes longer by this factor.
+const SLOWER: f64 = 1.1;
+/// Seconds that rounding and Rice codes add to a value and its sum, at both ends together (`coel-testnet bench calls`).
+const ROUNDING_S: f64 = 2e-9;
+
+/// An exponentially weighted least-squares line.
+#[derive(Debug, Clone, Copy, Default)]
+struct Regression {
+    weight: f64,
+    /// Means.
+    x: f64,
+    y: f64,
+    /// Sums of products of deviations from them.
+    xx: f64,
+    xy: f64,
+    yy: f64,
+}
+
+impl Regression {
+    fn note(&mut self, x: f64, y: f64) {
+        self.weight = self.weight * KEPT + 1.0;
+        let (dx, dy) = (x - self.x, y - self.y);
+        self.x += dx / self.weight;
+        self.y += dy / self.weight;
+        self.xx = self.xx * KEPT + dx * (x - self.x);
+        self.xy = self.xy * KEPT + dx * (y - self.y);
+        self.yy = self.yy * KEPT + dy * (y - self.y);
+    }
+
+    /// The slope less three standard errors, so that noise gives none.
+    fn slope(&self) -> f64 {
+        if self.weight < CALLS_MIN || self.xx < 1.0 {
+            return 0.0;
+        }
+        let slope = self.xy / self.xx;
+        let variance = (self.yy - slope * self.xy).max(0.0) / (self.weight - 2.0);
+        (slope - 3.0 * (variance / self.xx).sqrt()).max(0.0)
+    }
+
+    fn at(&self, x: f64) -> f64 {
+        let slope = self.slope();
+        (self.y - slope * self.x).max(0.0) + slope * x
+    }
+}
+
+/// What a call asks of a host.
+#[derive(Debug, Clone, Copy)]
+pub struct CallSize {
+    /// Values of all rows.
+    pub values: usize,
+    /// (row, expert) pairs.
+    pub pairs: usize,
+    /// Whether the host has sliced all of the experts.
+    pub is_sliced: bool,
+}
+
+/// What calls to one host took lately.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CallTimes {
+    /// Seconds on the link, over bytes in both directions.
+    link: Regression,
+    /// Seconds at the host, over pairs.
+    host: Regression,
+}
+
+impl CallTimes {
+    /// A call of so many pairs and bytes `took` so long, of which the host says that it spent `at_host`.
+    pub fn note(&mut self, pairs: usize, bytes: usize, took: Duration, at_host: Duration) {
+        let at_host = at_host.min(took);
+        self.link.note(bytes as f64, (took - at_host).as_secs_f64());
+        self.host.note(pairs as f64, at_host.as_secs_f64());
+    }
+
+    /// The finest precision, down to `coarsest`, at which the call is about as fast as at any of them.
+    pub fn choose(&self, coarsest: WirePrecision, call: CallSize) -> WirePrecision {
+        let seconds = |precision: WirePrecision| {
+            let values = call.values as f64;
+            let rounding = if matches!(precision, WirePrecision::Bits(_)) { values * ROUNDING_S } else { 0.0 };
+            self.link.at(values * precision.bytes(call.is_sliced)) + self.host.at(call.pairs as f64) + rounding
+        };
+        let least = coarsest.and_finer().map(seconds).fold(f64::INFINITY, f64::min);
+        coarsest.and_finer().find(|precision| seconds(*precision) <= least * SLOWER).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    /// The precisions of an answer's calls: 24 of its prompt, and 2,000 of its tokens.
+    fn answer(times: &mut CallTimes, coarsest: WirePrecision, bytes_s: f64, round_trip_s: f64) -> Vec<WirePrecision> {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let call = |index| {
+            let rows = if index < 24 { rng.random_range(100..200) } else { 1 };
+            let size = CallSize { values: rows * 2048, pairs: rows * 2, is_sliced: false };
+            let precision = times.choose(coarsest, size);
+            let bytes = size.values as f64 * precision.bytes(false);
+            let at_host = Duration::from_micros(300 + 20 * size.pairs as u64);
+            let link = Duration::from_secs_f64(round_trip_s + bytes / bytes_s + rng.random_range(0.0..5e-4));
+            times.note(size.pairs, bytes as usize, link + at_host, at_host);
+            precision
+        };
+        (0..2024).map(call).collect()
+    }
+
+    fn count(chosen: &[WirePrecision], precision: WirePrecision) -> usize {
+        chosen.iter().filter(|chosen| **chosen == precision).count()
+    }
+
+    #[test]
+    fn a_link_is_rounded_while_it_is_slow_and_never_beyond_the_budget() {
+        let (mut times, high) = (CallTimes::default(), WirePrecision::HIGH);
+        assert_eq!(count(&answer(&mut times, high, 5e9, 1e-4), WirePrecision::Exact), 2024);
+        let slow = answer(&mut times, high, 1.25e6, 1e-3);
+        assert!(count(&slow, high) > 1950, "{}", count(&slow, high));
+        assert!(slow.iter().all(|chosen| !matches!(chosen, WirePrecision::Bits(..8))));
+        assert_eq!(count(&answer(&mut times, high, 5e9, 1e-4)[24..], WirePrecision::Exact), 2000);
+    }
+
+    #[test]
+    fn on_a_long_link_prompts_are_rounded_and_tokens_are_not() {
+        let chosen = answer(&mut CallTimes::default(), WirePrecision::BALANCED, 12.5e6, 0.04);
+        assert_eq!(chosen[0], WirePrecision::Exact, "nothing is known yet");
+        assert!(chosen[8..24].iter().all(|chosen| matches!(chosen, WirePrecision::Bits(_))), "{:?}", &chosen[..24]);
+        assert_eq!(count(&chosen[24..], WirePrecision::Exact), 2000);
+    }
+}

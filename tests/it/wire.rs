@@ -1,0 +1,121 @@
+//! What travels between nodes: what frames cost besides their values, and what each precision costs the answer.
+//!
+//! Owns the allocator of these tests, which counts for each thread.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
+use coel_model::nn::expert_call::ExpertCall;
+use coel_model::nn::rounding::{DIVERGENCES, WirePrecision};
+use coel_model::nn::router::Route;
+use coel_model::nn::sums::{ExpertSums, SumStep};
+use coel_node::experts::wire::{Call, decode_call, decode_reply, encode_call, encode_done};
+use serde_json::Value;
+
+use crate::support::{coel, fixture, testnet, turn};
+
+const CLASS: &str = "cpu-avx512/exact";
+
+thread_local!(static ALLOCATIONS: Cell<usize> = const { Cell::new(0) });
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+// SAFETY: the system's allocator does the work, and counting does not allocate.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: the caller's promises are passed on.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: as above.
+        unsafe { System.dealloc(pointer, layout) }
+    }
+}
+
+/// The median: the first run makes buffers, and another test may borrow them.
+fn allocations<T>(work: impl Fn() -> T) -> usize {
+    let mut counts = [(); 51].map(|()| {
+        let before = ALLOCATIONS.get();
+        std::hint::black_box(work());
+        ALLOCATIONS.get() - before
+    });
+    counts.sort_unstable();
+    counts[counts.len() / 2]
+}
+
+/// A call whose experts return their rows, and its sums.
+fn call(rows: usize, hidden: usize, precision: WirePrecision, is_sliced: bool) -> (Call, ExpertSums) {
+    let routes = vec![vec![Route { expert: 100, weight: 0.5 }]; rows];
+    let mut rows: Vec<f32> = (0..rows * hidden).map(|index| (index as f32).sin()).collect();
+    let mut steps: Vec<_> = rows.chunks(hidden).map(SumStep::below).collect();
+    rows.chunks_mut(hidden).zip(&mut steps).for_each(|(row, step)| precision.round(row, &routes[0], step));
+    let (format, sums) = precision.formats(&rows, hidden, is_sliced);
+    let call = Call { model: u32::MAX, format, sums, experts: ExpertCall { layer: 5, hidden, rows, routes, steps } };
+    let sums = call.experts.sums(&call.experts.rows);
+    (call, sums)
+}
+
+#[test]
+fn encoding_allocates_nothing_and_decoding_only_what_it_returns() {
+    for (precision, _) in DIVERGENCES {
+        for is_sliced in [false, true] {
+            let (call, sums) = call(8, 2048, precision, is_sliced);
+            let frames = || (encode_call(&call), encode_done(CLASS, 500, &sums, call.sums));
+            assert_eq!(allocations(frames), 0, "{precision}");
+            let (out, back) = frames();
+            assert_eq!(allocations(|| decode_call(&out).unwrap()), allocations(|| call.clone()), "{precision}");
+            let reply = decode_reply(&back, &call).unwrap();
+            assert_eq!(allocations(|| decode_reply(&back, &call).unwrap()), allocations(|| reply.clone()));
+        }
+    }
+}
+
+#[test]
+fn headers_are_below_a_hundredth_of_a_frame_of_one_row() {
+    let exact = WirePrecision::Exact;
+    let wide = WirePrecision::BALANCED.and_finer().map(|precision| (2048, precision, false));
+    for (hidden, precision, is_sliced) in wide.chain([(2048, exact, true), (256, exact, false)]) {
+        let (call, sums) = call(1, hidden, precision, is_sliced);
+        for frame in [encode_call(&call), encode_done(CLASS, 60_000, &sums, call.sums)] {
+            let (header, payload) = (frame.header.len(), frame.payload.len());
+            assert!(header * 100 < header + payload, "{hidden} values, {precision}: {header} bytes beside {payload}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_precision_has_about_the_divergence_that_auto_counts_on() {
+    let _turn = turn().await;
+    let (model, file) = (fixture(), tempfile::NamedTempFile::new().unwrap());
+    let beginning = |name| {
+        let text = std::fs::read_to_string(model.join(format!("golden/{name}.txt"))).unwrap();
+        text.chars().take(800).collect::<String>()
+    };
+    std::fs::write(&file, ["chat", "code", "encyclopedia", "plays", "speeches"].map(beginning).concat()).unwrap();
+    let (model, text, mut finer_bytes) = (model.to_str().unwrap(), file.path().to_str().unwrap(), u64::MAX);
+    for (precision, counted) in DIVERGENCES {
+        let wire = precision.to_string();
+        let ended =
+            coel(["eval", "--model", model, "--device", "cpu", "--wire", &wire, "--json", "--text", text]).await;
+        let report: Value = serde_json::from_str(ended.printed()).unwrap();
+        let (nats, bytes) = (report["kl_divergence"].as_f64().unwrap(), report["bytes_per_token"].as_u64().unwrap());
+        // On so short a text, a few tokens that choose other experts move the mean by a factor of two.
+        assert!((counted / 50.0..=counted * 2.0).contains(&nats) && bytes < finer_bytes, "{wire}: {report}");
+        finer_bytes = bytes;
+    }
+}
+
+#[tokio::test]
+async fn a_mesh_answers_over_bf16_and_auto() {
+    let _turn = turn().await;
+    for wire in ["bf16", "auto"] {
+        let report: Value =
+            serde_json::from_str(testnet(["--once", "--json", "--wire", wire]).await.printed()).unwrap();
+        assert_eq!(report["answer"], "The capital of France is Paris.");
+    }
+}
