@@ -2,8 +2,8 @@
 //!
 //! Owns [`Isa`] and the only place that asks the CPU what it can do. The invariant: an [`Isa`] exists only for a set this
 //! machine has. Calling a function that needs the set's features is therefore sound wherever an `Isa` is at hand. A set
-//! is a bundle: AVX2 includes FMA and F16C, AVX-512 includes VNNI; a machine with half a bundle uses the next smaller
-//! one. What a set is used for is not known here.
+//! is a bundle: AVX2 includes FMA and F16C, AVX-512 includes VNNI, NEON includes its dot products; a machine with half a
+//! bundle uses the next smaller one. What a set is used for is not known here.
 
 use std::sync::OnceLock;
 
@@ -15,9 +15,18 @@ pub enum Level {
     /// AVX2, FMA, F16C.
     #[cfg(target_arch = "x86_64")]
     Avx2,
-    /// AVX-512 F, BW, DQ, VL, VNNI, and all of the above.
+    /// AVX-VNNI, and all of `Avx2`.
+    #[cfg(target_arch = "x86_64")]
+    AvxVnni,
+    /// AVX-512 F, BW, DQ, VL, VNNI, and all of `Avx2`.
     #[cfg(target_arch = "x86_64")]
     Avx512,
+    /// NEON with dot products of bytes.
+    #[cfg(target_arch = "aarch64")]
+    Neon,
+    /// Matrix products of bytes, and all of `Neon`.
+    #[cfg(target_arch = "aarch64")]
+    I8mm,
 }
 
 /// An instruction set this machine has.
@@ -41,6 +50,9 @@ impl Isa {
             if avx2 {
                 found.push(Isa(Level::Avx2));
             }
+            if avx2 && is_x86_feature_detected!("avxvnni") {
+                found.push(Isa(Level::AvxVnni));
+            }
             if avx2
                 && is_x86_feature_detected!("avx512f")
                 && is_x86_feature_detected!("avx512bw")
@@ -49,6 +61,13 @@ impl Isa {
                 && is_x86_feature_detected!("avx512vnni")
             {
                 found.push(Isa(Level::Avx512));
+            }
+        }
+        #[cfg(target_arch = "aarch64")]
+        if cfg!(target_endian = "little") && std::arch::is_aarch64_feature_detected!("dotprod") {
+            found.push(Isa(Level::Neon));
+            if std::arch::is_aarch64_feature_detected!("i8mm") {
+                found.push(Isa(Level::I8mm));
             }
         }
         found
@@ -66,7 +85,13 @@ impl Isa {
             #[cfg(target_arch = "x86_64")]
             Level::Avx2 => "avx2",
             #[cfg(target_arch = "x86_64")]
+            Level::AvxVnni => "avxvnni",
+            #[cfg(target_arch = "x86_64")]
             Level::Avx512 => "avx512",
+            #[cfg(target_arch = "aarch64")]
+            Level::Neon => "neon",
+            #[cfg(target_arch = "aarch64")]
+            Level::I8mm => "i8mm",
         }
     }
 }

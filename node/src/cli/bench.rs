@@ -8,7 +8,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use clap::Args;
+use coel_model::kernels::cpu::bench::KernelBench;
 use coel_model::offload::meter::{DeviceStats, LayerRecall, OffloadStats};
+use coel_model::serve::device::Device;
 use coel_model::tools::bench::{Bench, read_gb_s};
 use coel_model::tools::generate::LocalModel;
 use serde::Serialize;
@@ -24,9 +26,17 @@ const READ_ROUNDS: usize = 5;
 
 /// `coel bench`.
 #[derive(Debug, Args)]
+#[command(mut_arg("model", |model| {
+    model.required(false).required_unless_present("kernels").default_value_if("kernels", "true", ".")
+}))]
 pub struct BenchArgs {
     #[command(flatten)]
     local: LocalArgs,
+    /// Instead of a model, measure each kernel of the CPU against what this machine's memory and execution ports give.
+    #[arg(long, conflicts_with_all = [
+        "model", "precision", "trunk", "kv", "prompt", "gen", "context", "turn", "concurrent", "gguf",
+    ])]
+    kernels: bool,
     /// Tokens of the prompt.
     #[arg(long, value_name = "N", default_value_t = 512, value_parser = tokens)]
     prompt: usize,
@@ -199,6 +209,9 @@ fn concurrent(text: &str) -> Result<usize, String> {
 impl BenchArgs {
     /// Prints the figures.
     pub fn run(self) -> Result<(), Failure> {
+        if self.kernels {
+            return self.run_kernels();
+        }
         let threads = self.local.threads();
         // First, while the memory is still free: a budget holds for measuring too.
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
@@ -249,6 +262,33 @@ impl BenchArgs {
         };
         let report = self.report(&model, &bench, measured);
         if self.output.json { print::json(&report) } else { report.print() }
+    }
+
+    fn run_kernels(&self) -> Result<(), Failure> {
+        if !matches!(self.local.device()?, Device::Auto | Device::Cpu) {
+            return Err(Failure::usage("--kernels measures the CPU alone; write --device cpu"));
+        }
+        if self.local.memory().is_some_and(|budget| budget < 1 << 30) {
+            return Err(Failure::usage("--kernels must read more than caches hold; write --memory 1GiB"));
+        }
+        let figures = KernelBench::DEFAULT.run(self.local.threads(), self.rounds as usize);
+        if self.output.json {
+            return print::json(&figures);
+        }
+        let share = |rate: f64, limit: f64| format!("{:.0} % of {limit:.1}", 100.0 * rate / limit);
+        let rows = figures.into_iter().map(|one| {
+            vec![
+                one.kernel,
+                one.isa.to_owned(),
+                one.rows.to_string(),
+                format!("{:.1}", one.gb_s),
+                share(one.gb_s, one.memory_gb_s),
+                format!("{:.1}", one.gmac_s),
+                one.ports_gmac_s.map_or_else(|| "-".into(), |limit| share(one.gmac_s, limit)),
+            ]
+        });
+        let table = print::table(&["kernel", "instructions", "rows", "GB/s", "memory", "GMAC/s", "ports"], 2, rows);
+        Ok(writeln!(std::io::stdout(), "{} threads, medians of {} rounds\n{table}", self.local.threads(), self.rounds)?)
     }
 
     fn report(&self, model: &LocalModel, bench: &Bench<'_>, measured: Measured) -> Report {

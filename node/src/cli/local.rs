@@ -84,7 +84,8 @@ impl LocalArgs {
         self.memory.map(|size| size.0)
     }
 
-    fn device(&self) -> Result<Device, Failure> {
+    /// The device that was asked for.
+    pub fn device(&self) -> Result<Device, Failure> {
         self.device.parse().map_err(|error| Failure::usage(format!("--device: {error}")))
     }
 

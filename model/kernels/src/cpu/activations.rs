@@ -79,6 +79,17 @@ impl Quantized {
         });
     }
 
+    /// Becomes a copy of `rows` of `x`.
+    pub(super) fn gather(&mut self, x: View<'_>, rows: &[u32]) {
+        self.reset(rows.len(), x.groups * GROUP);
+        for group in 0..x.groups {
+            for (at, row) in (group * rows.len()..).zip(rows) {
+                let (values, scale) = x.group(group, *row as usize);
+                (self.values[at], self.scales[at]) = (Values(*values), scale);
+            }
+        }
+    }
+
     /// For workers that fill different groups or rows.
     pub(super) fn slots(&mut self) -> Slots<'_> {
         Slots { rows: self.rows, values: Shares::of(&mut self.values), scales: Shares::of(&mut self.scales) }
@@ -142,10 +153,12 @@ pub fn quantize(isa: Isa, x: &[f32; GROUP], values: &mut Values) -> Scale {
         Level::Portable => quantize_body(x, values),
         // SAFETY: an `Isa` exists only for a set this machine has.
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 => unsafe { avx2(x, values) },
+        Level::Avx2 | Level::AvxVnni => unsafe { avx2(x, values) },
         // SAFETY: as above.
         #[cfg(target_arch = "x86_64")]
         Level::Avx512 => unsafe { quantize_avx512(x, values) },
+        #[cfg(target_arch = "aarch64")]
+        Level::Neon | Level::I8mm => quantize_body(x, values),
     }
 }
 

@@ -187,7 +187,7 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
             let rows = (page_tokens - skipped).min(start + stride - at);
             let row_bytes = S::PRECISION.row_bytes(dim);
             let keys = &page(index, Half::Keys)[skipped * row_bytes..][..rows * row_bytes];
-            score::<V, S, R>(q, keys, dim, &mut scores[at - start..], stride);
+            score::<V, S, R, C>(q, keys, dim, &mut scores[at - start..], stride);
             at += rows;
         }
         let scale = 1.0 / (dim as f32).sqrt();
@@ -231,7 +231,7 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
 
 /// `scores[r * stride + p] = q[r] . keys[p]` for all rows of `q` and of `keys`.
 #[inline(always)]
-unsafe fn score<V: Lanes, S: Stored, const R: usize>(
+unsafe fn score<V: Lanes, S: Stored, const R: usize, const C: usize>(
     q: &[f32],
     keys: &[u8],
     dim: usize,
@@ -249,16 +249,17 @@ unsafe fn score<V: Lanes, S: Stored, const R: usize>(
             let q = &q[row * padded..];
             let mut at = 0;
             while at < positions {
-                let wide = at + WIDE <= positions;
+                let width = if whole { C } else { WIDE };
+                let wide = at + width <= positions;
                 let keys = &keys[at * row_bytes..];
                 let to = &mut scores[row * stride + at..];
                 match (whole, wide) {
-                    (true, true) => spread(tile::<V, S, R, WIDE>(q, keys, dim), to, stride),
+                    (true, true) => spread(tile::<V, S, R, C>(q, keys, dim), to, stride),
                     (true, false) => spread(tile::<V, S, R, 1>(q, keys, dim), to, stride),
                     (false, true) => spread(tile::<V, S, 1, WIDE>(q, keys, dim), to, stride),
                     (false, false) => spread(tile::<V, S, 1, 1>(q, keys, dim), to, stride),
                 }
-                at += if wide { WIDE } else { 1 };
+                at += if wide { width } else { 1 };
             }
             row += if whole { R } else { 1 };
         }

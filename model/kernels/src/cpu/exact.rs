@@ -10,7 +10,7 @@
 #![allow(clippy::needless_range_loop)]
 
 use super::{
-    isa::per_isa,
+    isa::{fetch, per_isa},
     lanes::{LANES, Lanes},
     sliced::{Sums, tile_rows},
 };
@@ -178,7 +178,7 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
                 let from = w.add(c * row_bytes + at * E::BYTES);
                 weights[c] = E::load(from);
                 if C == 1 {
-                    V::fetch(from.wrapping_add(BYTES_AHEAD));
+                    fetch(from.wrapping_add(BYTES_AHEAD));
                 }
             }
             for r in 0..R {

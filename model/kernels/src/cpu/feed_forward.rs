@@ -23,6 +23,16 @@ use crate::ExpertWork;
 pub(super) struct Scratch {
     input: Quantized,
     hidden: Vec<Hidden>,
+    /// One for each worker.
+    gathered: Vec<Gathered>,
+}
+
+/// The input rows of the expert that a worker is at, side by side. Scattered over a batch they take more cache lines and pages,
+/// in an order that no hardware foresees.
+#[derive(Debug, Default)]
+struct Gathered {
+    expert: Option<usize>,
+    rows: Quantized,
 }
 
 /// The hidden rows of one expert: f32 for an exact `down`, int8 for a sliced one.
@@ -56,7 +66,7 @@ pub(super) fn experts(
     assert!(x.len().is_multiple_of(d));
     let most = work.iter().map(|work| work.rows.len()).max().unwrap_or(0);
     let slots: usize = work.iter().map(|work| work.rows.len()).sum();
-    let Scratch { input, hidden } = scratch;
+    let Scratch { input, hidden, gathered } = scratch;
     match work.iter().any(|work| is_sliced(&work.expert.gate) || is_sliced(&work.expert.up)) {
         true => input.fill(pool, isa, x, d),
         false => input.reset(0, 0),
@@ -88,13 +98,28 @@ pub(super) fn experts(
             pieces.extend((0..width.div_ceil(GROUP)).map(|piece| (index, piece)));
         }
     }
-    pool.each(pieces.len(), 1, |_, piece| {
+    let rows: Vec<u32> = (0..most as u32).collect();
+    gathered.resize_with(pool.threads(), Gathered::default);
+    gathered.iter_mut().for_each(|own| own.expert = None);
+    let gathered = Shares::of(gathered);
+    pool.each(pieces.len(), 1, |worker, piece| {
         let (index, group) = pieces[piece];
+        let (mut item, mut batch) = (items[index], batch);
+        let ExpertWork { expert, rows: chosen } = item.work;
+        let is_scattered = (ROWS_HELD_FEW + 1..=ROWS_HELD).contains(&chosen.len()) && chosen.len() < x.len() / d;
+        if is_scattered && is_sliced(&expert.gate) && is_sliced(&expert.up) {
+            // SAFETY: each worker has its own, and is in one piece at a time.
+            let own = unsafe { &mut gathered.part(worker, 1)[0] };
+            if own.expert.replace(index) != Some(index) {
+                own.rows.gather(batch.quantized, chosen);
+            }
+            (item.work.rows, batch) = (&rows[..chosen.len()], Batch { x: &[], quantized: own.rows.view() });
+        }
         // SAFETY: no two pieces are the same group of the same expert, so nobody else touches these columns.
         unsafe {
-            match items[index].work.rows.len() {
-                ..=ROWS_HELD_FEW => gate_up::<ROWS_HELD_FEW>(isa, items[index], group, batch),
-                _ => gate_up::<ROWS_HELD>(isa, items[index], group, batch),
+            match chosen.len() {
+                ..=ROWS_HELD_FEW => gate_up::<ROWS_HELD_FEW>(isa, item, group, batch),
+                _ => gate_up::<ROWS_HELD>(isa, item, group, batch),
             }
         }
     });
@@ -111,7 +136,6 @@ pub(super) fn experts(
             pieces.extend((0..blocks(&work.expert.down)).map(|block| (index, block)));
         }
     }
-    let rows: Vec<u32> = (0..most as u32).collect();
     drop(free);
     let hidden = &*hidden;
     pool.each(pieces.len(), 1, |_, piece| {

@@ -30,13 +30,33 @@ macro_rules! per_isa {
                 Level::Portable => unsafe { $body::<$crate::cpu::lanes::Portable, 1, 4>($($arg),*) },
                 // SAFETY: an `Isa` exists only for a set this machine has.
                 #[cfg(target_arch = "x86_64")]
-                Level::Avx2 => unsafe { avx2($($arg),*) },
+                Level::Avx2 | Level::AvxVnni => unsafe { avx2($($arg),*) },
                 // SAFETY: an `Isa` exists only for a set this machine has.
                 #[cfg(target_arch = "x86_64")]
                 Level::Avx512 => unsafe { avx512($($arg),*) },
+                // SAFETY: every AArch64 machine has NEON.
+                #[cfg(target_arch = "aarch64")]
+                Level::Neon | Level::I8mm => unsafe { $body::<$crate::cpu::lanes::Neon, 2, 2>($($arg),*) },
             }
         }
     };
 }
 
 pub(super) use per_isa;
+
+/// Asks for the cache line at `at`, which need not be readable.
+#[inline(always)]
+pub(super) fn fetch(at: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a hint, which reads nothing; every x86-64 has it.
+    unsafe {
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(at.cast());
+    }
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: a hint, which reads nothing; every AArch64 has it.
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) at.addr(), options(nomem, nostack, preserves_flags));
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let _ = at;
+}

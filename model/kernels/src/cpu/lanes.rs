@@ -2,7 +2,7 @@
 //!
 //! Owns the order of floating-point addition. A sum over a vector is kept in 16 partial sums, lane `l` holding the
 //! elements at `16 i + l`, which are then added as a fixed tree (8 + 8, 4 + 4, 2 + 2, 1 + 1). A product is added to its
-//! partial sum with one rounding, by a fused multiply-add. So the portable, AVX2 and AVX-512 forms of [`Lanes`] give
+//! partial sum with one rounding, by a fused multiply-add. So all forms of [`Lanes`] give
 //! the same bits, and a result does not depend on how rows are blocked.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
@@ -40,8 +40,6 @@ pub(super) trait Lanes: Copy {
         }
     }
     unsafe fn store(self, to: *mut f32);
-    /// Asks for the cache line at `at`, which need not be readable.
-    fn fetch(at: *const u8);
     /// `self * x`.
     unsafe fn times(self, x: Self) -> Self;
     /// `self + x * w`, rounded once.
@@ -102,9 +100,6 @@ impl Lanes for Portable {
         // SAFETY: writable for 16 elements, by the trait's contract.
         unsafe { to.cast::<[f32; LANES]>().write_unaligned(self.0) }
     }
-
-    #[inline(always)]
-    fn fetch(_: *const u8) {}
 
     #[inline(always)]
     unsafe fn times(self, x: Self) -> Self {
@@ -212,12 +207,6 @@ mod x86 {
         }
 
         #[inline(always)]
-        fn fetch(at: *const u8) {
-            // SAFETY: a hint, which reads nothing; every x86-64 has it.
-            unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) }
-        }
-
-        #[inline(always)]
         unsafe fn times(self, x: Self) -> Self {
             // SAFETY: AVX-512 is enabled, by the trait's contract.
             unsafe { Avx512(_mm512_mul_ps(self.0, x.0)) }
@@ -293,12 +282,6 @@ mod x86 {
         }
 
         #[inline(always)]
-        fn fetch(at: *const u8) {
-            // SAFETY: a hint, which reads nothing; every x86-64 has it.
-            unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) }
-        }
-
-        #[inline(always)]
         unsafe fn times(self, x: Self) -> Self {
             // SAFETY: AVX2 is enabled, by the trait's contract.
             unsafe { Avx2(_mm256_mul_ps(self.0, x.0), _mm256_mul_ps(self.1, x.1)) }
@@ -324,5 +307,102 @@ mod x86 {
             let raw = _mm256_cvtepu16_epi32(_mm_loadu_si128(from.cast()));
             _mm256_castsi256_ps(_mm256_slli_epi32::<16>(raw))
         }
+    }
+}
+
+#[cfg(target_arch = "aarch64")]
+pub(super) use arm::Neon;
+
+#[cfg(target_arch = "aarch64")]
+mod arm {
+    use std::{
+        arch::{aarch64::*, asm},
+        array::from_fn,
+    };
+
+    use super::Lanes;
+
+    #[derive(Clone, Copy)]
+    pub(in super::super) struct Neon([float32x4_t; 4]);
+
+    impl Lanes for Neon {
+        #[inline(always)]
+        unsafe fn zero() -> Self {
+            // SAFETY: every AArch64 machine has NEON.
+            unsafe { Self::splat(0.0) }
+        }
+
+        #[inline(always)]
+        unsafe fn splat(value: f32) -> Self {
+            // SAFETY: every AArch64 machine has NEON.
+            unsafe { Neon([vdupq_n_f32(value); 4]) }
+        }
+
+        #[inline(always)]
+        unsafe fn load(from: *const f32) -> Self {
+            // SAFETY: readable for 16 elements, by the trait's contract.
+            unsafe { Neon(from.cast::<[float32x4_t; 4]>().read_unaligned()) }
+        }
+
+        #[inline(always)]
+        unsafe fn load_bf16(from: *const u8) -> Self {
+            // SAFETY: readable for 16 elements, by the trait's contract.
+            unsafe {
+                let raw = from.cast::<[uint16x4_t; 4]>().read_unaligned();
+                Neon(raw.map(|raw| vreinterpretq_f32_u32(vshll_n_u16::<16>(raw))))
+            }
+        }
+
+        #[inline(always)]
+        unsafe fn load_f16(from: *const u8) -> Self {
+            // SAFETY: readable for 16 elements, by the trait's contract.
+            unsafe { Neon(from.cast::<[uint16x4_t; 4]>().read_unaligned().map(widen_f16)) }
+        }
+
+        #[inline(always)]
+        unsafe fn load_i8(from: *const u8) -> Self {
+            // SAFETY: readable for 16 elements, by the trait's contract.
+            unsafe {
+                let [low, high] = from.cast::<[int8x8_t; 2]>().read_unaligned().map(|raw| vmovl_s8(raw));
+                let quarters = [vget_low_s16(low), vget_high_s16(low), vget_low_s16(high), vget_high_s16(high)];
+                Neon(quarters.map(|raw| vcvtq_f32_s32(vmovl_s16(raw))))
+            }
+        }
+
+        #[inline(always)]
+        unsafe fn store(self, to: *mut f32) {
+            // SAFETY: writable for 16 elements, by the trait's contract.
+            unsafe { to.cast::<[float32x4_t; 4]>().write_unaligned(self.0) }
+        }
+
+        #[inline(always)]
+        unsafe fn times(self, x: Self) -> Self {
+            // SAFETY: every AArch64 machine has NEON.
+            unsafe { Neon(from_fn(|at| vmulq_f32(self.0[at], x.0[at]))) }
+        }
+
+        #[inline(always)]
+        unsafe fn add_product(self, x: Self, w: Self) -> Self {
+            // SAFETY: every AArch64 machine has NEON.
+            unsafe { Neon(from_fn(|at| vfmaq_f32(self.0[at], x.0[at], w.0[at]))) }
+        }
+
+        #[inline(always)]
+        unsafe fn sum(self) -> f32 {
+            // SAFETY: every AArch64 machine has NEON.
+            unsafe {
+                let [a, b, c, d] = self.0;
+                let quarter = vaddq_f32(vaddq_f32(a, c), vaddq_f32(b, d));
+                vpadds_f32(vadd_f32(vget_low_f32(quarter), vget_high_f32(quarter)))
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn widen_f16(raw: uint16x4_t) -> float32x4_t {
+        let wide;
+        // SAFETY: every AArch64 machine has the instruction, which touches these registers only.
+        unsafe { asm!("fcvtl {:v}.4s, {:v}.4h", lateout(vreg) wide, in(vreg) raw, options(pure, nomem, nostack)) };
+        wide
     }
 }

@@ -27,6 +27,7 @@ use crate::{
 
 pub mod activations;
 pub mod attention;
+pub mod bench;
 pub mod exact;
 mod feed_forward;
 pub mod isa;

@@ -7,7 +7,7 @@ use coel_kernels::{
     cpu::activations::{Values, quantize},
     cpu::isa::Isa,
 };
-use coel_weights::slices::{GROUP, Precision, Weight};
+use coel_weights::slices::{BLOCK_ROWS, GROUP, NIBBLES, Precision, Sliced, Weight};
 use proptest::prelude::*;
 
 use crate::support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, weight};
@@ -27,6 +27,49 @@ fn every_instruction_set_gives_the_oracles_bits() {
                     assert!(bits(&found) == bits(&expected), "{} {precision} {out} x {cols}, {n} rows", isa.name());
                 }
             }
+        }
+    }
+}
+
+/// An emulator is told which processor to be; a set that went undetected there would go untested.
+#[test]
+fn the_expected_instruction_set_is_found() {
+    match std::env::var("COEL_REQUIRE_ISA") {
+        Ok(name) => assert_eq!(Isa::best().name(), name),
+        Err(_) => eprintln!("skipped: COEL_REQUIRE_ISA is not set"),
+    }
+}
+
+#[test]
+fn no_sum_overflows_and_every_constant_is_read_alike() {
+    let constants: Vec<u8> = (0..=u16::MAX).flat_map(u16::to_le_bytes).collect();
+    let x: Vec<f32> =
+        [1.0, -1.0, 3.0, -3.0, 0.0, 5.0, -5.0, 7.0, -7.0].iter().flat_map(|value| [*value; GROUP]).collect();
+    for nibbles in [[0; NIBBLES], [255; NIBBLES]] {
+        let base: Vec<u8> = constants.chunks(2 * BLOCK_ROWS).flat_map(|of| [&nibbles, of].concat()).collect();
+        for refine in [None, Some(nibbles.repeat((1 << 16) / BLOCK_ROWS).into())] {
+            let weight = Weight::Sliced(Sliced::new(1 << 16, GROUP, base.clone().into(), refine).unwrap());
+            for x in [&x[..GROUP], &x] {
+                let expected = bits(&linear(&mut oracle(), x, &weight));
+                for isa in Isa::available() {
+                    assert!(bits(&linear(&mut CpuKernels::new(isa, 1), x, &weight)) == expected, "{}", isa.name());
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn rows_gathered_for_one_expert_serve_no_other_and_no_later_call() {
+    let mut rng = rng(6);
+    let plans = mixed(64, 96, &mut rng);
+    let work = Vec::from_iter((0..plans.len()).map(|expert| (expert, Vec::from_iter((expert as u32..30).step_by(4)))));
+    for threads in [1, 3] {
+        let mut kernels = CpuKernels::new(Isa::best(), threads);
+        for work in [&work[..1], &work] {
+            let x = rows(30, 64, &mut rng);
+            let alone: Vec<_> = work.iter().flat_map(|(of, rows)| rows.iter().map(|row| (*of, vec![*row]))).collect();
+            assert!(experts(&mut kernels, &x, &plans, work) == experts(&mut oracle(), &x, &plans, &alone));
         }
     }
 }

@@ -74,6 +74,30 @@ impl Constants {
     }
 }
 
+#[cfg(target_arch = "aarch64")]
+mod arm {
+    use std::arch::aarch64::*;
+
+    use super::*;
+
+    impl Constants {
+        /// Scales, and offsets at Q8 if `refined`, else at Q4, of four stored constants.
+        #[inline(always)]
+        pub fn read_neon(four: &[u8; 8], refined: bool) -> (float32x4_t, float32x4_t) {
+            // SAFETY: every AArch64 machine has NEON.
+            unsafe {
+                let constants = vmovl_u16(vcreate_u16(u64::from_le_bytes(*four)));
+                let code = vandq_u32(constants, vdupq_n_u32(0xFF80));
+                let bits = vaddq_u32(vshlq_n_u32::<12>(code), vdupq_n_u32(EXPONENT_BIAS as u32));
+                let scale = vreinterpretq_f32_u32(vbicq_u32(bits, vceqzq_u32(code)));
+                let number = vcvtq_f32_u32(vandq_u32(constants, vdupq_n_u32(127)));
+                let from = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
+                (scale, vmulq_f32(scale, vfmsq_n_f32(vdupq_n_f32(from), number, ZERO_STEP)))
+            }
+        }
+    }
+}
+
 #[cfg(target_arch = "x86_64")]
 pub use x86::{Avx2, Avx512};
 

@@ -91,14 +91,14 @@ impl Encoder {
         *BEST.get_or_init(|| *Self::available().last().expect("portable code is always available"))
     }
 
-    /// Every encoder this machine can run, slowest first. No encoder uses AVX-512.
+    /// Every encoder this machine can run, slowest first. Only AVX2 has one of its own.
     pub fn available() -> Vec<Self> {
         let has_encoder = |isa: &Isa| match isa.level() {
             Level::Portable => true,
             #[cfg(target_arch = "x86_64")]
             Level::Avx2 => true,
-            #[cfg(target_arch = "x86_64")]
-            Level::Avx512 => false,
+            #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+            _ => false,
         };
         Isa::available().into_iter().filter(has_encoder).map(Self).collect()
     }
@@ -136,9 +136,11 @@ impl Encoder {
         let (base, refine) = (base.as_chunks_mut().0, refine.as_chunks_mut().0);
         match self.0.level() {
             Level::Portable => portable::encode(block, base, refine),
+            #[cfg(target_arch = "aarch64")]
+            Level::Neon | Level::I8mm => portable::encode(block, base, refine),
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: an `Isa` exists only for a set this machine has, and both sets include AVX2, FMA and F16C.
-            Level::Avx2 | Level::Avx512 => match unsafe { avx2::encode(block, base, refine) } {
+            // SAFETY: an `Isa` exists only for a set this machine has, and these sets include AVX2, FMA and F16C.
+            Level::Avx2 | Level::AvxVnni | Level::Avx512 => match unsafe { avx2::encode(block, base, refine) } {
                 true => Ok(()),
                 // The fast encoder only notices a fault; the portable one says what is wrong, and where.
                 false => Err(portable::encode(block, base, refine).expect_err("both refuse the same weights")),

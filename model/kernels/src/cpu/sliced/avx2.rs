@@ -1,114 +1,293 @@
-//! Sliced matrices by AVX2: half a block at a time, nibbles apart, since `vpmaddubsw` saturates for wider levels.
-//! Eight of its sums stay within 8 * 2 * 15 * 127 = 30480, so the whole group is added in 16 bits.
+//! Sliced matrices in vectors of 256 bits: by AVX2, and by AVX-VNNI.
+//!
+//! A vector is four columns of eight rows, so four broadcast activations advance a block with two products. The two sets
+//! differ in that product alone, a [`Dot`].
 
 // Tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
-use std::arch::x86_64::*;
+use std::{
+    arch::{asm, x86_64::*},
+    marker::PhantomData,
+};
 
-use super::{Cells, Sums, View, fetch_ahead, tile_rows};
-use coel_weights::slices::{BASE_CELL, NIBBLES, REFINE_CELL, constants};
-
-/// Rows of the largest tile.
-const TILE: usize = 4;
-/// The smallest tile that asks for cells ahead.
-const TILES_AHEAD: usize = 3;
+use super::{
+    Cells, Sums, View,
+    unpacked::{self, Group, Kernel, Packed, QUADS},
+};
+use coel_weights::slices::{NIBBLES, constants};
 
 /// # Safety
 /// The machine has the instruction set; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
 #[target_feature(enable = "avx2,fma")]
 pub(super) unsafe fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    let mut first = 0;
-    while first < rows.len() {
-        let last = first + tile_rows(rows.len() - first, TILE);
-        let (rows, sums) = (&rows[first..last], &mut sums[first..last]);
-        // SAFETY: the caller's promises hold for any of its rows; this function enables the instruction set.
+    // SAFETY: the caller's promises; this function enables the instruction set.
+    unsafe { unpacked::block::<Cell<Avx2>>(cells, x, rows, sums) }
+}
+
+/// # Safety
+/// As [`block`].
+#[target_feature(enable = "avx2,fma,avxvnni")]
+pub(super) unsafe fn block_vnni(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+    // SAFETY: the caller's promises; this function enables the instruction set.
+    unsafe { unpacked::block::<Cell<Vnni>>(cells, x, rows, sums) }
+}
+
+/// Products of unsigned levels and signed values, added up.
+trait Dot {
+    /// Whether levels are whole bytes and sums have 32 bits. Otherwise sums have 16 bits, and the nibbles of each slice are
+    /// multiplied in a pass of their own: a group's sums stay within 8 * 2 * 15 * 127 = 30480.
+    const WIDE: bool;
+
+    unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i;
+}
+
+struct Avx2;
+struct Vnni;
+
+impl Dot for Avx2 {
+    const WIDE: bool = false;
+
+    #[target_feature(enable = "avx2")]
+    #[inline]
+    unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i {
+        let mut sums = _mm256_add_epi16(sums, _mm256_maddubs_epi16(levels, values));
+        // SAFETY: no instruction. It keeps the compiler from putting off the additions, for which it would spill products.
+        unsafe { asm!("/* {} */", inout(ymm_reg) sums, options(nomem, nostack, preserves_flags)) };
+        sums
+    }
+}
+
+impl Dot for Vnni {
+    const WIDE: bool = true;
+
+    #[target_feature(enable = "avxvnni")]
+    #[inline]
+    unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i {
+        _mm256_dpbusd_avx_epi32(sums, levels, values)
+    }
+}
+
+/// Something of the sixteen rows of a block.
+type Halves<T = __m256i> = [T; 2];
+
+/// A cell, unpacked for `D`.
+struct Cell<D> {
+    /// By pass.
+    levels: [[Halves; QUADS]; 2],
+    constants: Halves<(__m256, __m256)>,
+    refined: bool,
+    dot: PhantomData<D>,
+}
+
+impl<D: Dot> Kernel for Cell<D> {
+    #[inline(always)]
+    unsafe fn unpack(cell: Packed<'_>) -> Self {
+        // SAFETY: the caller enables the instruction set.
         unsafe {
-            match cells.refine {
-                Some(_) => sized::<true>(cells, x, rows, sums),
-                None => sized::<false>(cells, x, rows, sums),
+            let mut all = [[[_mm256_setzero_si256(); 2]; QUADS]; 2];
+            for pass in 0..2 {
+                for quad in 0..QUADS {
+                    all[pass][quad] = levels::<D>(cell, pass, quad);
+                }
             }
+            Self { levels: all, constants: constants(cell), refined: cell.refine.is_some(), dot: PhantomData }
         }
-        first = last;
+    }
+
+    #[inline(always)]
+    unsafe fn tile<const R: usize>(&self, x: [Group<'_>; R], sums: &mut [Sums; R]) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe { add(dots::<D, R>(self.refined, x, |pass, quad| self.levels[pass][quad]), self.constants, x, sums) }
+    }
+
+    #[inline(always)]
+    unsafe fn once<const R: usize>(cell: Packed<'_>, x: [Group<'_>; R], sums: &mut [Sums; R]) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let constants = constants(cell);
+            let dots = dots::<D, R>(
+                cell.refine.is_some(),
+                x,
+                #[inline(always)]
+                |pass, quad| levels::<D>(cell, pass, quad),
+            );
+            add(dots, constants, x, sums)
+        }
     }
 }
 
-#[target_feature(enable = "avx2,fma")]
-unsafe fn sized<const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: `rows` and `sums` have the length of the tile; the rest is the caller's promise.
+/// The levels of columns `4 * quad..`, as `D` multiplies them in `pass`.
+#[inline(always)]
+unsafe fn levels<D: Dot>(cell: Packed<'_>, pass: usize, quad: usize) -> Halves {
+    // SAFETY: the caller enables the instruction set.
     unsafe {
-        match rows.len() {
-            1 => tile::<1, REFINED>(cells, x, rows, sums),
-            2 => tile::<2, REFINED>(cells, x, rows, sums),
-            3 => tile::<3, REFINED>(cells, x, rows, sums),
-            4 => tile::<4, REFINED>(cells, x, rows, sums),
-            _ => unreachable!("tiles are no larger"),
+        match cell.refine {
+            Some(refine) if D::WIDE => {
+                let (high, low) = (nibbles(cell.base, quad, true), nibbles(refine, quad, false));
+                [_mm256_or_si256(high[0], low[0]), _mm256_or_si256(high[1], low[1])]
+            }
+            Some(refine) if pass == 1 => nibbles(refine, quad, false),
+            _ => nibbles(cell.base, quad, D::WIDE),
         }
     }
 }
 
-#[target_feature(enable = "avx2,fma")]
-unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    // SAFETY: there are `R` rows and sums; `group` is below `cells.groups`, so every read is inside a cell of the block or
-    // a group of a row of `x`, as the caller promises.
+/// One slice's nibbles of columns `4 * quad..`, each in the `high` or the low half of a byte.
+#[inline(always)]
+unsafe fn nibbles(cell: &[u8], quad: usize, high: bool) -> Halves {
+    // SAFETY: the caller enables the instruction set; the slice has the 64 bytes that are read.
     unsafe {
-        let stride = x.rows();
-        let (values, scales) = x.as_ptrs();
-        let rows: [usize; R] = std::array::from_fn(|r| *rows.get_unchecked(r) as usize);
-        let mut acc = [[_mm256_setzero_ps(); 2]; R];
-        let mask = _mm256_set1_epi8(15);
-        for group in 0..cells.groups {
-            let base = cells.base.as_ptr().add(group * BASE_CELL);
-            let refine = cells.refine.map_or(base, |refine| refine.as_ptr().add(group * REFINE_CELL));
-            if R >= TILES_AHEAD {
-                fetch_ahead::<BASE_CELL>(base);
-                if REFINED {
-                    fetch_ahead::<REFINE_CELL>(refine);
-                }
-            }
-            for half in 0..2 {
-                let mut upper = [_mm256_setzero_si256(); R];
-                let mut lower = [_mm256_setzero_si256(); R];
-                for pair in 0..4 {
-                    let at = 64 * pair + 32 * half;
-                    let packed = _mm256_loadu_si256(base.add(at).cast());
-                    let first = _mm256_and_si256(mask, packed);
-                    let second = _mm256_and_si256(mask, _mm256_srli_epi16::<4>(packed));
-                    let packed = _mm256_loadu_si256(refine.add(at).cast());
-                    let first_low = _mm256_and_si256(mask, packed);
-                    let second_low = _mm256_and_si256(mask, _mm256_srli_epi16::<4>(packed));
-                    for r in 0..R {
-                        let x = values.add(group * stride + rows[r]).cast::<i32>().add(2 * pair);
-                        let first_x = _mm256_set1_epi32(x.read_unaligned());
-                        let second_x = _mm256_set1_epi32(x.add(1).read_unaligned());
-                        upper[r] = _mm256_add_epi16(upper[r], _mm256_maddubs_epi16(first, first_x));
-                        upper[r] = _mm256_add_epi16(upper[r], _mm256_maddubs_epi16(second, second_x));
-                        if REFINED {
-                            lower[r] = _mm256_add_epi16(lower[r], _mm256_maddubs_epi16(first_low, first_x));
-                            lower[r] = _mm256_add_epi16(lower[r], _mm256_maddubs_epi16(second_low, second_x));
-                        }
-                    }
-                }
-                let constants = base.add(NIBBLES + 16 * half);
-                let constants = _mm256_cvtepu16_epi32(_mm_loadu_si128(constants.cast()));
-                let (scale, offset) = constants::Avx2::read(constants, REFINED);
+        let mut halves = cell[64 * (quad / 2)..][..64].as_ptr().cast::<Halves>().read_unaligned();
+        for half in &mut halves {
+            let moved = match (quad % 2, high) {
+                (0, true) => _mm256_slli_epi16::<4>(*half),
+                (1, false) => _mm256_srli_epi16::<4>(*half),
+                _ => *half,
+            };
+            *half = _mm256_and_si256(moved, _mm256_set1_epi8(if high { !15 } else { 15 }));
+        }
+        halves
+    }
+}
+
+/// Scales and offsets.
+#[inline(always)]
+unsafe fn constants(cell: Packed<'_>) -> Halves<(__m256, __m256)> {
+    // SAFETY: the caller enables the instruction set; 32 bytes follow the nibbles.
+    unsafe {
+        let [first, second] = cell.base[NIBBLES..].as_ptr().cast::<Halves<__m128i>>().read_unaligned();
+        [
+            constants::Avx2::read(_mm256_cvtepu16_epi32(first), cell.refine.is_some()),
+            constants::Avx2::read(_mm256_cvtepu16_epi32(second), cell.refine.is_some()),
+        ]
+    }
+}
+
+/// The integer dot products of a cell, whose `levels` are asked for by pass and quad.
+#[inline(always)]
+unsafe fn dots<D: Dot, const R: usize>(
+    refined: bool,
+    x: [Group<'_>; R],
+    levels: impl Fn(usize, usize) -> Halves,
+) -> [Halves; R] {
+    // SAFETY: the caller enables the instruction set.
+    unsafe {
+        let base = pass::<D, R>(0, x, &levels, [[_mm256_setzero_si256(); 2]; R]);
+        if refined && !D::WIDE { pass::<D, R>(1, x, &levels, base) } else { base }
+    }
+}
+
+/// `dots`, and what one pass adds to them.
+#[inline(always)]
+unsafe fn pass<D: Dot, const R: usize>(
+    pass: usize,
+    x: [Group<'_>; R],
+    levels: &impl Fn(usize, usize) -> Halves,
+    mut dots: [Halves; R],
+) -> [Halves; R] {
+    // SAFETY: the caller enables the instruction set; a group's values are `QUADS` aligned words.
+    unsafe {
+        let mut sums = [[_mm256_setzero_si256(); 2]; R];
+        // The compiler would not unroll a loop of this size.
+        macro_rules! quads {
+            ($($quad:literal)*) => {$(
+                let quad = (*levels)(pass, $quad);
                 for r in 0..R {
-                    let mut dot = _mm256_madd_epi16(upper[r], _mm256_set1_epi16(16));
-                    if REFINED {
-                        dot = _mm256_add_epi32(dot, _mm256_madd_epi16(lower[r], _mm256_set1_epi16(1)));
-                    }
-                    let activation = scales.add(group * stride + rows[r]);
-                    let step = _mm256_mul_ps(scale, _mm256_set1_ps((*activation).step));
-                    let sum = &mut acc[r][half];
-                    *sum = _mm256_fmadd_ps(_mm256_cvtepi32_ps(dot), step, *sum);
-                    *sum = _mm256_fmadd_ps(offset, _mm256_set1_ps((*activation).sum), *sum);
+                    // Volatile, so that a second pass broadcasts again instead of spilling the first one's vectors.
+                    let values = _mm256_set1_epi32(x[r].0.0.as_ptr().cast::<i32>().add($quad).read_volatile());
+                    sums[r] = [D::add(sums[r][0], quad[0], values), D::add(sums[r][1], quad[1], values)];
                 }
+            )*};
+        }
+        quads!(0 1 2 3 4 5 6 7);
+        let worth = _mm256_set1_epi16([16, 1][pass]);
+        for r in 0..R {
+            for half in 0..2 {
+                let wide = if D::WIDE { sums[r][half] } else { _mm256_madd_epi16(sums[r][half], worth) };
+                dots[r][half] = _mm256_add_epi32(dots[r][half], wide);
             }
         }
+        dots
+    }
+}
+
+/// The two fused multiply-adds of a group.
+#[inline(always)]
+unsafe fn add<const R: usize>(
+    dots: [Halves; R],
+    constants: Halves<(__m256, __m256)>,
+    x: [Group<'_>; R],
+    sums: &mut [Sums; R],
+) {
+    // SAFETY: the caller enables the instruction set; a row's sums are two vectors.
+    unsafe {
         for r in 0..R {
-            let to = sums.get_unchecked_mut(r).as_mut_ptr();
-            _mm256_storeu_ps(to, acc[r][0]);
-            _mm256_storeu_ps(to.add(8), acc[r][1]);
+            let (step, total) = (_mm256_set1_ps(x[r].1.step), _mm256_set1_ps(x[r].1.sum));
+            for half in 0..2 {
+                let ((scale, offset), at) = (constants[half], sums[r].as_mut_ptr().add(8 * half));
+                let dot = _mm256_cvtepi32_ps(dots[r][half]);
+                let sum = _mm256_fmadd_ps(dot, _mm256_mul_ps(scale, step), _mm256_loadu_ps(at));
+                _mm256_storeu_ps(at, _mm256_fmadd_ps(offset, total, sum));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::mem::transmute;
+
+    use coel_weights::slices::{BASE_CELL, GROUP, REFINE_CELL};
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+    use crate::cpu::{
+        activations::Quantized,
+        isa::{Isa, Level},
+        sliced::portable,
+        threads::Pool,
+    };
+
+    /// `vpdpbusd` by its definition.
+    struct Emulated;
+
+    impl Dot for Emulated {
+        const WIDE: bool = true;
+
+        #[inline(never)]
+        unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i {
+            // SAFETY: all are 32 bytes, of any value.
+            unsafe {
+                let mut sums: [i32; 8] = transmute(sums);
+                let levels: [u8; 32] = transmute(levels);
+                let values: [i8; 32] = transmute(values);
+                (0..32).for_each(|at| sums[at / 4] += i32::from(levels[at]) * i32::from(values[at]));
+                transmute::<[i32; 8], __m256i>(sums)
+            }
+        }
+    }
+
+    /// For machines without AVX-VNNI: all of its kernel but the one instruction.
+    #[test]
+    fn whole_bytes_give_the_portable_bits() {
+        if Isa::best().level() < Level::Avx2 {
+            return eprintln!("skipped: no AVX2");
+        }
+        let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
+        let (base, refine): ([u8; 3 * BASE_CELL], [u8; 3 * REFINE_CELL]) = rng.random();
+        let values: Vec<f32> = (0..12 * 3 * GROUP).map(|_| rng.random_range(-4.0..4.0)).collect();
+        let mut x = Quantized::default();
+        x.fill(&mut Pool::new(1), Isa::best(), &values, 3 * GROUP);
+        for refine in [None, Some(&refine[..])] {
+            for n in 1..=12 {
+                let (cells, rows) = (Cells { base: &base, refine, groups: 3 }, Vec::from_iter((0..n as u32).rev()));
+                let (mut found, mut expected) = (vec![Sums::default(); n], vec![Sums::default(); n]);
+                portable::block(cells, x.view(), &rows, &mut expected);
+                // SAFETY: the machine has AVX2; slices and `x` have three groups, and `x` has twelve rows.
+                unsafe { unpacked::block::<Cell<Emulated>>(cells, x.view(), &rows, &mut found) };
+                assert_eq!(found, expected);
+            }
         }
     }
 }

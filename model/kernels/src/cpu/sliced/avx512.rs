@@ -6,13 +6,17 @@
 
 use std::arch::x86_64::*;
 
-use super::{Cells, Sums, View, fetch_ahead, tile_rows};
+use super::{Cells, Sums, View, tile_rows};
+use crate::cpu::isa::fetch;
 use coel_weights::slices::{BASE_CELL, NIBBLES, REFINE_CELL, constants};
 
 /// Rows of the largest tile: as many accumulators as leave room for the eight vectors of a cell.
 const TILE: usize = 16;
 /// The smallest tile that asks for cells ahead, at Q4 and at Q8; smaller ones lose by it (measured on Zen 4).
 const TILES_AHEAD: [usize; 2] = [3, 6];
+/// Cells between the one in use and the one asked for from memory, by tiles that compute so long on a cell that the
+/// hardware's own prefetching falls behind.
+const CELLS_AHEAD: usize = 6;
 
 /// # Safety
 /// The machine has the instruction set; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
@@ -102,5 +106,13 @@ unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_
         for r in 0..R {
             _mm512_storeu_ps(sums.get_unchecked_mut(r).as_mut_ptr(), acc[r]);
         }
+    }
+}
+
+/// Asks for the cell of `CELL` bytes that is used [`CELLS_AHEAD`] after `cell`; it may be past the end of everything.
+#[inline(always)]
+fn fetch_ahead<const CELL: usize>(cell: *const u8) {
+    for line in 0..CELL / 64 {
+        fetch(cell.wrapping_add(CELLS_AHEAD * CELL + 64 * line));
     }
 }

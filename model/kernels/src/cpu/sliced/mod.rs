@@ -14,9 +14,8 @@
 //! 2^24, so its conversion to f32 is exact. Nothing else is rounded, and no result depends on tiles or batches: the invariant
 //! that [`portable`] states and the other sets are tested against.
 //!
-//! The unit of work is a block of [`BLOCK_ROWS`] output rows over some rows of a batch. Rows are taken in tiles, a
-//! tile's accumulators staying in registers over all groups, so that the cells of a block come from memory once, and
-//! from the first-level cache for the tiles after the first.
+//! The unit of work is a block of [`BLOCK_ROWS`] output rows over some rows of a batch. Rows are taken in tiles, so
+//! that the cells of a block come from memory once, and from the first-level cache for the tiles after the first.
 
 use super::{
     activations::View,
@@ -28,12 +27,11 @@ use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, REFINE_CELL, Sliced};
 mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
+#[cfg(target_arch = "aarch64")]
+mod neon;
 mod portable;
-
-/// Cells between the one in use and the one asked for from memory, by tiles that compute so long on a cell that the
-/// hardware's own prefetching falls behind.
-#[cfg(target_arch = "x86_64")]
-const CELLS_AHEAD: usize = 6;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod unpacked;
 
 /// The outputs of a block for one row of a batch.
 pub type Sums = [f32; BLOCK_ROWS];
@@ -68,7 +66,16 @@ pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32],
         Level::Avx2 => unsafe { avx2::block(cells, x, rows, sums) },
         // SAFETY: as above.
         #[cfg(target_arch = "x86_64")]
+        Level::AvxVnni => unsafe { avx2::block_vnni(cells, x, rows, sums) },
+        // SAFETY: as above.
+        #[cfg(target_arch = "x86_64")]
         Level::Avx512 => unsafe { avx512::block(cells, x, rows, sums) },
+        // SAFETY: as above.
+        #[cfg(target_arch = "aarch64")]
+        Level::Neon => unsafe { neon::block(cells, x, rows, sums) },
+        // SAFETY: as above.
+        #[cfg(target_arch = "aarch64")]
+        Level::I8mm => unsafe { neon::block_i8mm(cells, x, rows, sums) },
     }
 }
 
@@ -76,15 +83,4 @@ pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32],
 #[inline(always)]
 pub(super) fn tile_rows(left: usize, most: usize) -> usize {
     left.div_ceil(left.div_ceil(most))
-}
-
-/// Asks for the cell of `CELL` bytes that is used [`CELLS_AHEAD`] after `cell`; it may be past the end of everything.
-#[cfg(target_arch = "x86_64")]
-#[inline(always)]
-fn fetch_ahead<const CELL: usize>(cell: *const u8) {
-    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-    for line in 0..CELL / 64 {
-        // SAFETY: a prefetch is a hint, which reads nothing.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(cell.wrapping_add(CELLS_AHEAD * CELL + 64 * line).cast()) };
-    }
 }

@@ -1,0 +1,243 @@
+//! What the CPU's kernels reach, beside the two limits of this machine: its memory and its execution ports.
+//!
+//! Owns [`KernelBench`]. Weights, keys and values mean nothing and are taken in turn from more memory than caches hold. Both
+//! limits are measured anew before every sample of a kernel, so that other work on the machine slows all three alike. No model
+//! is known here.
+
+use std::{
+    hint::black_box,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::{Duration, Instant},
+};
+
+use coel_weights::{
+    matrix::{DType, Matrix},
+    memory::WeightBytes,
+    slices::{Precision, Slice, Sliced, Weight},
+};
+use serde::Serialize;
+
+use super::{
+    attention::attention,
+    feed_forward::{self, experts},
+    isa::{Isa, fetch},
+    kv_cache::{CpuCache, Half},
+    threads::Pool,
+};
+use crate::{
+    ExpertWork, Gated,
+    kv::{CacheShape, KvPrecision, Span},
+};
+
+mod ports;
+
+/// Rows that pass an expert: of one sequence, of several, of a prompt, and of a prompt through a shared expert.
+const EXPERT_ROWS: [usize; 4] = [1, 4, 16, 256];
+/// Rows that attend: of decoding, and of a prompt.
+const ATTENTION_ROWS: [usize; 2] = [1, 48];
+const HEAD_DIM: usize = 128;
+const PAGE_TOKENS: usize = 32;
+
+/// Shapes to measure at.
+#[derive(Clone, Copy, Debug)]
+pub struct KernelBench {
+    hidden_size: usize,
+    intermediate_size: usize,
+    context: usize,
+    /// Bytes that are read before any is read again.
+    bytes: usize,
+    /// The least time of a sample.
+    sample: Duration,
+}
+
+/// One kernel: medians, in 10^9 bytes and multiply-adds a second.
+#[derive(Clone, Debug, Serialize)]
+pub struct KernelFigures {
+    pub kernel: String,
+    pub isa: &'static str,
+    pub rows: usize,
+    pub gb_s: f64,
+    /// What plain reads get.
+    pub memory_gb_s: f64,
+    pub gmac_s: f64,
+    /// What the kernel's multiplying and adding instructions get by themselves; not known of portable code.
+    pub ports_gmac_s: Option<f64>,
+}
+
+/// One call of a kernel.
+struct Call {
+    kernel: String,
+    rows: usize,
+    /// Whose instructions it multiplies with.
+    arithmetic: Precision,
+    bytes: usize,
+    macs: usize,
+}
+
+impl KernelBench {
+    /// The shapes of Qwen1.5-MoE-A2.7B. It takes about 1 GiB.
+    pub const DEFAULT: Self = Self {
+        hidden_size: 2048,
+        intermediate_size: 1408,
+        context: 1024,
+        bytes: 512 << 20,
+        sample: Duration::from_millis(15),
+    };
+
+    /// Measures every instruction set of this machine; portable code only where there is no other.
+    pub fn run(self, threads: usize, rounds: usize) -> Vec<KernelFigures> {
+        // Written, not zeroed: memory that was never written is read faster than weights are.
+        let memory = vec![0x3c; self.bytes].into();
+        let mut run = Run { bench: self, pool: Pool::new(threads), memory, rounds, figures: Vec::new() };
+        Precision::ALL.into_iter().for_each(|precision| run.experts(precision));
+        KvPrecision::ALL.into_iter().for_each(|precision| run.attention(precision));
+        run.figures
+    }
+}
+
+struct Run {
+    bench: KernelBench,
+    pool: Pool,
+    memory: WeightBytes,
+    rounds: usize,
+    figures: Vec<KernelFigures>,
+}
+
+impl Run {
+    fn experts(&mut self, precision: Precision) {
+        let KernelBench { hidden_size: d, intermediate_size: width, .. } = self.bench;
+        let mut end = self.memory.as_slice().as_ptr().align_offset(64);
+        let mut take = |bytes: usize| {
+            end += bytes;
+            self.memory.slice(end - bytes..end)
+        };
+        let mut matrix = |rows: usize, cols: usize| {
+            let bytes = |slice: Slice| slice.shape(rows, cols).iter().product();
+            let refine = if precision == Precision::Q8 { Some(take(bytes(Slice::Refine))?) } else { None };
+            match precision {
+                Precision::Exact => Matrix::new(take(2 * rows * cols)?, DType::BF16, rows, cols).map(Weight::Exact),
+                _ => Sliced::new(rows, cols, take(bytes(Slice::Base))?, refine).map(Weight::Sliced),
+            }
+        };
+        let expert = || Some(Gated { gate: matrix(width, d)?, up: matrix(width, d)?, down: matrix(d, width)? });
+        let all: Vec<_> = std::iter::from_fn(expert).collect();
+        let (bytes, mut scratch) = (3 * all[0].gate.bytes(), feed_forward::Scratch::default());
+        for rows in EXPERT_ROWS {
+            let (x, every) = (vec![0.5; rows * d], Vec::from_iter(0..rows as u32));
+            let (kernel, macs) = (format!("expert {precision}"), 3 * rows * d * width);
+            self.measure(Call { kernel, rows, arithmetic: precision, bytes, macs }, |pool, isa, turn| {
+                experts(pool, isa, &mut scratch, &x, &[ExpertWork { expert: &all[turn % all.len()], rows: &every }])
+            });
+        }
+    }
+
+    fn attention(&mut self, precision: KvPrecision) {
+        let KernelBench { hidden_size: d, context, .. } = self.bench;
+        let (heads, pages) = (d / HEAD_DIM, context / PAGE_TOKENS);
+        let bytes = 2 * context * heads * precision.row_bytes(HEAD_DIM);
+        let (layers, page_tokens, head_dim) = (self.bench.bytes / 2 / bytes, PAGE_TOKENS, HEAD_DIM);
+        let mut cache =
+            CpuCache::new(CacheShape { layers, pages, page_tokens, heads, kv_heads: heads, head_dim, precision });
+        let (pages, x, mut scratch) = (Vec::from_iter(0..pages as u32), vec![0.5; context * d], Vec::new());
+        let last = |rows| [Span { rows, past: context - rows, pages: &pages }];
+        for layer in 0..layers {
+            cache.store(layer, Half::Keys, &last(context), &x);
+            cache.store(layer, Half::Values, &last(context), &x);
+        }
+        for rows in ATTENTION_ROWS {
+            let (kernel, macs) = (format!("attention {precision}"), rows * (2 * context - rows + 1) * d);
+            self.measure(Call { kernel, rows, arithmetic: Precision::Exact, bytes, macs }, |pool, isa, turn| {
+                attention(pool, isa, &mut scratch, &x[..rows * d], &cache, turn % layers, None, &last(rows))
+            });
+        }
+    }
+
+    /// `kernel` is told the number of each call, by which it chooses what to read.
+    fn measure(&mut self, call: Call, mut kernel: impl FnMut(&mut Pool, Isa, usize) -> Vec<f32>) {
+        let (sets, pool, sample) = (Isa::available(), &mut self.pool, self.bench.sample);
+        for &isa in &sets[usize::from(sets.len() > 1)..] {
+            let mut samples: [Vec<f64>; 3] = Default::default();
+            for _ in 0..self.rounds.max(1) {
+                samples[0].push(rate(sample, |_| read(pool, self.memory.as_slice())));
+                samples[1].push(rate(sample, |_| saturate(pool, isa, call.arithmetic)));
+                samples[2].push(rate(sample, |turn| {
+                    black_box(kernel(pool, isa, turn));
+                    1
+                }));
+            }
+            let [memory_gb_s, ports, calls] = samples.map(|mut rates| {
+                rates.sort_by(f64::total_cmp);
+                rates[rates.len() / 2] / 1e9
+            });
+            self.figures.push(KernelFigures {
+                kernel: call.kernel.clone(),
+                isa: isa.name(),
+                rows: call.rows,
+                gb_s: calls * call.bytes as f64,
+                memory_gb_s,
+                gmac_s: calls * call.macs as f64,
+                ports_gmac_s: (ports > 0.0).then_some(ports),
+            });
+        }
+    }
+}
+
+/// Repeats `work` for at least `time`: the sum of what it returns, a second.
+fn rate(time: Duration, mut work: impl FnMut(usize) -> usize) -> f64 {
+    let began = Instant::now();
+    let done: usize = (0..).take_while(|turn| *turn == 0 || began.elapsed() < time).map(&mut work).sum();
+    done as f64 / began.elapsed().as_secs_f64()
+}
+
+/// Reads a byte of every cache line, in two streams a thread as Q8 does; returns the bytes of those lines.
+fn read(pool: &mut Pool, memory: &[u8]) -> usize {
+    const PIECE: usize = 1 << 16;
+    const AHEAD: usize = 2048;
+    let pieces = memory.as_chunks::<PIECE>().0;
+    let half = pieces.len() / 2;
+    pool.each(half, 1, |_, piece| {
+        let mut all = 0;
+        for at in (0..PIECE).step_by(64) {
+            for stream in [&pieces[piece], &pieces[half + piece]] {
+                fetch(stream.as_ptr().wrapping_add(at + AHEAD));
+                all ^= stream[at];
+            }
+        }
+        black_box(all);
+    });
+    2 * half * PIECE
+}
+
+/// [`ports::saturate`] on all threads.
+fn saturate(pool: &mut Pool, isa: Isa, precision: Precision) -> usize {
+    let macs = AtomicUsize::new(0);
+    pool.each(4 * pool.threads(), 1, |_, _| _ = macs.fetch_add(ports::saturate(isa, precision), Ordering::Relaxed));
+    macs.into_inner()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kernel_has_both_limits_and_counts_its_bits_a_weight() {
+        let small = KernelBench {
+            hidden_size: 128,
+            intermediate_size: 32,
+            context: 64,
+            bytes: 1 << 18,
+            sample: Duration::ZERO,
+        };
+        let mut figures = small.run(1, 1);
+        figures.retain(|figures| figures.isa == Isa::best().name());
+        assert_eq!(figures.len(), 18);
+        for one in &figures {
+            assert!(one.memory_gb_s.is_normal() && one.gmac_s.is_normal(), "{one:?}");
+            assert_eq!(one.ports_gmac_s.is_none(), one.isa == "portable");
+        }
+        for (kernel, rows, bits) in [("expert q4", 1, 4.5), ("expert q8", 16, 8.5), ("attention f16", 1, 16.0)] {
+            let one = figures.iter().find(|one| one.kernel == kernel && one.rows == rows).unwrap();
+            assert!((8.0 * one.gb_s / one.gmac_s * rows as f64 - bits).abs() < 1e-9, "{one:?}");
+        }
+    }
+}

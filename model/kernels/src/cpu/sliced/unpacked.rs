@@ -1,0 +1,137 @@
+//! The loops of instruction sets whose registers cannot hold a cell beside the accumulators of many rows.
+//!
+//! Owns the order of work. For many rows, a cell is unpacked once, into the first-level cache, and all rows pass it in tiles,
+//! their sums in memory. That does not pay for one or two tiles, which unpack in registers. Either way a row sees its groups in
+//! ascending order. The instructions are a [`Kernel`]'s, and are not known here.
+
+use super::{Cells, Sums, View, tile_rows};
+use crate::cpu::{
+    activations::{Scale, Values},
+    isa::fetch,
+};
+use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL};
+
+/// Rows of the largest tile.
+const TILE: usize = 4;
+/// Runs of four columns in a group.
+pub(super) const QUADS: usize = GROUP / 4;
+/// Cells between the one in use and the one asked for from memory (measured on Zen 3).
+const CELLS_AHEAD: usize = 8;
+
+/// A cell as it is stored.
+#[derive(Clone, Copy)]
+pub(super) struct Packed<'a> {
+    pub(super) base: &'a [u8; BASE_CELL],
+    pub(super) refine: Option<&'a [u8; REFINE_CELL]>,
+}
+
+/// One group of one row of a batch.
+pub(super) type Group<'a> = (&'a Values, &'a Scale);
+
+/// An unpacked cell, and its product with rows.
+///
+/// # Safety
+/// Call the methods only below a function that enables the instruction set.
+pub(super) trait Kernel: Sized {
+    unsafe fn unpack(cell: Packed<'_>) -> Self;
+
+    /// Adds the cell's products with `R` rows to their sums.
+    unsafe fn tile<const R: usize>(&self, x: [Group<'_>; R], sums: &mut [Sums; R]);
+
+    /// The same for a cell that only one tile needs.
+    unsafe fn once<const R: usize>(cell: Packed<'_>, x: [Group<'_>; R], sums: &mut [Sums; R]);
+}
+
+/// [`super::block`] by `K`.
+///
+/// # Safety
+/// As [`Kernel`]; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
+#[inline(always)]
+pub(super) unsafe fn block<K: Kernel>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+    // SAFETY: the caller's promises.
+    unsafe {
+        match cells.refine {
+            Some(_) => groups::<K, true>(cells, x, rows, sums),
+            None => groups::<K, false>(cells, x, rows, sums),
+        }
+    }
+}
+
+#[inline(always)]
+unsafe fn groups<K: Kernel, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+    // SAFETY: the caller's promises; `group` is below `cells.groups`.
+    unsafe {
+        if (1..=2 * TILE).contains(&rows.len()) {
+            let each = tile_rows(rows.len(), TILE);
+            for (rows, sums) in rows.chunks(each).zip(sums.chunks_mut(each)) {
+                match *rows {
+                    [a] => few::<K, 1, REFINED>(cells, x, [a], sums),
+                    [a, b] => few::<K, 2, REFINED>(cells, x, [a, b], sums),
+                    [a, b, c] => few::<K, 3, REFINED>(cells, x, [a, b, c], sums),
+                    [a, b, c, d] => few::<K, 4, REFINED>(cells, x, [a, b, c, d], sums),
+                    _ => unreachable!("tiles are no larger"),
+                }
+            }
+            return;
+        }
+        sums.fill([0.0; BLOCK_ROWS]);
+        for group in 0..cells.groups {
+            let cell = K::unpack(packed::<REFINED>(cells, group));
+            let rest = tiles::<K, TILE>(&cell, x, group, (rows, sums));
+            let rest = tiles::<K, 2>(&cell, x, group, rest);
+            tiles::<K, 1>(&cell, x, group, rest);
+        }
+    }
+}
+
+#[inline(always)]
+unsafe fn few<K: Kernel, const R: usize, const REFINED: bool>(
+    cells: Cells<'_>,
+    x: View<'_>,
+    rows: [u32; R],
+    sums: &mut [Sums],
+) {
+    let mut own = [[0.0; BLOCK_ROWS]; R];
+    for group in 0..cells.groups {
+        // SAFETY: the caller's promises; `group` is below `cells.groups`.
+        unsafe { K::once(packed::<REFINED>(cells, group), rows.map(|row| group_of(x, group, row)), &mut own) };
+    }
+    sums.copy_from_slice(&own);
+}
+
+/// Takes as many whole tiles as there are, and returns the rest.
+#[inline(always)]
+unsafe fn tiles<'a, K: Kernel, const R: usize>(
+    cell: &K,
+    x: View<'_>,
+    group: usize,
+    (rows, sums): (&'a [u32], &'a mut [Sums]),
+) -> (&'a [u32], &'a mut [Sums]) {
+    let (rows, sums) = (rows.as_chunks::<R>(), sums.as_chunks_mut::<R>());
+    for (rows, sums) in rows.0.iter().zip(sums.0) {
+        // SAFETY: the caller's promises.
+        unsafe { cell.tile(rows.map(|row| group_of(x, group, row)), sums) };
+    }
+    (rows.1, sums.1)
+}
+
+/// The cell of `group`; a later one is asked for from memory.
+#[inline(always)]
+fn packed<const REFINED: bool>(cells: Cells<'_>, group: usize) -> Packed<'_> {
+    #[inline(always)]
+    fn cell<const CELL: usize>(slice: &[u8], group: usize) -> &[u8; CELL] {
+        let cell = &slice.as_chunks().0[group];
+        for line in 0..CELL.div_ceil(64) {
+            fetch(cell.as_ptr().wrapping_add(CELLS_AHEAD * CELL + 64 * line));
+        }
+        cell
+    }
+    Packed { base: cell(cells.base, group), refine: REFINED.then(|| cell(cells.refine.unwrap_or_default(), group)) }
+}
+
+#[inline(always)]
+unsafe fn group_of(x: View<'_>, group: usize, row: u32) -> Group<'_> {
+    let ((values, scales), first) = (x.as_ptrs(), group * x.rows());
+    // SAFETY: `x` has this group and this row, as the caller promises.
+    unsafe { (&*values.add(first).add(row as usize), &*scales.add(first).add(row as usize)) }
+}
