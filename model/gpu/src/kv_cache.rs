@@ -4,28 +4,42 @@
 //! reserved when it is made. Attention is two launches, the runs of all rows and their combination; rows are taken a
 //! bounded number at a time, so that what lies between the two is bounded.
 
-use std::ops::Range;
+use std::{cell::RefCell, ops::Range, sync::Arc};
 
-use cubecl::{CubeCount, CubeDim, Runtime, client::ComputeClient, prelude::ArrayArg, server::Handle};
+use coel_kernels::{
+    angles::Rotary,
+    kv::{CacheShape, KvPrecision, Span},
+};
+use cubecl::{CubeCount, CubeDim, Runtime};
 
-use crate::{THREADS, cubes, device::attention};
-use coel_kernels::kv::{CacheShape, KvPrecision, Span};
+use crate::{
+    device::{
+        append::{self, ProjectedLaunch},
+        attention::{self, PagesLaunch},
+        quantize,
+    },
+    matrix::GpuVector,
+    queue::{Memo, Queue, Words, cubes},
+};
 
 /// Most floats between the two launches of attention.
 const PARTS_MOST: usize = 16 << 20;
-/// Threads that every device runs together. Of a cube with a part of them, Mesa's software Vulkan computes that part wrongly
-/// where loops begin at numbers that are known at run time only.
-const WARP: u32 = 32;
 
 /// Keys and values of all sessions on one device.
 #[derive(Debug)]
 pub struct GpuCache {
     shape: CacheShape,
-    layers: Vec<[Handle; 2]>,
+    layers: Vec<[Words; 2]>,
+    /// Of the latest batch, for all of its layers: [`table`] and [`tiles`]; cosines and sines.
+    spans: RefCell<Uploaded>,
+    angles: Uploaded,
 }
 
+/// Two tables on the device.
+type Uploaded = Memo<[Vec<u32>; 2], [Words; 2]>;
+
 /// For each row how many positions it sees and where its pages are, then the pages of all sessions.
-pub(crate) fn table(spans: &[Span<'_>]) -> Vec<u32> {
+fn table(spans: &[Span<'_>]) -> Vec<u32> {
     let rows: usize = spans.iter().map(|span| span.rows).sum();
     let (mut table, mut pages) = (Vec::with_capacity(2 * rows), Vec::new());
     for span in spans {
@@ -37,26 +51,29 @@ pub(crate) fn table(spans: &[Span<'_>]) -> Vec<u32> {
     table
 }
 
+/// The first row of each tile, and the end of the last. A tile is a few rows of one session.
+fn tiles(spans: &[Span<'_>]) -> Vec<u32> {
+    let (mut tiles, mut first) = (Vec::new(), 0);
+    for span in spans {
+        tiles.extend((first..first + span.rows as u32).step_by(attention::QUERIES));
+        first += span.rows as u32;
+    }
+    tiles.push(first);
+    tiles
+}
+
 /// The runs of positions that rows of `spans` see, each the last `window` positions up to its own.
-pub(crate) fn runs(spans: &[Span<'_>], window: u32) -> Range<usize> {
+fn runs(spans: &[Span<'_>], window: u32) -> Range<usize> {
     let first = spans.iter().map(|span| (span.past + 1).saturating_sub(window as usize) / attention::RUN).min();
     let end = spans.iter().map(|span| (span.past + span.rows).div_ceil(attention::RUN)).max();
     first.unwrap_or(0)..end.unwrap_or(0)
 }
 
 impl GpuCache {
-    pub(crate) fn new<R: Runtime>(client: &ComputeClient<R>, shape: CacheShape) -> Self {
-        let layer = |_| {
-            let bytes = 4 * Self::words(shape).max(1);
-            let half = || client.memory_persistent_allocation((), |()| client.empty(bytes));
-            [half(), half()].map(|half| half.expect("an allocation is only asked for here"))
-        };
-        Self { shape, layers: (0..shape.layers).map(layer).collect() }
-    }
-
-    /// Of a layer's keys, or values.
-    fn words(shape: CacheShape) -> usize {
-        shape.pages * shape.kv_heads * shape.page_tokens * Self::row_words(shape)
+    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: CacheShape) -> Self {
+        let words = shape.pages * shape.kv_heads * shape.page_tokens * Self::row_words(shape);
+        let layers = (0..shape.layers).map(|_| [queue.reserve(words), queue.reserve(words)]).collect();
+        Self { shape, layers, spans: RefCell::default(), angles: Memo::default() }
     }
 
     /// Of one head of a stored row.
@@ -73,95 +90,118 @@ impl GpuCache {
         }
     }
 
-    /// Stores `n` rows of keys and values at the last position each sees.
+    /// The table and the tiles of `spans` on the device.
+    fn spans<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>]) -> Arc<[Words; 2]> {
+        self.spans.borrow_mut().get([table(spans), tiles(spans)], |[table, tiles]| queue.upload_all([table, tiles]))
+    }
+
+    fn pages<R: Runtime>(&self, table: &Words) -> PagesLaunch<R> {
+        let CacheShape { kv_heads, page_tokens, .. } = self.shape;
+        PagesLaunch::new(table.arg(), kv_heads as u32, page_tokens as u32, Self::row_words(self.shape) as u32)
+    }
+
+    /// Stores the keys and values of the rows of `spans`, and gives their queries as attention takes them.
     pub(crate) fn append<R: Runtime>(
         &mut self,
-        client: &ComputeClient<R>,
+        queue: &Queue<R>,
         layer: usize,
-        (k, v): (Handle, Handle),
-        n: usize,
-        (spans, words): (Handle, usize),
-    ) {
-        let CacheShape { kv_heads, head_dim, page_tokens, .. } = self.shape;
-        let (floats, row_words) = (n * kv_heads * head_dim, Self::row_words(self.shape));
-        let [keys, values] = &self.layers[layer];
+        spans: &[Span<'_>],
+        [q, k, v]: [Words; 3],
+        Rotary { angles, norms, eps, clip }: Rotary<'_, GpuVector>,
+    ) -> Words {
+        let CacheShape { heads, kv_heads, head_dim, .. } = self.shape;
+        let n: usize = spans.iter().map(|span| span.rows).sum();
+        assert_eq!([q.len(), k.len(), v.len()], [heads, kv_heads, kv_heads].map(|heads| n * heads * head_dim));
+        assert_eq!(angles.cos().len(), n * (head_dim / 2));
+        let angles = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
+        let angles = self.angles.get(angles, |[cos, sin]| queue.upload_all([cos, sin]));
+        let projected = |values: &Words, which: usize, heads: usize| {
+            let norm = norms.map_or(values, |norms| &norms[which].words);
+            ProjectedLaunch::new(values.arg(), norm.arg(), norm.len() as u32, heads as u32)
+        };
+        let (queries, [keys, values]) = (queue.empty(q.len()), &self.layers[layer]);
         // SAFETY: pages of spans are pages of this cache, which the caller has checked.
         unsafe {
-            attention::append::launch_unchecked::<R>(
-                client,
-                cubes((n * kv_heads * row_words).div_ceil(THREADS as usize)),
-                CubeDim::new_1d(THREADS),
-                ArrayArg::from_raw_parts(k, floats),
-                ArrayArg::from_raw_parts(v, floats),
-                ArrayArg::from_raw_parts(spans, words),
-                ArrayArg::from_raw_parts(keys.clone(), Self::words(self.shape)),
-                ArrayArg::from_raw_parts(values.clone(), Self::words(self.shape)),
-                n as u32,
-                kv_heads as u32,
-                page_tokens as u32,
-                row_words as u32,
+            append::append::launch_unchecked::<R>(
+                queue.launch(),
+                CubeCount::Static(heads as u32, n as u32, 1),
+                CubeDim::new_1d(append::THREADS as u32),
+                projected(&q, 0, heads),
+                projected(&k, 1, kv_heads),
+                v.arg(),
+                angles[0].arg(),
+                angles[1].arg(),
+                self.pages(&self.spans(queue, spans)[0]),
+                queries.arg(),
+                keys.arg(),
+                values.arg(),
+                eps,
+                clip.unwrap_or(-1.0),
+                norms.is_some(),
                 Self::kind(self.shape),
                 head_dim,
             );
         }
+        queries
     }
 
-    /// Attention of `n` rows of `q`, which see some `runs` of positions, each the last `window` of its own, to `out`.
+    /// Attention of `q`, the rows of `spans`, each over the last `window` positions up to its own, to `out` in both forms.
     pub(crate) fn attend<R: Runtime>(
         &self,
-        client: &ComputeClient<R>,
+        queue: &Queue<R>,
         layer: usize,
-        (q, out): (Handle, Handle),
-        n: usize,
-        (runs, window): (Range<usize>, u32),
-        (spans, words): (Handle, usize),
+        spans: &[Span<'_>],
+        window: u32,
+        q: &Words,
+        (out, int8_at): &(Words, u32),
     ) {
-        let CacheShape { heads, kv_heads, head_dim, page_tokens, .. } = self.shape;
-        let [keys, values] = &self.layers[layer];
-        let (skipped, runs) = (runs.start as u32, runs.len());
-        let row = heads * runs;
-        let together = (PARTS_MOST / (row * head_dim)).clamp(1, n);
-        let (parts, marks) = (client.empty(4 * together * row * head_dim), client.empty(8 * together * row));
-        for first in (0..n).step_by(together) {
-            let rows = together.min(n - first);
-            // SAFETY: pages of spans are pages of this cache, which the caller has checked.
+        let CacheShape { heads, head_dim, .. } = self.shape;
+        let ([keys, values], [table, tiles_there]) = (&self.layers[layer], &*self.spans(queue, spans));
+        let (runs, tiles) = (runs(spans, window), tiles(spans));
+        let row_floats = heads * runs.len() * (head_dim + 2);
+        let together = (PARTS_MOST / row_floats).max(attention::QUERIES).min(tiles[tiles.len() - 1] as usize);
+        let parts = queue.empty(together * row_floats);
+        let mut first = 0;
+        while first + 1 < tiles.len() {
+            let end = tiles.partition_point(|row| *row <= tiles[first] + together as u32) - 1;
+            let rows = (tiles[end] - tiles[first]) as usize;
+            // SAFETY: pages of spans are pages of this cache, which the caller has checked; `parts` holds these rows.
             unsafe {
-                let array = |handle: &Handle, n| ArrayArg::from_raw_parts(handle.clone(), n);
                 attention::run::launch_unchecked::<R>(
-                    client,
-                    CubeCount::Static(runs as u32, heads as u32, rows as u32),
+                    queue.launch(),
+                    CubeCount::Static(runs.len() as u32, heads as u32, (end - first) as u32),
                     CubeDim::new_1d(attention::RUN as u32),
-                    array(&q, n * heads * head_dim),
-                    array(keys, Self::words(self.shape)),
-                    array(values, Self::words(self.shape)),
-                    array(&spans, words),
-                    array(&parts, together * row * head_dim),
-                    array(&marks, 2 * together * row),
+                    q.arg(),
+                    keys.arg(),
+                    values.arg(),
+                    self.pages(table),
+                    tiles_there.arg(),
+                    parts.arg(),
                     first as u32,
-                    kv_heads as u32,
-                    page_tokens as u32,
-                    Self::row_words(self.shape) as u32,
                     window,
-                    skipped,
+                    runs.start as u32,
                     1.0 / (head_dim as f32).sqrt(),
                     Self::kind(self.shape),
                     head_dim,
                 );
                 attention::combine::launch_unchecked::<R>(
-                    client,
-                    CubeCount::Static(heads as u32, rows as u32, 1),
-                    CubeDim::new_1d((head_dim as u32).next_multiple_of(WARP).min(THREADS)),
-                    array(&parts, together * row * head_dim),
-                    array(&marks, 2 * together * row),
-                    array(&spans, words),
-                    array(&out, n * heads * head_dim),
-                    first as u32,
-                    runs as u32,
+                    queue.launch(),
+                    cubes((rows * heads * head_dim).div_ceil(quantize::THREADS)),
+                    CubeDim::new_1d(quantize::THREADS as u32),
+                    parts.arg(),
+                    table.arg(),
+                    out.arg(),
+                    *int8_at,
+                    tiles[first],
+                    tiles[end],
+                    heads as u32,
+                    runs.len() as u32,
                     window,
-                    skipped,
+                    runs.start as u32,
                     head_dim,
                 );
             }
+            first = end;
         }
     }
 }

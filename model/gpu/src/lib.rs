@@ -3,15 +3,14 @@
 //! | room | what it owns |
 //! |---|---|
 //! | [`cuda`], [`vulkan`] | whether a device is there; opening one |
-//! | [`kernels`] | [`GpuKernels`](kernels::GpuKernels), the implementation of `coel_kernels::Kernels` |
+//! | [`kernels`] | [`GpuKernels`](kernels::GpuKernels), the implementation of `Kernels` and `Routing` |
 //! | `device` | the kernels themselves, in CubeCL |
 //! | `arena`, `ranges`, `matrix`, `kv_cache` | device memory: slabs, the ranges in them, matrices, keys and values |
-//! | `launches` | the tables that many matrices over many rows become |
+//! | `tables` | where matrices lie and which rows pass them, as kernels read it |
+//! | `queue` | uploads, launches and reads; how they fail |
 //!
-//! The invariant is every kernel class's: a row's bits are the same alone and in any batch. Nothing here knows layers or
-//! sessions.
-
-use cubecl::CubeCount;
+//! The invariant is every kernel class's: a row's bits are the same alone and in any batch. Nothing here knows sessions, or
+//! where else an expert is.
 
 mod arena;
 #[cfg(target_os = "linux")]
@@ -19,9 +18,10 @@ pub mod cuda;
 mod device;
 pub mod kernels;
 mod kv_cache;
-mod launches;
 pub mod matrix;
+mod queue;
 mod ranges;
+mod tables;
 pub mod vulkan;
 
 /// CUDA elsewhere than on Linux.
@@ -31,14 +31,8 @@ pub mod cuda {
     pub fn probe(_device: usize) -> Result<(), String> {
         Err("CUDA is used on Linux only".into())
     }
-}
 
-/// Cubes along the first axis of a launch that has more.
-const CUBES_WIDE: usize = 32768;
-/// Threads of a cube of elementwise kernels.
-const THREADS: u32 = 256;
-
-/// At least `n` cubes, which their kernel counts in a row.
-fn cubes(n: usize) -> CubeCount {
-    CubeCount::Static(n.clamp(1, CUBES_WIDE) as u32, n.div_ceil(CUBES_WIDE).max(1) as u32, 1)
+    pub(crate) fn with_kernel_cache<T>(_device: usize, start: impl FnOnce() -> T) -> T {
+        start()
+    }
 }

@@ -4,11 +4,14 @@
 //! slice and refine slice one behind the other; rows of an exact one are padded to sixteen columns where they are not a multiple
 //! already. One that is larger than a place is cut between blocks of rows. No other copy of a weight exists on the device.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use cubecl::Runtime;
 
 use crate::{
     arena::{Arena, SlabRange},
     device::exact,
+    queue::{Queue, Words},
     ranges::ALIGNED,
 };
 use coel_weights::{
@@ -27,9 +30,21 @@ pub(crate) enum Form {
     },
 }
 
+/// Tells a matrix or a vector from every other, also from one that takes its place later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Id(u64);
+
+impl Id {
+    fn new() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
 /// A matrix on the device.
 #[derive(Debug)]
 pub struct GpuMatrix {
+    pub(crate) id: Id,
     pub(crate) rows: usize,
     pub(crate) cols: usize,
     pub(crate) form: Form,
@@ -42,32 +57,21 @@ pub(crate) struct MatrixPart {
     pub(crate) first: usize,
     pub(crate) rows: usize,
     pub(crate) place: SlabRange,
-    /// Word 1 of a unit.
-    pub(crate) second: u32,
-    /// Word 2 of a unit.
-    pub(crate) stride: u32,
+    /// The first word of its refine slice, if it has one.
+    pub(crate) refine_at: u32,
 }
 
 impl GpuMatrix {
-    pub(crate) fn new<R: Runtime>(arena: &mut Arena<R>, weight: &Weight) -> Self {
+    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, arena: &mut Arena, weight: &Weight) -> Self {
         match weight {
-            Weight::Exact(matrix) => Self::exact(arena, matrix),
-            Weight::Sliced(sliced) => Self::sliced(arena, sliced),
+            Weight::Exact(matrix) => Self::exact(queue, arena, matrix),
+            Weight::Sliced(sliced) => Self::sliced(queue, arena, sliced),
         }
     }
 
-    pub(crate) fn is_sliced(&self) -> bool {
-        matches!(self.form, Form::Sliced { .. })
-    }
-
-    /// Where row `row` of a dense input begins, as this matrix counts: in groups or in floats.
-    pub(crate) fn unit_of_input(&self) -> usize {
-        if self.is_sliced() { self.cols / GROUP } else { self.cols }
-    }
-
     /// What it was made of, read back.
-    pub(crate) fn weight<R: Runtime>(&self, arena: &Arena<R>) -> Weight {
-        let Self { rows, cols, form, parts } = self;
+    pub(crate) fn weight<R: Runtime>(&self, queue: &Queue<R>, arena: &Arena) -> Weight {
+        let Self { rows, cols, form, parts, .. } = self;
         match form {
             Form::Sliced { refined } => {
                 let cells = |rows: usize| rows.div_ceil(BLOCK_ROWS) * cols / GROUP;
@@ -75,7 +79,7 @@ impl GpuMatrix {
                 let mut refine = refined.then(|| buffer(cells(*rows) * REFINE_CELL));
                 for part in parts {
                     let bytes = [BASE_CELL, if *refined { REFINE_CELL } else { 0 }].map(|cell| cells(part.rows) * cell);
-                    let found = arena.get(&part.place, bytes.iter().sum());
+                    let found = arena.get(queue, &part.place, bytes.iter().sum());
                     let (first, second) = found.split_at(bytes[0]);
                     let at = cells(part.first);
                     base.as_mut_slice()[at * BASE_CELL..][..bytes[0]].copy_from_slice(first);
@@ -95,7 +99,7 @@ impl GpuMatrix {
                 let (row, padded) = (cols * dtype.size(), padded(*cols, dtype));
                 let mut bytes = buffer(rows * row);
                 for part in parts {
-                    let found = arena.get(&part.place, part.rows * padded);
+                    let found = arena.get(queue, &part.place, part.rows * padded);
                     let into = bytes.as_mut_slice()[part.first * row..].chunks_exact_mut(row);
                     into.zip(found.chunks_exact(padded)).for_each(|(to, wide)| to.copy_from_slice(&wide[..row]));
                 }
@@ -105,7 +109,7 @@ impl GpuMatrix {
         }
     }
 
-    fn sliced<R: Runtime>(arena: &mut Arena<R>, sliced: &Sliced) -> Self {
+    fn sliced<R: Runtime>(queue: &Queue<R>, arena: &mut Arena, sliced: &Sliced) -> Self {
         let groups = sliced.groups();
         let refined = sliced.refine().is_some();
         let cell = BASE_CELL + if refined { REFINE_CELL } else { 0 };
@@ -114,15 +118,15 @@ impl GpuMatrix {
             let cells = first / BLOCK_ROWS * groups..(first + rows).div_ceil(BLOCK_ROWS) * groups;
             let base = &sliced.base()[cells.start * BASE_CELL..cells.end * BASE_CELL];
             let refine = sliced.refine().map(|refine| &refine[cells.start * REFINE_CELL..cells.end * REFINE_CELL]);
-            let place = arena.put(&[base, refine.unwrap_or_default()]);
-            let second = place.at() + (base.len() / 4) as u32;
-            MatrixPart { first, rows, place, second, stride: groups as u32 }
+            let place = arena.put(queue, &[base, refine.unwrap_or_default()]);
+            let refine_at = place.at() + (base.len() / 4) as u32;
+            MatrixPart { first, rows, place, refine_at }
         });
         let parts = parts.collect();
-        Self { rows: sliced.rows(), cols: sliced.cols(), form: Form::Sliced { refined }, parts }
+        Self { id: Id::new(), rows: sliced.rows(), cols: sliced.cols(), form: Form::Sliced { refined }, parts }
     }
 
-    fn exact<R: Runtime>(arena: &mut Arena<R>, matrix: &Matrix) -> Self {
+    fn exact<R: Runtime>(queue: &Queue<R>, arena: &mut Arena, matrix: &Matrix) -> Self {
         let (kind, size) = match matrix.dtype() {
             DType::BF16 => (exact::BF16, 2),
             DType::F16 => (exact::F16, 2),
@@ -134,19 +138,19 @@ impl GpuMatrix {
         let parts = parts.into_iter().map(|(first, rows)| {
             let bytes = matrix.rows_bytes(first..first + rows);
             let place = match padded == cols * size {
-                true => arena.put(&[bytes]),
+                true => arena.put(queue, &[bytes]),
                 false => {
                     let mut wide = vec![0; rows * padded];
                     for (to, from) in wide.chunks_exact_mut(padded).zip(bytes.chunks_exact(cols * size)) {
                         to[..from.len()].copy_from_slice(from);
                     }
-                    arena.put(&[&wide])
+                    arena.put(queue, &[&wide])
                 }
             };
-            MatrixPart { first, rows, place, second: cols as u32, stride: (padded / 4) as u32 }
+            MatrixPart { first, rows, place, refine_at: 0 }
         });
         let parts = parts.collect();
-        Self { rows, cols, form: Form::Exact(kind), parts }
+        Self { id: Id::new(), rows, cols, form: Form::Exact(kind), parts }
     }
 }
 
@@ -179,14 +183,17 @@ fn cut(rows: usize, block: usize, bytes: usize, most: usize) -> Vec<(usize, usiz
 /// A small f32 vector on the device.
 #[derive(Debug)]
 pub struct GpuVector {
-    pub(crate) len: usize,
-    pub(crate) place: SlabRange,
+    pub(crate) id: Id,
+    pub(crate) words: Words,
+    /// A bias is copied into the table of its matrix.
+    pub(crate) values: Vec<f32>,
 }
 
 impl GpuVector {
-    pub(crate) fn new<R: Runtime>(arena: &mut Arena<R>, values: &[f32]) -> Self {
-        let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_ne_bytes()).collect();
-        Self { len: values.len(), place: arena.put(&[&bytes]) }
+    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, values: Vec<f32>) -> Self {
+        let words = queue.upload(&values);
+        queue.flush();
+        Self { id: Id::new(), words, values }
     }
 }
 

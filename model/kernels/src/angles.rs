@@ -1,5 +1,22 @@
 //! The angles by which rotary embedding turns rows.
 
+/// What happens to queries and keys between their projection and attention, in this order.
+pub struct Rotary<'a, V> {
+    /// Weights of the norms of queries and of keys. Each norms runs of its own width: a head, or a row.
+    pub norms: Option<[&'a V; 2]>,
+    pub eps: f32,
+    /// Queries, keys and values are cut to `-clip..=clip`.
+    pub clip: Option<f32>,
+    /// One position for each row.
+    pub angles: &'a Angles,
+}
+
+impl<'a, V> From<&'a Angles> for Rotary<'a, V> {
+    fn from(angles: &'a Angles) -> Self {
+        Self { norms: None, eps: 0.0, clip: None, angles }
+    }
+}
+
 /// Cosines and sines of the positions of rows, `[n, head_dim / 2]` each.
 #[derive(Clone, Debug)]
 pub struct Angles {

@@ -14,8 +14,9 @@ use coel_weights::{
 
 use crate::{
     ExpertWork, Gated, Kernels, Rows,
-    angles::Angles,
+    angles::Rotary,
     kv::{CacheShape, Span},
+    routing::Routing,
 };
 
 const OTHER_DEVICE: &str = "a handle is used only with the kernels that made it";
@@ -47,7 +48,8 @@ pub struct DeviceWork<'a> {
 }
 
 impl DeviceRows {
-    fn of<K: Kernels>(tensor: Rows<K>) -> Self {
+    /// A tensor of the kernels `K`.
+    pub fn of<K: Kernels>(tensor: Rows<K>) -> Self {
         Self { dims: tensor.dims(), tensor: Arc::new(tensor) }
     }
 
@@ -56,7 +58,8 @@ impl DeviceRows {
         self.dims
     }
 
-    fn as_tensor<K: Kernels>(&self) -> &Rows<K> {
+    /// As the kernels `K` that made it know it.
+    pub fn as_tensor<K: Kernels>(&self) -> &Rows<K> {
         self.tensor.downcast_ref().expect(OTHER_DEVICE)
     }
 
@@ -68,19 +71,22 @@ impl DeviceRows {
 }
 
 impl DeviceMatrix {
-    fn get<K: Kernels>(&self) -> &K::Matrix {
+    /// As the kernels `K` that made it know it.
+    pub fn get<K: Kernels>(&self) -> &K::Matrix {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
 }
 
 impl DeviceVector {
-    fn get<K: Kernels>(&self) -> &K::Vector {
+    /// As the kernels `K` that made it know it.
+    pub fn get<K: Kernels>(&self) -> &K::Vector {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
 }
 
 impl DeviceExpert {
-    fn get<K: Kernels>(&self) -> &Gated<K::Matrix> {
+    /// As the kernels `K` that made it know it.
+    pub fn get<K: Kernels>(&self) -> &Gated<K::Matrix> {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
 }
@@ -127,14 +133,8 @@ pub trait DynKernels: Send {
     /// The values of `rows`, row-major; waits for the device.
     fn download(&self, rows: DeviceRows) -> Vec<f32>;
 
-    /// The values of both; waits for the device once.
-    fn download_both(&self, rows: [DeviceRows; 2]) -> [Vec<f32>; 2];
-
-    /// `a + b`, elementwise.
-    fn add(&self, a: DeviceRows, b: DeviceRows) -> DeviceRows;
-
-    /// Every value into `-limit..=limit`.
-    fn clamp(&self, rows: DeviceRows, limit: f32) -> DeviceRows;
+    /// Set where the device routes rows by itself.
+    fn routing(&mut self) -> Option<&mut dyn Routing>;
 
     /// The row ranges `(first, count)` of `rows`, concatenated; at least one.
     fn select(&self, rows: &DeviceRows, ranges: &[(usize, usize)]) -> DeviceRows;
@@ -147,17 +147,24 @@ pub trait DynKernels: Send {
         self.linears(x, &[(matrix, bias)]).pop().expect("one output for each matrix")
     }
 
-    /// Norm of each run of `width` values of a row, `width` being the weight's: `x [n, d] -> [n, d]`.
+    /// Norm of each row: `x [n, d] -> [n, d]`.
     fn rms_norm(&mut self, x: &DeviceRows, weight: &DeviceVector, eps: f32) -> DeviceRows;
 
-    /// Rotary embedding of `x [n, heads * head_dim]`; `angles` has one position per row.
-    fn rotate(&mut self, x: DeviceRows, angles: &Angles) -> DeviceRows;
+    /// `a + b`, and its norm.
+    fn add_norm(&mut self, a: &DeviceRows, b: DeviceRows, weight: &DeviceVector, eps: f32) -> [DeviceRows; 2];
 
     /// An empty cache, all of its memory reserved.
     fn cache(&self, shape: CacheShape) -> DeviceCache;
 
-    /// Stores `k`, `v` `[n, kv_heads * head_dim]`, the rows of `spans`.
-    fn append(&mut self, cache: &mut DeviceCache, layer: usize, spans: &[Span<'_>], k: DeviceRows, v: DeviceRows);
+    /// Takes the rows of `spans` through `rotary`, stores their keys and values, and returns their queries.
+    fn append(
+        &mut self,
+        cache: &mut DeviceCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        qkv: [DeviceRows; 3],
+        rotary: Rotary<'_, DeviceVector>,
+    ) -> DeviceRows;
 
     /// Causal attention of `q [n, heads * head_dim]`, the rows of `spans`, each over the stored positions of its session.
     fn attention(
@@ -232,16 +239,8 @@ impl<K: Kernels> DynKernels for K {
         Kernels::download(self, rows.into_tensor::<K>())
     }
 
-    fn download_both(&self, rows: [DeviceRows; 2]) -> [Vec<f32>; 2] {
-        Kernels::download_both(self, rows.map(DeviceRows::into_tensor::<K>))
-    }
-
-    fn add(&self, a: DeviceRows, b: DeviceRows) -> DeviceRows {
-        DeviceRows::of::<K>(Kernels::add(self, a.into_tensor::<K>(), b.into_tensor::<K>()))
-    }
-
-    fn clamp(&self, rows: DeviceRows, limit: f32) -> DeviceRows {
-        DeviceRows::of::<K>(Kernels::clamp(self, rows.into_tensor::<K>(), limit))
+    fn routing(&mut self) -> Option<&mut dyn Routing> {
+        Kernels::routing(self)
     }
 
     fn select(&self, rows: &DeviceRows, ranges: &[(usize, usize)]) -> DeviceRows {
@@ -258,16 +257,27 @@ impl<K: Kernels> DynKernels for K {
         DeviceRows::of::<K>(Kernels::rms_norm(self, x.as_tensor::<K>(), weight.get::<K>(), eps))
     }
 
-    fn rotate(&mut self, x: DeviceRows, angles: &Angles) -> DeviceRows {
-        DeviceRows::of::<K>(Kernels::rotate(self, x.into_tensor::<K>(), angles))
+    fn add_norm(&mut self, a: &DeviceRows, b: DeviceRows, weight: &DeviceVector, eps: f32) -> [DeviceRows; 2] {
+        Kernels::add_norm(self, a.as_tensor::<K>(), b.into_tensor::<K>(), weight.get::<K>(), eps)
+            .map(DeviceRows::of::<K>)
     }
 
     fn cache(&self, shape: CacheShape) -> DeviceCache {
         DeviceCache(Box::new(Kernels::cache(self, shape)))
     }
 
-    fn append(&mut self, cache: &mut DeviceCache, layer: usize, spans: &[Span<'_>], k: DeviceRows, v: DeviceRows) {
-        Kernels::append(self, cache.get_mut::<K>(), layer, spans, k.into_tensor::<K>(), v.into_tensor::<K>());
+    fn append(
+        &mut self,
+        cache: &mut DeviceCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        qkv: [DeviceRows; 3],
+        rotary: Rotary<'_, DeviceVector>,
+    ) -> DeviceRows {
+        let Rotary { norms, eps, clip, angles } = rotary;
+        let rotary = Rotary { norms: norms.map(|norms| norms.map(DeviceVector::get::<K>)), eps, clip, angles };
+        let qkv = qkv.map(DeviceRows::into_tensor::<K>);
+        DeviceRows::of::<K>(Kernels::append(self, cache.get_mut::<K>(), layer, spans, qkv, rotary))
     }
 
     fn attention(

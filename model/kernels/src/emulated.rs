@@ -13,7 +13,7 @@ use coel_weights::slices::Weight;
 
 use crate::{
     ExpertWork, Kernels, Rows,
-    angles::Angles,
+    angles::Rotary,
     cpu::CpuKernels,
     kv::{CacheShape, Span},
 };
@@ -126,14 +126,6 @@ impl Kernels for EmulatedKernels {
         self.cpu.download(rows)
     }
 
-    fn add(&self, a: Rows<Self>, b: Rows<Self>) -> Rows<Self> {
-        self.cpu.add(a, b)
-    }
-
-    fn clamp(&self, rows: Rows<Self>, limit: f32) -> Rows<Self> {
-        self.cpu.clamp(rows, limit)
-    }
-
     fn select(&self, rows: &Rows<Self>, ranges: &[(usize, usize)]) -> Rows<Self> {
         self.cpu.select(rows, ranges)
     }
@@ -161,16 +153,23 @@ impl Kernels for EmulatedKernels {
         self.cpu.rms_norm(x, weight, eps)
     }
 
-    fn rotate(&mut self, x: Rows<Self>, angles: &Angles) -> Rows<Self> {
-        self.cpu.rotate(x, angles)
+    fn add_norm(&mut self, a: &Rows<Self>, b: Rows<Self>, weight: &Vec<f32>, eps: f32) -> [Rows<Self>; 2] {
+        self.cpu.add_norm(a, b, weight, eps)
     }
 
     fn cache(&self, shape: CacheShape) -> Self::Cache {
         self.cpu.cache(shape)
     }
 
-    fn append(&mut self, cache: &mut Self::Cache, layer: usize, spans: &[Span<'_>], k: Rows<Self>, v: Rows<Self>) {
-        self.cpu.append(cache, layer, spans, k, v);
+    fn append(
+        &mut self,
+        cache: &mut Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        qkv: [Rows<Self>; 3],
+        rotary: Rotary<'_, Vec<f32>>,
+    ) -> Rows<Self> {
+        self.cpu.append(cache, layer, spans, qkv, rotary)
     }
 
     /// Computed: beside the experts it is little, and grows with the context as it should.

@@ -15,16 +15,19 @@ use coel_weights::slices::Weight;
 
 pub use self::dynamic::{DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels};
 use self::{
-    angles::Angles,
+    angles::Rotary,
     kv::{CacheShape, Span},
+    routing::Routing,
 };
 
 pub mod angles;
 pub mod cpu;
 mod dynamic;
 pub mod emulated;
+pub mod fault;
 pub mod kv;
 pub mod math;
+pub mod routing;
 pub mod speed;
 
 /// Rows of f32, `[n, width]`, on a class's backend.
@@ -93,6 +96,11 @@ pub trait Kernels: Send + 'static {
     /// Returns when the device has done all queued work.
     fn wait(&self) {}
 
+    /// Set where the device routes rows by itself.
+    fn routing(&mut self) -> Option<&mut dyn Routing> {
+        None
+    }
+
     fn vector(&self, values: Vec<f32>) -> Self::Vector;
 
     /// `values` as `[values.len() / width, width]`.
@@ -102,24 +110,6 @@ pub trait Kernels: Send + 'static {
 
     /// The values of `rows`, row-major; waits for the device.
     fn download(&self, rows: Rows<Self>) -> Vec<f32>
-    where
-        Self: Sized;
-
-    /// The values of both; waits for the device once.
-    fn download_both(&self, rows: [Rows<Self>; 2]) -> [Vec<f32>; 2]
-    where
-        Self: Sized,
-    {
-        rows.map(|rows| self.download(rows))
-    }
-
-    /// `a + b`, elementwise.
-    fn add(&self, a: Rows<Self>, b: Rows<Self>) -> Rows<Self>
-    where
-        Self: Sized;
-
-    /// Every value into `-limit..=limit`.
-    fn clamp(&self, rows: Rows<Self>, limit: f32) -> Rows<Self>
     where
         Self: Sized;
 
@@ -141,21 +131,29 @@ pub trait Kernels: Send + 'static {
         self.linears(x, &[(matrix, bias)]).pop().expect("one output for each matrix")
     }
 
-    /// Norm of each run of `width` values of a row, `width` being the weight's: `x [n, d] -> [n, d]`.
+    /// Norm of each row: `x [n, d] -> [n, d]`.
     fn rms_norm(&mut self, x: &Rows<Self>, weight: &Self::Vector, eps: f32) -> Rows<Self>
     where
         Self: Sized;
 
-    /// Rotary embedding of `x [n, heads * head_dim]`; `angles` has one position per row.
-    fn rotate(&mut self, x: Rows<Self>, angles: &Angles) -> Rows<Self>
+    /// `a + b`, and its norm.
+    fn add_norm(&mut self, a: &Rows<Self>, b: Rows<Self>, weight: &Self::Vector, eps: f32) -> [Rows<Self>; 2]
     where
         Self: Sized;
 
     /// An empty cache, all of its memory reserved.
     fn cache(&self, shape: CacheShape) -> Self::Cache;
 
-    /// Stores `k`, `v` `[n, kv_heads * head_dim]`, the rows of `spans`.
-    fn append(&mut self, cache: &mut Self::Cache, layer: usize, spans: &[Span<'_>], k: Rows<Self>, v: Rows<Self>)
+    /// Takes the queries `[n, heads * head_dim]`, keys and values `[n, kv_heads * head_dim]` of the rows of `spans` through
+    /// `rotary`. Stores the keys and values, and returns the queries.
+    fn append(
+        &mut self,
+        cache: &mut Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        qkv: [Rows<Self>; 3],
+        rotary: Rotary<'_, Self::Vector>,
+    ) -> Rows<Self>
     where
         Self: Sized;
 

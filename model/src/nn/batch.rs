@@ -5,7 +5,7 @@
 //! invariant: a batch that is dropped has changed nothing but cache positions behind the `past` of its chunks. It does
 //! not know where an expert is, nor which sessions its chunks belong to.
 
-use coel_kernels::{DeviceRows, angles::Angles, kv::Span};
+use coel_kernels::{DeviceRows, angles::Angles, kv::Span, routing::Routes};
 use coel_weights::{config::ModelConfig, memory::ReadError};
 
 use super::{router::Route, sums::SumStep};
@@ -111,13 +111,45 @@ pub struct Batch {
     pub(super) residual: DeviceRows,
     /// The same, normed: what experts see, `[n, d]`.
     pub(super) normed: DeviceRows,
-    /// Empty once the batch has been through all layers.
+    /// Its values, where they came to the host with the routes.
+    pub(super) normed_values: Option<Vec<f32>>,
+    /// The layer's routes, where the device has chosen them.
+    pub(super) on_device: Option<Routes>,
+    /// Earlier layers that the device has computed alone: their routes there, and once they are read.
+    pub(super) unread: Vec<(u16, Routes)>,
+    pub(super) passed: Vec<(u16, Vec<Vec<Route>>)>,
+    /// Empty until they are read from the device, and once the batch has been through all layers.
     pub(super) routes: Vec<Vec<Route>>,
     /// What each row's expert outputs are rounded to.
     pub(super) steps: Vec<SumStep>,
 }
 
 impl Batch {
+    /// Rows that enter `layer`, and their norm.
+    pub(super) fn new(
+        chunks: Vec<SequenceChunk>,
+        angles: Angles,
+        layer: usize,
+        [residual, normed]: [DeviceRows; 2],
+    ) -> Self {
+        let (normed_values, on_device, unread, passed, routes, steps) = Default::default();
+        Self { chunks, angles, layer, residual, normed, normed_values, on_device, unread, passed, routes, steps }
+    }
+
+    pub(crate) fn rows(&self) -> usize {
+        self.residual.dims()[0]
+    }
+
+    /// Whether the device has chosen the layer's routes.
+    pub(crate) fn is_on_device(&self) -> bool {
+        self.on_device.is_some()
+    }
+
+    /// The layers that the device has computed alone since the last call, with their routes.
+    pub(crate) fn take_passed(&mut self) -> Vec<(u16, Vec<Vec<Route>>)> {
+        std::mem::take(&mut self.passed)
+    }
+
     /// The layer whose experts are awaited.
     pub fn layer(&self) -> u16 {
         self.layer as u16

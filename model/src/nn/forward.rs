@@ -14,9 +14,11 @@
 use std::borrow::Cow;
 
 use coel_kernels::{
-    DeviceCache, DeviceExpert, DeviceRows, DeviceWork, DynKernels,
+    DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceWork, DynKernels,
+    angles::Rotary,
     kv::{CacheShape, KvPrecision, Span},
     math,
+    routing::Router,
 };
 use coel_weights::config::ModelConfig;
 
@@ -25,8 +27,8 @@ use super::{
     expert_call::{ExpertCall, Pair, by_expert},
     outputs::{LayerOutputs, PendingOutputs, Weighted},
     router::{GateBias, Route, route, route_near},
-    sums::{ExpertSums, SumStep},
-    trunk::{FeedForward, Layer, Projection, Trunk},
+    sums::{ExpertSums, FINER_BITS, SumStep},
+    trunk::{FeedForward, Layer, Trunk},
 };
 
 /// The keys and values of all sessions of a device.
@@ -69,6 +71,13 @@ pub struct ForwardContext<'a> {
 impl ForwardContext<'_> {
     /// Begins a batch of `chunks` and computes until experts are needed.
     pub fn begin(&mut self, chunks: Vec<SequenceChunk>) -> Result<(Batch, Step), DecodeError> {
+        let (mut batch, step) = self.begin_queued(chunks)?;
+        self.read_routes(&mut batch, None);
+        Ok((batch, step))
+    }
+
+    /// The same, but routes that a device has chosen stay there.
+    pub(crate) fn begin_queued(&mut self, chunks: Vec<SequenceChunk>) -> Result<(Batch, Step), DecodeError> {
         self.check(&chunks)?;
         let d = self.trunk.config.hidden_size;
         let tokens = chunks.iter().flat_map(|chunk| &chunk.tokens);
@@ -80,8 +89,8 @@ impl ForwardContext<'_> {
         let positions = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len());
         let angles = self.trunk.rope.angles(positions);
         let hidden = self.kernels.upload(rows, d);
-        let (routes, steps) = (Vec::new(), Vec::new());
-        let mut batch = Batch { chunks, angles, layer: 0, residual: hidden.clone(), normed: hidden, routes, steps };
+        let normed = self.kernels.rms_norm(&hidden, self.trunk.norm_before(0), self.trunk.config.rms_norm_eps);
+        let mut batch = Batch::new(chunks, angles, 0, [hidden, normed]);
         let step = self.compute_layers(&mut batch);
         Ok((batch, step))
     }
@@ -100,7 +109,7 @@ impl ForwardContext<'_> {
 
     /// What experts see, `[n, d]`.
     pub(crate) fn rows(&self, batch: &Batch) -> Vec<f32> {
-        self.kernels.download(batch.normed.clone())
+        batch.normed_values.clone().unwrap_or_else(|| self.kernels.download(batch.normed.clone()))
     }
 
     /// Computes those of the awaited experts that `held` has, and if so wanted the shared one with them. The device is
@@ -111,10 +120,7 @@ impl ForwardContext<'_> {
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
         shared: bool,
     ) -> PendingOutputs {
-        let shared = match self.trunk.layers.get(batch.layer).map(|layer| &layer.feed_forward) {
-            Some(FeedForward::Sparse { shared: Some(expert), .. }) if shared => Some(&expert.expert),
-            _ => None,
-        };
+        let shared = self.trunk.shared(batch.layer).filter(|_| shared).map(|shared| &shared.expert);
         let pairs = by_expert(&batch.routes);
         let held: Vec<_> = pairs.iter().filter_map(|(index, pairs)| Some((held(*index)?, pairs))).collect();
         let rows: Vec<Vec<u32>> = held.iter().map(|(_, pairs)| pairs.iter().map(|pair| pair.row).collect()).collect();
@@ -133,84 +139,102 @@ impl ForwardContext<'_> {
     /// one will: it leaves keys and values where this one will write its own before it reads them.
     pub(crate) fn routes_ahead(&mut self, batch: &Batch, known: &LayerOutputs) -> Vec<Vec<Route>> {
         let chunk = |chunk: &SequenceChunk| SequenceChunk { wanted: 0, ..chunk.clone() };
-        let mut ahead = Batch {
-            chunks: batch.chunks.iter().map(chunk).collect(),
-            angles: batch.angles.clone(),
-            layer: batch.layer + 1,
-            residual: self.finish_layer(batch, known),
-            normed: batch.normed.clone(),
-            routes: Vec::new(),
-            steps: Vec::new(),
-        };
+        let (chunks, rows) = (batch.chunks.iter().map(chunk).collect(), self.finish_layer(batch, known));
+        let mut ahead = Batch::new(chunks, batch.angles.clone(), batch.layer + 1, rows);
         self.compute_layers(&mut ahead);
+        self.read_routes(&mut ahead, None);
         ahead.routes
     }
 
     /// Takes the outputs of all awaited experts and computes on.
     pub fn resume(&mut self, batch: &mut Batch, outputs: LayerOutputs) -> Result<Step, DecodeError> {
+        let step = self.resume_queued(batch, outputs)?;
+        self.read_routes(batch, None);
+        Ok(step)
+    }
+
+    /// The same, but routes that a device has chosen stay there.
+    pub(crate) fn resume_queued(&mut self, batch: &mut Batch, outputs: LayerOutputs) -> Result<Step, DecodeError> {
         if batch.routes.is_empty() {
             return Err(DecodeError::NotPending);
         }
-        let (expected, sums) = (batch.routes.iter().map(Vec::len).sum(), &outputs.sums);
+        let on_host = |route: &&Route| outputs.launched.as_ref().is_none_or(|launched| !launched.has(route.expert));
+        let (expected, sums) = (batch.routes.iter().flatten().filter(on_host).count(), &outputs.sums);
         let is_whole = sums.rows() == batch.routes.len() && sums.width() == self.trunk.config.hidden_size;
         if !is_whole || sums.added() != expected {
             return Err(DecodeError::Outputs { expected, found: sums.added() });
         }
-        batch.residual = self.finish_layer(batch, &outputs);
+        [batch.residual, batch.normed] = self.finish_layer(batch, &outputs);
         batch.layer += 1;
         Ok(self.compute_layers(batch))
     }
 
     /// Layer after layer over the residual, until one needs experts or all are done.
-    fn compute_layers(&mut self, batch: &mut Batch) -> Step {
-        let trunk = self.trunk;
-        let config = &trunk.config;
-        let eps = config.rms_norm_eps;
+    pub(super) fn compute_layers(&mut self, batch: &mut Batch) -> Step {
+        let (trunk, eps) = (self.trunk, self.trunk.config.rms_norm_eps);
+        (batch.routes, batch.on_device, batch.normed_values) = Default::default();
         while let Some(layer) = trunk.layers.get(batch.layer) {
             let attended = self.attend(batch, layer);
-            let residual = self.kernels.add(batch.residual.clone(), attended);
-            batch.normed = self.kernels.rms_norm(&residual, &layer.post_attention_norm, eps);
+            [batch.residual, batch.normed] =
+                self.kernels.add_norm(&batch.residual, attended, &layer.post_attention_norm, eps);
             match &layer.feed_forward {
                 FeedForward::Dense(block) => {
                     let output = self.every_row(&batch.normed, block);
-                    batch.residual = self.kernels.add(residual, output);
                     batch.layer += 1;
+                    [batch.residual, batch.normed] =
+                        self.kernels.add_norm(&batch.residual, output, trunk.norm_before(batch.layer), eps);
                 }
                 FeedForward::Sparse { router, .. } => {
-                    let scores = self.kernels.linear(&batch.normed, router, None);
-                    let [scores, values] = self.kernels.download_both([scores, residual.clone()]);
-                    batch.steps = values.chunks_exact(config.hidden_size).map(SumStep::below).collect();
-                    batch.residual = residual;
-                    batch.routes = self.routes(batch.layer, scores);
+                    self.route(batch, router);
                     return Step::NeedExperts;
                 }
             }
         }
-        batch.routes.clear();
         Step::Logits(self.logits(batch))
+    }
+
+    /// Chooses the experts of the rows: on the device where it can, and no gate bias applies.
+    fn route(&mut self, batch: &mut Batch, matrix: &DeviceMatrix) {
+        let config = &self.trunk.config;
+        let router = Router {
+            matrix,
+            shared_gate: self.trunk.shared(batch.layer).map(|shared| &shared.gate),
+            top_k: config.num_experts_per_tok,
+            norm_topk_prob: config.norm_topk_prob,
+            finer_bits: FINER_BITS,
+        };
+        let routing = self.kernels.routing().filter(|_| self.gate_bias.and_then(|bias| bias.of(batch.layer)).is_none());
+        batch.on_device = routing.and_then(|routing| routing.route(&batch.normed, &batch.residual, router));
+        if batch.on_device.is_none() {
+            let scores = self.kernels.linear(&batch.normed, matrix, None);
+            batch.routes = self.routes(batch.layer, self.kernels.download(scores));
+            batch.steps = self.residual(batch).chunks_exact(config.hidden_size).map(SumStep::below).collect();
+        }
     }
 
     fn attend(&mut self, batch: &Batch, layer: &Layer) -> DeviceRows {
         let Self { kernels, trunk, cache, .. } = self;
         let config = &trunk.config;
-        let x = kernels.rms_norm(&batch.residual, &layer.input_norm, config.rms_norm_eps);
-        let projections = [&layer.q, &layer.k, &layer.v];
-        let rows = kernels.linears(&x, &projections.map(|p| (&p.matrix, p.bias.as_ref())));
-        let mut rows = projections.into_iter().zip(rows).map(|(p, rows)| finish_projection(*kernels, config, p, rows));
-        let [q, k, v] = std::array::from_fn(|_| rows.next().expect("one output for each matrix"));
-        let (q, k) = (kernels.rotate(q, &batch.angles), kernels.rotate(k, &batch.angles));
+        let projections = [&layer.q, &layer.k, &layer.v].map(|p| (&p.matrix, p.bias.as_ref()));
+        let qkv = kernels.linears(&batch.normed, &projections).try_into().ok().expect("one output for each matrix");
+        let norms = layer.q.norm.as_ref().zip(layer.k.norm.as_ref()).map(Into::into);
+        let rotary = Rotary { norms, eps: config.rms_norm_eps, clip: config.clip_qkv, angles: &batch.angles };
         let spans: Vec<Span<'_>> = batch.chunks.iter().map(SequenceChunk::span).collect();
-        kernels.append(&mut cache.memory, batch.layer, &spans, k, v);
+        let q = kernels.append(&mut cache.memory, batch.layer, &spans, qkv, rotary);
         let mixed = kernels.attention(q, &cache.memory, batch.layer, config.window(batch.layer), &spans);
         kernels.linear(&mixed, &layer.o.matrix, layer.o.bias.as_ref())
     }
 
-    /// `residual + (sum of weighted expert outputs) + shared expert`, `[n, d]`; a missing output adds nothing.
-    fn finish_layer(&mut self, batch: &Batch, outputs: &LayerOutputs) -> DeviceRows {
+    /// `residual + (sum of weighted expert outputs) + shared expert`, `[n, d]`, and its norm for what follows. A missing output
+    /// adds nothing.
+    fn finish_layer(&mut self, batch: &Batch, outputs: &LayerOutputs) -> [DeviceRows; 2] {
+        if let Some(finished) = self.finish_on_device(batch, outputs) {
+            return finished;
+        }
         let trunk = self.trunk;
         let d = trunk.config.hidden_size;
         let mut mixed = outputs.sums.total();
-        if let FeedForward::Sparse { shared: Some(shared), .. } = &trunk.layers[batch.layer].feed_forward {
+        if let Some(shared) = trunk.shared(batch.layer) {
             let output = match &outputs.shared {
                 Some(output) => Cow::Borrowed(output),
                 None => {
@@ -228,13 +252,12 @@ impl ForwardContext<'_> {
             }
         }
         let mixed = self.kernels.upload(mixed, d);
-        self.kernels.add(batch.residual.clone(), mixed)
+        self.kernels.add_norm(&batch.residual, mixed, trunk.norm_before(batch.layer + 1), trunk.config.rms_norm_eps)
     }
 
     /// After the last layer: the wanted logits of each chunk.
-    fn logits(&mut self, batch: &Batch) -> Vec<Vec<f32>> {
-        let Self { kernels, trunk, .. } = self;
-        let config = &trunk.config;
+    fn logits(&mut self, batch: &mut Batch) -> Vec<Vec<f32>> {
+        let config = &self.trunk.config;
         let mut first = 0;
         let wanted = batch.chunks.iter().map(|chunk| {
             first += chunk.tokens.len();
@@ -242,13 +265,12 @@ impl ForwardContext<'_> {
         });
         let wanted: Vec<(usize, usize)> = wanted.collect();
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();
-        if ranges.is_empty() {
-            return vec![Vec::new(); wanted.len()];
+        let normed = (!ranges.is_empty()).then(|| self.kernels.select(&batch.normed, &ranges));
+        let logits = normed.map(|normed| self.kernels.linear(&normed, &self.trunk.head, None));
+        let values = self.read_logits(batch, logits);
+        if wanted.len() == 1 {
+            return vec![values];
         }
-        let hidden = kernels.select(&batch.residual, &ranges);
-        let normed = kernels.rms_norm(&hidden, &trunk.norm, config.rms_norm_eps);
-        let logits = kernels.linear(&normed, &trunk.head, None);
-        let values = kernels.download(logits);
         let mut values = values.as_slice();
         let split = wanted.iter().map(|(_, count)| {
             let (mine, rest) = values.split_at(count * config.vocab_size);
@@ -294,21 +316,5 @@ impl ForwardContext<'_> {
             }
         }
         Ok(())
-    }
-}
-
-/// What follows a projection of queries, keys or values `[n, width]`: norm and clipping, where the family has them.
-fn finish_projection(
-    kernels: &mut dyn DynKernels,
-    config: &ModelConfig,
-    projection: &Projection,
-    mut rows: DeviceRows,
-) -> DeviceRows {
-    if let Some(norm) = &projection.norm {
-        rows = kernels.rms_norm(&rows, norm, config.rms_norm_eps);
-    }
-    match config.clip_qkv {
-        Some(limit) => kernels.clamp(rows, limit),
-        None => rows,
     }
 }

@@ -10,6 +10,7 @@
 //! | [`rounding`] | what rows and sums lose on the way between machines, if they may |
 //! | [`codec`] | rows and sums as bytes |
 //! | [`forward`] | what computes a batch: kernels, trunk and KV cache |
+//! | `on_device` | the same where a GPU routes and adds up by itself |
 //!
 //! Nothing here knows sessions, threads, or where an expert is.
 
@@ -18,6 +19,7 @@ pub mod codec;
 pub mod embedding;
 pub mod expert_call;
 pub mod forward;
+mod on_device;
 pub mod outputs;
 pub mod rope;
 pub mod rounding;

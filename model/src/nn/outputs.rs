@@ -3,22 +3,35 @@
 //! Owns [`LayerOutputs`], what the layer's experts have added up to so far, and [`PendingOutputs`], those that a device was
 //! told to compute. The invariant: the order in which outputs come changes nothing.
 
-use coel_kernels::{DeviceRows, DynKernels};
+use coel_kernels::{DeviceRows, DynKernels, routing::RoutedOutputs};
 
 use super::sums::{ExpertSums, SumStep};
 
 /// Outputs of the experts of a layer, as they come.
-#[derive(Clone, Debug, PartialEq)]
 pub struct LayerOutputs {
     pub sums: ExpertSums,
     /// The shared expert's, `[n, d]`, if it was computed with the others.
     pub(super) shared: Option<Vec<f32>>,
+    pub(crate) launched: Option<Launched>,
+}
+
+/// Outputs that stay on the device that has routed the rows.
+pub(crate) struct Launched {
+    pub(super) outputs: RoutedOutputs,
+    /// The experts that they are of, by index.
+    pub(super) held: Vec<bool>,
+}
+
+impl Launched {
+    pub(crate) fn has(&self, expert: u16) -> bool {
+        self.held[usize::from(expert)]
+    }
 }
 
 impl LayerOutputs {
     /// The same without any routed expert's: at most the shared one's.
     pub(crate) fn shared_alone(&self, steps: &[SumStep]) -> Self {
-        Self { sums: ExpertSums::new(steps.to_vec(), self.sums.width()), shared: self.shared.clone() }
+        Self { sums: ExpertSums::new(steps.to_vec(), self.sums.width()), shared: self.shared.clone(), launched: None }
     }
 
     /// Adds outputs that `other` has for the same rows.
@@ -30,7 +43,7 @@ impl LayerOutputs {
 
 impl From<ExpertSums> for LayerOutputs {
     fn from(sums: ExpertSums) -> Self {
-        Self { sums, shared: None }
+        Self { sums, shared: None, launched: None }
     }
 }
 
@@ -57,7 +70,7 @@ impl PendingOutputs {
         let mut values = values.map_or_else(Vec::new, |rows| kernels.download(rows));
         let shared = shared.then(|| values.split_off(pairs.len() * sums.width()));
         add(&mut sums, &pairs, &values);
-        LayerOutputs { sums, shared }
+        LayerOutputs { sums, shared, launched: None }
     }
 }
 

@@ -101,10 +101,19 @@ impl Trunk {
 
     /// How a layer's shared expert is held, and its bytes.
     pub(crate) fn shared_expert(&self, layer: u16) -> Option<(Precision, u64)> {
-        match self.layers.get(usize::from(layer)).map(|layer| &layer.feed_forward) {
-            Some(FeedForward::Sparse { shared: Some(shared), .. }) => Some((shared.precision, shared.bytes)),
-            _ => None,
+        self.shared(layer.into()).map(|shared| (shared.precision, shared.bytes))
+    }
+
+    pub(super) fn shared(&self, layer: usize) -> Option<&SharedExpert> {
+        match &self.layers.get(layer)?.feed_forward {
+            FeedForward::Sparse { shared, .. } => shared.as_ref(),
+            FeedForward::Dense(_) => None,
         }
+    }
+
+    /// The norm that `layer` begins with; after the last layer, that of the output head.
+    pub(super) fn norm_before(&self, layer: usize) -> &DeviceVector {
+        self.layers.get(layer).map_or(&self.norm, |layer| &layer.input_norm)
     }
 
     pub fn config(&self) -> &Arc<ModelConfig> {

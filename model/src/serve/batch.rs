@@ -42,6 +42,35 @@ impl BatchEntry {
     }
 }
 
+/// Every (row, expert) pair of a layer, with the entry its row belongs to.
+pub(super) fn each_route(
+    entries: &mut [BatchEntry],
+    routes: &[Vec<Route>],
+    mut each: impl FnMut(&mut BatchEntry, &Route),
+) {
+    let mut rows = routes.iter();
+    for entry in entries {
+        for route in rows.by_ref().take(entry.chunk.rows).flatten() {
+            each(entry, route);
+        }
+    }
+}
+
+/// Shows a layer's routes to those who watch.
+pub(super) fn show_routes(entries: &mut [BatchEntry], layer: u16, routes: &[Vec<Route>]) {
+    let layer = usize::from(layer);
+    let mut rows = routes.iter();
+    for entry in entries {
+        let rows = rows.by_ref().take(entry.chunk.rows);
+        if entry.watch {
+            entry.routes.resize(layer + 1, Vec::new());
+            entry.routes[layer] = rows.cloned().collect();
+        } else {
+            rows.for_each(drop);
+        }
+    }
+}
+
 /// A batch on its way through the layers.
 pub(super) struct InFlightBatch {
     pub(super) batch: Batch,
@@ -114,10 +143,6 @@ impl InFlightBatch {
         self.layer.as_ref().is_some_and(|layer| !layer.from_disk.is_empty())
     }
 
-    pub(super) fn rows(&self) -> usize {
-        self.entries.iter().map(|entry| entry.chunk.rows).sum()
-    }
-
     pub(super) fn chunks(&self) -> Vec<ScheduledChunk> {
         self.entries.iter().map(|entry| entry.chunk).collect()
     }
@@ -126,31 +151,6 @@ impl InFlightBatch {
     pub(super) fn spare_unwanted(&mut self) {
         let Self { batch, entries, .. } = self;
         batch.spare_unwanted(|chunk| !entries[chunk].watch);
-    }
-
-    /// Every (row, expert) pair of the layer, with the entry its row belongs to.
-    pub(super) fn each_route(&mut self, mut each: impl FnMut(&mut BatchEntry, &Route)) {
-        let mut rows = self.batch.routes().iter();
-        for entry in &mut self.entries {
-            for route in rows.by_ref().take(entry.chunk.rows).flatten() {
-                each(entry, route);
-            }
-        }
-    }
-
-    /// Shows the layer's routes to those who watch.
-    pub(super) fn show_routes(&mut self) {
-        let layer = usize::from(self.batch.layer());
-        let mut rows = self.batch.routes().iter();
-        for entry in &mut self.entries {
-            let rows = rows.by_ref().take(entry.chunk.rows);
-            if entry.watch {
-                entry.routes.resize(layer + 1, Vec::new());
-                entry.routes[layer] = rows.cloned().collect();
-            } else {
-                rows.for_each(drop);
-            }
-        }
     }
 
     /// How much of the layer's routes had been predicted: for rows that decode, since prompts need most experts anyway,

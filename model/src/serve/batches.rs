@@ -261,7 +261,10 @@ impl Batches {
                 // Rows of earlier requests that had to be computed again.
                 let again = request.past.saturating_sub(chunk.past).min(entry.chunk.rows);
                 request.advanced.add(&entry.advanced);
-                request.advanced.logits.append(&mut logits);
+                match request.advanced.logits.is_empty() {
+                    true => request.advanced.logits = logits,
+                    false => request.advanced.logits.append(&mut logits),
+                }
                 add_routes(&mut request.routes, &entry.routes, again);
             }
         }

@@ -7,7 +7,7 @@ use std::{fmt, str::FromStr};
 
 use coel_gpu::{
     cuda,
-    kernels::{on_cuda, on_vulkan},
+    kernels::{TensorCores, on_cuda, on_vulkan},
     vulkan,
 };
 use coel_kernels::{
@@ -103,10 +103,10 @@ impl Device {
 ///
 /// # Errors
 /// In words, where the device does not open.
-pub(crate) fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, String> {
+pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, String> {
     Ok(match device {
-        Device::Cuda(index) => on_cuda(index),
-        Device::Vulkan(number) => on_vulkan(vulkan::open(number)?),
+        Device::Cuda(index) => on_cuda(index, TensorCores::Auto),
+        Device::Vulkan(number) => on_vulkan(vulkan::open(number)?, TensorCores::Auto),
         Device::Emulated { mb_s, mflop_s } => {
             Box::new(EmulatedKernels::new(f64::from(mb_s) * 1e6, f64::from(mflop_s) * 1e6))
         }

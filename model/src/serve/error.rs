@@ -1,5 +1,6 @@
 //! Why an engine refuses or fails a job.
 
+use coel_kernels::fault::DeviceFault;
 use coel_weights::{error::LoadError, layout::ExpertId, memory::ReadError};
 
 use crate::{
@@ -13,6 +14,9 @@ use crate::{
 pub enum EngineError {
     #[error(transparent)]
     Device(#[from] DeviceError),
+    /// This job is lost. The compute thread goes on if the device still works.
+    #[error(transparent)]
+    Fault(#[from] DeviceFault),
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]

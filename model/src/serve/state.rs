@@ -10,6 +10,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use coel_kernels::routing::QueueCounts;
 use coel_weights::{config::ModelConfig, layout::ExpertId, slices::Precision};
 
 use super::{
@@ -44,6 +45,8 @@ pub struct Activity {
     pub cached_tokens: u64,
     /// How often a session's pages were taken for another one.
     pub preempted: u64,
+    /// What a GPU was asked for, up to the end of the latest batch.
+    pub device: QueueCounts,
 }
 
 /// An expert that is held: at which precision, and its bytes.

@@ -6,7 +6,8 @@
 //! lock around a tensor.
 //!
 //! The invariant: every job is answered or fails by name, also when computing it panics. [`Worker::guarded`] is the one
-//! place where a panic is caught. All who wait get [`EngineError::Panicked`]. If the panic struck while the device computed,
+//! place where a panic is caught. All who wait get [`EngineError::Panicked`], or the [`DeviceFault`] that it was.
+//! If the panic struck while the device computed,
 //! a small computation shows whether it still works, and the thread goes on. Otherwise it ends, and the engine says why
 //! ([`Engine::fault`](super::engine::Engine::fault)). The thread does not know who asks.
 
@@ -20,7 +21,7 @@ use std::{
     time::Instant,
 };
 
-use coel_kernels::DynKernels;
+use coel_kernels::{DynKernels, fault::DeviceFault};
 use tokio::sync::mpsc::{self, error::TryRecvError};
 
 use super::{
@@ -66,13 +67,12 @@ fn run(
         let mut kernels = open()?;
         kernels.works().then_some(kernels).ok_or_else(|| "its first computation came out wrong".to_owned())
     }));
-    let kernels = match first {
-        Ok(Ok(kernels)) => kernels,
-        Ok(Err(why)) => {
+    let kernels = match first.unwrap_or_else(|cause| Err(message(&*cause))) {
+        Ok(kernels) => kernels,
+        Err(why) => {
             let _ = ready.send(Err(EngineError::Start(why)));
             return;
         }
-        Err(_) => return, // dropping `ready` says so
     };
     let _ = ready.send(Ok(kernels.class())); // whoever started the thread waits for this
     let _fault = FaultOnPanic(state.clone());
@@ -144,7 +144,7 @@ impl Worker {
     ) -> Option<Turn> {
         match catch_unwind(AssertUnwindSafe(|| self.round(job, queue, clock))) {
             Ok(turn) => turn,
-            Err(panic) => self.recover(message(&*panic)).then_some(Turn::Again),
+            Err(panic) => self.recover(&*panic).then_some(Turn::Again),
         }
     }
 
@@ -210,10 +210,11 @@ impl Worker {
 
     /// Fails everything that is under way, and tries the device if the panic struck while it computed. Whether the thread can
     /// go on: a panic elsewhere, while experts changed places, may have left their accounts torn.
-    fn recover(&mut self, why: String) -> bool {
-        let state = self.executor.state().clone();
+    fn recover(&mut self, cause: &(dyn Any + Send)) -> bool {
+        let (state, why) = (self.executor.state().clone(), message(cause));
         state.set_panicked(&why);
-        let panicked = || EngineError::Panicked(why.clone());
+        let panicked =
+            || cause.downcast_ref().cloned().map_or_else(|| EngineError::Panicked(why.clone()), EngineError::Fault);
         let was_computing = self.executor.was_computing();
         let recovered = catch_unwind(AssertUnwindSafe(|| {
             self.batches.fail_all(panicked);
@@ -240,6 +241,7 @@ impl Worker {
 /// What a panic says.
 fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    let text = text.or_else(|| panic.downcast_ref().map(DeviceFault::to_string));
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
 }
 

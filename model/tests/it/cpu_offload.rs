@@ -1,4 +1,4 @@
-//! Experts in host memory beside a GPU, on a Vulkan device in hardware or software. The module `gpu` says which tests
+//! Experts in host memory beside a GPU, on a device in hardware or software. The module `gpu` says which tests
 //! are skipped where.
 //!
 //! The GPU and the CPU are different kernel classes, so results are compared within the bound for both; `worker/tests`
@@ -25,7 +25,7 @@ use coel_model::{
 };
 
 use crate::{
-    gpu::{reference_file, vulkan},
+    gpu::{counts_of_a_token, device, gpu, reference_file},
     whole::{self, checkpoint},
 };
 
@@ -37,7 +37,7 @@ const EXPERTS: u64 = 6 * 24;
 
 fn start(device_expert_bytes: Option<u64>, disk_cache_bytes: u64) -> Engine {
     let options = EngineOptions { kv_tokens: 1024, device_expert_bytes, disk_cache_bytes, ..EngineOptions::default() };
-    Engine::start(Device::Vulkan(0), checkpoint().config().clone(), options).expect("it was opened before")
+    Engine::start(device(), checkpoint().config().clone(), options).expect("it was opened before")
 }
 
 /// The bundled model, with space for `experts` of its experts on the GPU.
@@ -84,7 +84,7 @@ fn cpu_class(precision: Precision) -> String {
 
 #[test]
 fn a_third_on_the_gpu_answers_as_the_reference() {
-    if vulkan().is_none() {
+    if gpu().is_none() {
         return;
     }
     let engine = with_capacity(&checkpoint(), EXPERTS / 3);
@@ -104,7 +104,7 @@ fn a_third_on_the_gpu_answers_as_the_reference() {
 
 #[test]
 fn without_capacity_the_cpu_computes_all_experts_and_with_enough_none() {
-    if vulkan().is_none() {
+    if gpu().is_none() {
         return;
     }
     let checkpoint = checkpoint();
@@ -133,7 +133,7 @@ fn without_capacity_the_cpu_computes_all_experts_and_with_enough_none() {
 
 #[test]
 fn experts_on_the_gpu_are_replaced_and_dropped() {
-    if vulkan().is_none() {
+    if gpu().is_none() {
         return;
     }
     let checkpoint = checkpoint();
@@ -184,7 +184,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
 
 #[test]
 fn disk_and_cpu_offload_together() {
-    if vulkan().is_none() {
+    if gpu().is_none() {
         return;
     }
     let checkpoint = checkpoint();
@@ -225,11 +225,11 @@ fn disk_and_cpu_offload_together() {
 
 #[test]
 fn a_local_model_keeps_to_both_budgets() {
-    if vulkan().is_none() {
+    if gpu().is_none() {
         return;
     }
     let open = |vram, memory| {
-        let device = Device::Vulkan(0);
+        let device = device();
         let options = LocalOptions { device, vram: Some(vram), memory, kv_tokens: Some(64), ..LocalOptions::default() };
         LocalModel::open_with(&whole::fixture(), &options)
     };
@@ -250,4 +250,13 @@ fn a_local_model_keeps_to_both_budgets() {
     assert_eq!((all.engine.offload_stats().device, all.engine.memory().cpu_offload_bytes), Default::default());
     let cpu = LocalOptions { device: Device::Cpu, vram: Some(1 << 40), ..LocalOptions::default() };
     assert!(matches!(LocalModel::open_with(&whole::fixture(), &cpu), Err(LocalError::NoDevice)));
+}
+
+#[test]
+fn the_host_waits_once_in_a_layer_that_has_experts_beside_the_gpu() {
+    if gpu().is_none() {
+        return;
+    }
+    let round_trips = |experts| counts_of_a_token(&with_capacity(&checkpoint(), experts)).round_trips;
+    assert_eq!([EXPERTS, 0].map(round_trips), [1, 6 + 1]);
 }

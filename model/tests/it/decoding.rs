@@ -11,7 +11,7 @@ use coel_model::{
 use serde_json::{Value, json};
 
 use crate::{
-    gpu::vulkan,
+    gpu::gpu,
     synth,
     whole::{Whole, checkpoint},
 };
@@ -71,11 +71,7 @@ fn a_long_prompt_is_split_without_a_trace() {
 }
 
 /// Checks sessions at different positions, some with a prompt and some with one token, on pages of these sizes.
-fn check_computed_together<K: DynKernels + 'static>(
-    make: impl Fn() -> K,
-    checkpoint: &Checkpoint,
-    page_sizes: &[usize],
-) {
+fn check_computed_together(make: impl Fn() -> Box<dyn DynKernels>, checkpoint: &Checkpoint, page_sizes: &[usize]) {
     let vocab = checkpoint.config().vocab_size as u32;
     let pasts = [0, 5, 31, 32, 33, 70, 0, 1];
     let news = [7, 1, 1, 1, 4, 1, 1, 33];
@@ -116,16 +112,16 @@ fn check_computed_together<K: DynKernels + 'static>(
 
 #[test]
 fn sessions_together_get_what_they_would_alone() {
-    check_computed_together(CpuKernels::default, &checkpoint(), &[1, 7, 32, 100]);
+    check_computed_together(|| Box::new(CpuKernels::default()), &checkpoint(), &[1, 7, 32, 100]);
     let normed = json!({"architectures": ["Qwen3MoeForCausalLM"], "mlp_only_layers": [0], "intermediate_size": 61});
     let clipped = json!({"architectures": ["OlmoeForCausalLM"], "intermediate_size": 61, "clip_qkv": 0.8});
     for shape in [json!({}), json!({"num_key_value_heads": 6}), json!({"num_key_value_heads": 1}), normed, clipped] {
         let (_dir, checkpoint) = synthetic(shape, DType::BF16);
         for isa in Isa::available() {
-            check_computed_together(|| CpuKernels::new(isa, 2), &checkpoint, &[3, 32]);
+            check_computed_together(|| Box::new(CpuKernels::new(isa, 2)), &checkpoint, &[3, 32]);
         }
-        if vulkan().is_some() {
-            check_computed_together(|| vulkan().expect("it was there just now"), &checkpoint, &[3, 32]);
+        if gpu().is_some() {
+            check_computed_together(|| gpu().expect("it was there just now"), &checkpoint, &[3, 32]);
         }
     }
 }
@@ -148,8 +144,8 @@ fn check_classes_agree(changes: Value, dtype: DType) {
     let (_dir, checkpoint) = synthetic(changes, dtype);
     let tokens = tokens(21, 83);
     let packed = logits_in_pieces(&mut Whole::new(CpuKernels::default(), &checkpoint), &tokens, &[21]);
-    let Some(vulkan) = vulkan() else { return };
-    let mut gpu = Whole::new(vulkan, &checkpoint);
+    let Some(kernels) = gpu() else { return };
+    let mut gpu = Whole::with_pages(kernels, &checkpoint, 32);
     let generic = logits_in_pieces(&mut gpu, &tokens, &[21]);
     let largest = packed.iter().fold(0.0f32, |largest, value| largest.max(value.abs()));
     let worst = packed.iter().zip(&generic).fold(0.0f32, |worst, (a, b)| worst.max((a - b).abs()));
@@ -197,8 +193,8 @@ fn kernel_classes_agree_on_the_bundled_model() {
     let checkpoint = checkpoint();
     let tokens = tokens(5, 4096);
     let packed = logits_in_pieces(&mut Whole::new(CpuKernels::default(), &checkpoint), &tokens, &[5]);
-    let Some(vulkan) = vulkan() else { return };
-    let generic = logits_in_pieces(&mut Whole::new(vulkan, &checkpoint), &tokens, &[5]);
+    let Some(kernels) = gpu() else { return };
+    let generic = logits_in_pieces(&mut Whole::with_pages(kernels, &checkpoint, 32), &tokens, &[5]);
     let largest = packed.iter().fold(0.0f32, |largest, value| largest.max(value.abs()));
     assert!(packed.iter().zip(&generic).all(|(a, b)| (a - b).abs() <= 1e-5 * largest));
 }
@@ -206,7 +202,7 @@ fn kernel_classes_agree_on_the_bundled_model() {
 #[test]
 fn misuse_is_an_error_and_changes_nothing() {
     let (_dir, checkpoint) = synthetic(json!({}), DType::BF16);
-    let mut whole = Whole::with_pages(CpuKernels::default(), &checkpoint, 4);
+    let mut whole = Whole::with_pages(Box::new(CpuKernels::default()), &checkpoint, 4);
     let solo = whole.solo(4);
     let mut refused = |pieces: Vec<SequenceChunk>| whole.context().begin(pieces).map(|_| ()).unwrap_err();
     let piece = |tokens: &[u32]| solo.chunk(tokens, Want::Last);
@@ -243,7 +239,7 @@ fn misuse_is_an_error_and_changes_nothing() {
 #[test]
 fn going_back_gives_the_bits_of_never_having_gone() {
     let (_dir, checkpoint) = synthetic(json!({}), DType::BF16);
-    let mut whole = Whole::with_pages(CpuKernels::default(), &checkpoint, 3);
+    let mut whole = Whole::with_pages(Box::new(CpuKernels::default()), &checkpoint, 3);
     let mut solo = whole.solo(8);
     whole.advance(&mut solo, &[1, 2, 3, 4, 5], Want::Last, |_| {});
     // A batch that is dropped leaves no trace either.

@@ -11,9 +11,10 @@ mod families;
 mod folders;
 mod gpu;
 mod part_blobs;
+mod routing;
 mod slices;
 mod survey;
 mod synth;
-#[path = "../../gpu/tests/it/vulkan_device.rs"]
-mod vulkan_device;
+#[path = "../../gpu/tests/it/device.rs"]
+mod test_device;
 mod whole;

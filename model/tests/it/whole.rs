@@ -57,11 +57,11 @@ impl Solo {
 
 impl Whole {
     pub fn new(kernels: impl DynKernels + 'static, checkpoint: &Checkpoint) -> Self {
-        Self::with_pages(kernels, checkpoint, 32)
+        Self::with_pages(Box::new(kernels), checkpoint, 32)
     }
 
     /// With a cache of 4096 tokens on pages of this size.
-    pub fn with_pages(kernels: impl DynKernels + 'static, checkpoint: &Checkpoint, page_tokens: usize) -> Self {
+    pub fn with_pages(kernels: Box<dyn DynKernels>, checkpoint: &Checkpoint, page_tokens: usize) -> Self {
         Self::build(kernels, checkpoint, page_tokens, checkpoint.trunk(), |id| checkpoint.expert(id))
     }
 
@@ -71,18 +71,17 @@ impl Whole {
         trunk: Tensors,
         expert: impl Fn(ExpertId) -> Tensors,
     ) -> Self {
-        Self::build(kernels, checkpoint, 32, trunk, expert)
+        Self::build(Box::new(kernels), checkpoint, 32, trunk, expert)
     }
 
     fn build(
-        kernels: impl DynKernels + 'static,
+        kernels: Box<dyn DynKernels>,
         checkpoint: &Checkpoint,
         page_tokens: usize,
         trunk: Tensors,
         expert: impl Fn(ExpertId) -> Tensors,
     ) -> Self {
         let config = checkpoint.config();
-        let kernels: Box<dyn DynKernels> = Box::new(kernels);
         let trunk = Trunk::load(&*kernels, config.clone(), &trunk).expect("the trunk loads");
         let experts = layout::experts(config)
             .map(|id| (id, kernels.expert(expert_weights(config, id, &expert(id)).expect("the expert loads"))));

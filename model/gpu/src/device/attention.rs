@@ -1,128 +1,52 @@
 //! Causal attention over a paged cache: the arithmetic of `kernels::attention`, cut into runs of positions.
 //!
 //! Keys and values of a layer lie apart, each `[pages, kv_heads, page_tokens, row]`, a row being the words of a head as
-//! `kernels::kv` stores it. The table of a call, `spans`, begins with
-//! two words for each row of the batch: how many positions it sees (itself the last), and where in `spans` the pages of its
-//! session are. Runs of [`RUN`] positions, counted from a session's first, are computed by cubes of their own and put
+//! `kernels::kv` stores it. Runs of [`RUN`] positions, counted from a session's first, are computed by cubes of their own and put
 //! together in ascending order by [`combine`]: so many cubes work on one row of a long session, and what a row's sum is made
 //! of depends on its position alone. In a layer with a sliding window a row's first run begins where its window does, and
 //! no cube computes the `skipped` runs that no row of the call sees.
+//!
+//! A cube reads its run once for [`QUERIES`] queries: neighbouring rows of a prompt, and heads that share their keys.
 
 use cubecl::prelude::*;
 
 use super::{
-    exact::tree,
-    numbers::{exp, f32_to_half, half_to_f32},
+    norm::turns,
+    numbers::{exp, half_to_f32, tree},
+    quantize::{self, emit},
 };
 
 /// Positions of a run, and threads of a cube.
 pub const RUN: usize = 256;
+/// Queries of a cube, and most rows of a tile.
+pub const QUERIES: usize = 8;
 const LANES: usize = 16;
-/// Distance of two positions' partial sums in shared memory.
-const STRIDE: usize = LANES + 1;
+/// Threads of a query while scores are computed.
+const SHARE: usize = RUN / QUERIES;
+/// Floats of shared memory for queries and positions together: with the rest, less than the 32 KiB that devices have.
+const HELD: usize = 5160;
 
 /// What a word of a row holds: one of F32, two of F16, four of Q8 behind a first word with their scale.
 pub const F32: u32 = 0;
 pub const F16: u32 = 1;
 pub const Q8: u32 = 2;
 
-/// Where `position` of a session lies in a cache, in words.
-#[cube]
-fn place(
-    spans: &Array<u32>,
-    table: usize,
-    position: usize,
-    head: usize,
-    heads: usize,
-    tokens: usize,
-    row: usize,
-) -> usize {
-    let page = spans[table + position / tokens] as usize;
-    ((page * heads + head) * tokens + position % tokens) * row
+/// Where the rows of a batch have their keys and values.
+#[derive(CubeLaunch, CubeType)]
+pub struct Pages {
+    /// For each row how many positions it sees (itself the last), and where in this table the pages of its session are.
+    pub spans: Array<u32>,
+    pub kv_heads: u32,
+    pub page_tokens: u32,
+    pub row_words: u32,
 }
 
-/// The `index`-th value of the row that begins at word `at`.
+/// Where `position` of a row's session lies in a cache, in words.
 #[cube]
-fn stored(cache: &Array<u32>, at: usize, index: usize, #[comptime] kind: u32) -> f32 {
-    if comptime!(kind == F32) {
-        f32::reinterpret(cache[at + index])
-    } else if comptime!(kind == F16) {
-        half_to_f32((cache[at + index / 2usize] >> (16u32 * (index as u32 % 2u32))) & 0xFFFFu32)
-    } else {
-        let byte = (cache[at + 1usize + index / 4usize] >> (8u32 * (index as u32 % 4u32))) & 0xFFu32;
-        let value = f32::cast_from(byte);
-        select(byte < 128u32, value, value - 256.0f32) * f32::reinterpret(cache[at])
-    }
-}
-
-/// Word `word` of a row of `dim` values that begin at `from`.
-#[cube]
-fn packed(values: &Array<f32>, from: usize, word: usize, #[comptime] kind: u32, #[comptime] dim: usize) -> u32 {
-    let mut bits = 0u32;
-    if comptime!(kind == F32) {
-        if word < dim {
-            bits = u32::reinterpret(values[from + word]);
-        }
-    } else if comptime!(kind == F16) {
-        for part in 0..2usize {
-            let index = 2usize * word + part;
-            if index < dim {
-                bits |= f32_to_half(values[from + index]) << (16u32 * part as u32);
-            }
-        }
-    } else {
-        let mut most = 0.0f32;
-        for index in 0..dim {
-            most = max(most, f32::abs(values[from + index]));
-        }
-        let some = most >= 1e-30f32;
-        let divisor = select(some, most, 1.0f32);
-        if word == 0usize {
-            bits = u32::reinterpret(select(some, divisor / 127.0f32, 0.0f32));
-        } else {
-            let scale = select(some, 127.0f32 / divisor, 0.0f32);
-            for part in 0..4usize {
-                let index = 4usize * (word - 1usize) + part;
-                if index < dim {
-                    let whole = i32::cast_from(f32::round(values[from + index] * scale));
-                    let whole = max(min(whole, 127i32), -127i32);
-                    bits |= (u32::cast_from(whole + 256i32) & 0xFFu32) << (8u32 * part as u32);
-                }
-            }
-        }
-    }
-    bits
-}
-
-/// Stores `k` and `v`, `[n, kv_heads, dim]`, at the last position that each row sees: a thread for each word.
-#[cube(launch_unchecked)]
-#[allow(clippy::too_many_arguments)]
-pub fn append(
-    k: &Array<f32>,
-    v: &Array<f32>,
-    spans: &Array<u32>,
-    keys: &mut Array<u32>,
-    values: &mut Array<u32>,
-    rows: u32,
-    kv_heads: u32,
-    page_tokens: u32,
-    row_words: u32,
-    #[comptime] kind: u32,
-    #[comptime] dim: usize,
-) {
-    let (heads, words) = (kv_heads as usize, row_words as usize);
-    let index = ABSOLUTE_POS;
-    if index < rows as usize * heads * words {
-        let row = index / (heads * words);
-        let head = index / words % heads;
-        let word = index % words;
-        let position = spans[2usize * row] as usize - 1usize;
-        let table = spans[2usize * row + 1usize] as usize;
-        let to = place(spans, table, position, head, heads, page_tokens as usize, words) + word;
-        let from = (row * heads + head) * dim;
-        keys[to] = packed(k, from, word, kind, dim);
-        values[to] = packed(v, from, word, kind, dim);
-    }
+pub fn place(pages: &Pages, row: usize, position: usize, head: usize) -> usize {
+    let tokens = pages.page_tokens as usize;
+    let page = pages.spans[pages.spans[2usize * row + 1usize] as usize + position / tokens] as usize;
+    ((page * pages.kv_heads as usize + head) * tokens + position % tokens) * pages.row_words as usize
 }
 
 /// The first position that a row sees which is the last of `seen`.
@@ -131,154 +55,253 @@ fn beginning(seen: usize, window: u32) -> usize {
     seen - min(seen, window as usize)
 }
 
-/// For each run (`CUBE_POS_X`, after those skipped), head (`CUBE_POS_Y`) and row (`CUBE_POS_Z`, from row `first` on) the values mixed by the
-/// exponentials of scores, unscaled, to `parts [n, heads, runs, dim]`, and the highest score and the sum of exponentials
-/// to `marks [n, heads, runs, 2]`.
+/// What a row sees of the run that begins at position `origin`, counted from there.
+#[cube]
+fn visible(pages: &Pages, row: usize, origin: usize, window: u32) -> (usize, usize) {
+    let seen = pages.spans[2usize * row] as usize;
+    (min(max(beginning(seen, window), origin) - origin, RUN), min(max(seen, origin) - origin, RUN))
+}
+
+/// Widens `count` stored rows, at `places` from `first` on, to `held [count, dim + 1]`.
+#[cube]
+fn widen(
+    cache: &Array<u32>,
+    places: &SharedMemory<u32>,
+    first: usize,
+    count: usize,
+    held: &mut SharedMemory<f32>,
+    #[comptime] kind: u32,
+    #[comptime] dim: usize,
+) {
+    let per_word = comptime!(1usize << kind);
+    let words = comptime!(dim.div_ceil(per_word));
+    // All loads of a thread are on their way before the first is used.
+    let together = comptime!((SHARE * words).div_ceil(RUN).min(8));
+    let mut next = UNIT_POS as usize;
+    while next < count * words {
+        let mut loaded = Array::<u32>::new(together);
+        #[unroll]
+        for turn in 0..together {
+            let index = min(next + turn * RUN, count * words - 1usize);
+            let at = places[first + index / words] as usize;
+            loaded[turn] = cache[at + comptime!(usize::from(kind == Q8)) + index % words];
+        }
+        #[unroll]
+        for turn in 0..together {
+            let position = next / words;
+            #[unroll]
+            for part in 0..per_word {
+                let index = next % words * per_word + part;
+                if position < count && index < dim {
+                    held[position * comptime!(dim + 1) + index] = if comptime!(kind == F32) {
+                        f32::reinterpret(loaded[turn])
+                    } else if comptime!(kind == F16) {
+                        half_to_f32((loaded[turn] >> comptime!(16 * part as u32)) & 0xFFFFu32)
+                    } else {
+                        let byte = i32::reinterpret(loaded[turn] << comptime!(24 - 8 * part as u32)) >> 24i32;
+                        f32::cast_from(byte) * f32::reinterpret(cache[places[first + position] as usize])
+                    };
+                }
+            }
+            next += RUN;
+        }
+    }
+}
+
+/// A query times a key: sixteen partial sums, then the fixed tree.
+#[cube]
+fn dot(queries: &SharedMemory<f32>, query: usize, keys: &SharedMemory<f32>, key: usize, #[comptime] dim: usize) -> f32 {
+    let mut lanes = Array::<f32>::new(LANES);
+    #[unroll]
+    for lane in 0..LANES {
+        lanes[lane] = 0.0f32;
+    }
+    for step in 0..comptime!(dim.div_ceil(LANES)) {
+        #[unroll]
+        for lane in 0..LANES {
+            let index = step * LANES + lane;
+            if index < dim {
+                lanes[lane] = fma(queries[query * dim + index], keys[key * comptime!(dim + 1) + index], lanes[lane]);
+            }
+        }
+    }
+    #[unroll]
+    for level in 0..4usize {
+        #[unroll]
+        for lane in 0..comptime!(8usize >> level) {
+            lanes[lane] += lanes[comptime!(lane + (8 >> level))];
+        }
+    }
+    lanes[0usize]
+}
+
+/// For each run (`CUBE_POS_X`, after those skipped) and tile (`CUBE_POS_Z`, from `first_tile` on): the values mixed by the
+/// exponentials of scores, unscaled, then the highest score and the sum of exponentials, to `parts [rows, heads, runs, dim + 2]`.
+///
+/// `tiles` has the first row of each tile, and the end of the last. `CUBE_POS_Y` counts the heads of keys, and within one the
+/// tile's queries in eights.
 #[cube(launch_unchecked)]
-#[allow(clippy::too_many_arguments)]
 pub fn run(
     q: &Array<f32>,
     keys: &Array<u32>,
     values: &Array<u32>,
-    spans: &Array<u32>,
+    pages: &Pages,
+    tiles: &Array<u32>,
     parts: &mut Array<f32>,
-    marks: &mut Array<f32>,
-    first: u32,
-    kv_heads: u32,
-    page_tokens: u32,
-    row_words: u32,
+    first_tile: u32,
     window: u32,
     skipped: u32,
     scale: f32,
     #[comptime] kind: u32,
     #[comptime] dim: usize,
 ) {
-    let row = CUBE_POS_Z as usize;
-    let head = CUBE_POS_Y as usize;
-    let (runs, heads) = (CUBE_COUNT_X as usize, CUBE_COUNT_Y as usize);
-    let from = first as usize + row;
-    let seen = spans[2usize * from] as usize;
-    let run = CUBE_POS_X as usize + skipped as usize;
-    let start = max(run * RUN, beginning(seen, window));
-    let end = min((run + 1usize) * RUN, seen);
-    if start < end {
-        let mut query = SharedMemory::<f32>::new(dim);
-        let mut lanes = SharedMemory::<f32>::new(RUN * STRIDE);
-        let mut weights = SharedMemory::<f32>::new(RUN);
-        let mut highest = SharedMemory::<f32>::new(LANES);
-        let table = spans[2usize * from + 1usize] as usize;
-        let (kv_heads, tokens, words) = (kv_heads as usize, page_tokens as usize, row_words as usize);
-        let kv_head = head * kv_heads / heads;
-        let count = end - start;
+    let round = comptime!((HELD / (dim + 1)).saturating_sub(QUERIES).clamp(1, SHARE));
+    let outputs = comptime!((QUERIES * dim).div_ceil(RUN));
+    let heads = CUBE_COUNT_Y as usize;
+    let group = heads / pages.kv_heads as usize;
+    let kv_head = CUBE_POS_Y as usize / group;
+    let tile = (first_tile + CUBE_POS_Z) as usize;
+    // Queries of this head of keys count row by row.
+    let end_query = tiles[tile + 1usize] as usize * group;
+    let first_query = min(tiles[tile] as usize * group + CUBE_POS_Y as usize % group * QUERIES, end_query);
+    let count = min(end_query - first_query, QUERIES);
+    let last_query = first_query + count - 1usize;
+    let origin = (CUBE_POS_X + skipped) as usize * RUN;
+    let (start, _first_end) = visible(pages, min(first_query, last_query) / group, origin, window);
+    let (_last_start, end) = visible(pages, last_query / group, origin, window);
+    if count > 0usize && start < end {
+        let mut queries = SharedMemory::<f32>::new_aligned(comptime!(QUERIES * dim), 16usize);
+        let mut held = SharedMemory::<f32>::new(comptime!(round * (dim + 1)));
+        let mut places = SharedMemory::<u32>::new(RUN);
+        let mut weights = SharedMemory::<f32>::new(QUERIES * RUN);
+        let mut lanes = SharedMemory::<f32>::new(RUN);
+        // For each query: the positions that it sees, and where its part goes.
+        let mut bounds = SharedMemory::<u32>::new(3 * QUERIES);
         let thread = UNIT_POS as usize;
-        let mut index = thread;
-        while index < dim {
-            query[index] = q[(from * heads + head) * dim + index];
-            index += RUN;
+        let (query, lane) = (thread / SHARE, thread % SHARE);
+        let number = min(first_query + query, last_query);
+        let head = number / group * heads + kv_head * group + number % group;
+        let (from, until) = visible(pages, number / group, origin, window);
+        let until = select(query < count, until, from);
+        let part = (head - tiles[first_tile as usize] as usize * heads) * CUBE_COUNT_X as usize + CUBE_POS_X as usize;
+        let part = part * comptime!(dim + 2);
+        if lane == 0usize {
+            bounds[3usize * query] = from as u32;
+            bounds[3usize * query + 1usize] = until as u32;
+            bounds[3usize * query + 2usize] = part as u32;
+        }
+        for turn in 0..(comptime!(dim + SHARE - 1) - lane) / SHARE {
+            queries[query * dim + turn * SHARE + lane] = q[head * dim + turn * SHARE + lane];
+        }
+        if thread >= start && thread < end {
+            places[thread] = place(pages, last_query / group, origin + thread, kv_head) as u32;
         }
         sync_cube();
-        // Sixteen threads to a position.
-        let lane = thread % LANES;
-        let mut position = thread / LANES;
-        while position < count {
-            let key = place(spans, table, start + position, kv_head, kv_heads, tokens, words);
-            let mut sum = 0.0f32;
-            let mut index = lane;
-            while index < dim {
-                sum = fma(query[index], stored(keys, key, index, kind), sum);
-                index += LANES;
+
+        let mut most = f32::new(-3.0e38);
+        let mut first = start;
+        while first < end {
+            widen(keys, &places, first, min(end - first, round), &mut held, kind, dim);
+            sync_cube();
+            if lane < round && first + lane >= from && first + lane < until {
+                let score = dot(&queries, query, &held, lane, dim) * scale;
+                weights[query * RUN + first + lane] = score;
+                most = max(most, score);
             }
-            lanes[position * STRIDE + lane] = sum;
-            position += RUN / LANES;
+            sync_cube();
+            first += round;
+        }
+        lanes[thread] = most;
+        sync_cube();
+        for other in 0..SHARE {
+            most = max(most, lanes[query * SHARE + other]);
         }
         sync_cube();
-        if thread < count {
-            weights[thread] = tree(&lanes, thread * STRIDE) * scale;
-        }
-        sync_cube();
-        if thread < LANES {
-            let mut most = weights[0usize];
-            let mut index = thread;
-            while index < count {
-                most = max(most, weights[index]);
-                index += LANES;
-            }
-            highest[thread] = most;
-        }
-        sync_cube();
-        let mut most = highest[0usize];
-        for index in 1..LANES {
-            most = max(most, highest[index]);
-        }
-        if thread < count {
-            weights[thread] = exp(weights[thread] - most);
-        }
-        sync_cube();
-        if thread < LANES {
+        if lane < LANES {
             let mut sum = 0.0f32;
-            let mut index = thread;
-            while index < count {
-                sum += weights[index];
-                index += LANES;
+            for turn in 0..(until - from + (LANES - 1) - lane) / LANES {
+                let at = query * RUN + from + turn * LANES + lane;
+                let weight = exp(weights[at] - most);
+                weights[at] = weight;
+                sum += weight;
             }
             lanes[thread] = sum;
         }
-        let to = (row * heads + head) * runs + CUBE_POS_X as usize;
-        let mut index = thread;
-        while index < dim {
-            let mut sum = 0.0f32;
-            for position in 0..count {
-                let value = place(spans, table, start + position, kv_head, kv_heads, tokens, words);
-                sum = fma(weights[position], stored(values, value, index, kind), sum);
-            }
-            parts[to * dim + index] = sum;
-            index += RUN;
-        }
         sync_cube();
-        if thread == 0usize {
-            marks[2usize * to] = most;
-            marks[2usize * to + 1usize] = tree(&lanes, 0usize);
+        if lane == 0usize && query < count {
+            parts[part + dim] = most;
+            parts[part + dim + 1usize] = tree(&lanes, thread);
+        }
+
+        // From here on a thread has some values of the outputs.
+        let mine = turns(count * dim);
+        let mut sums = Array::<f32>::new(outputs);
+        #[unroll]
+        for output in 0..outputs {
+            sums[output] = 0.0f32;
+        }
+        let mut first = start;
+        while first < end {
+            widen(values, &places, first, min(end - first, round), &mut held, kind, dim);
+            sync_cube();
+            #[unroll]
+            for output in 0..outputs {
+                if output < mine {
+                    let (query, index) = ((output * RUN + thread) / dim, (output * RUN + thread) % dim);
+                    let from = max(bounds[3usize * query] as usize, first);
+                    let until = min(bounds[3usize * query + 1usize] as usize, first + round);
+                    for position in from..until {
+                        let value = held[(position - first) * comptime!(dim + 1) + index];
+                        sums[output] = fma(weights[query * RUN + position], value, sums[output]);
+                    }
+                }
+            }
+            sync_cube();
+            first += round;
+        }
+        #[unroll]
+        for output in 0..outputs {
+            if output < mine {
+                let (query, index) = ((output * RUN + thread) / dim, (output * RUN + thread) % dim);
+                parts[bounds[3usize * query + 2usize] as usize + index] = sums[output];
+            }
         }
     }
 }
 
-/// Puts the runs of each row (`CUBE_POS_Y`, from row `first` on) and head (`CUBE_POS_X`) together, in ascending order.
+/// Puts the runs of the rows `first..end` together, in ascending order, and quantizes them: a thread for each value.
 #[cube(launch_unchecked)]
-#[allow(clippy::too_many_arguments)]
 pub fn combine(
     parts: &Array<f32>,
-    marks: &Array<f32>,
     spans: &Array<u32>,
-    out: &mut Array<f32>,
+    out: &mut Array<u32>,
+    int8_at: u32,
     first: u32,
+    end: u32,
+    heads: u32,
     runs: u32,
     window: u32,
     skipped: u32,
     #[comptime] dim: usize,
 ) {
-    let head = CUBE_POS_X as usize;
-    let heads = CUBE_COUNT_X as usize;
-    let from = first as usize + CUBE_POS_Y as usize;
-    let seen = spans[2usize * from] as usize;
-    let start = beginning(seen, window) / RUN - skipped as usize;
-    let end = (seen + (RUN - 1)) / RUN - skipped as usize;
-    let at = (CUBE_POS_Y as usize * heads + head) * runs as usize;
-    let mut most = marks[2usize * (at + start)];
-    for run in start + 1usize..end {
-        most = max(most, marks[2usize * (at + run)]);
+    let (width, words) = (heads as usize * dim, comptime!(dim + 2));
+    let thread = CUBE_POS * quantize::THREADS + UNIT_POS as usize;
+    let value = min(thread, (end - first) as usize * width - 1usize);
+    let seen = spans[2usize * (first as usize + value / width)] as usize;
+    let start = beginning(seen, window) / RUN;
+    let count = (seen + (RUN - 1)) / RUN - start;
+    let at = (value / dim * runs as usize + start - skipped as usize) * words;
+    let mut most = parts[at + dim];
+    for run in 1..count {
+        most = max(most, parts[at + run * words + dim]);
     }
     let mut sum = 0.0f32;
-    for run in start..end {
-        sum = fma(marks[2usize * (at + run) + 1usize], exp(marks[2usize * (at + run)] - most), sum);
+    let mut mixed = 0.0f32;
+    for run in 0..count {
+        let part = at + run * words;
+        let weight = exp(parts[part + dim] - most);
+        sum = fma(parts[part + dim + 1usize], weight, sum);
+        mixed = fma(weight, parts[part + value % dim], mixed);
     }
-    let scale = 1.0f32 / sum;
-    let mut index = UNIT_POS as usize;
-    while index < dim {
-        let mut mixed = 0.0f32;
-        for run in start..end {
-            mixed = fma(exp(marks[2usize * (at + run)] - most), parts[(at + run) * dim + index], mixed);
-        }
-        out[(from * heads + head) * dim + index] = mixed * scale;
-        index += CUBE_DIM as usize;
-    }
+    emit(mixed * (1.0f32 / sum), first as usize * width + thread, end as usize * width, out, int8_at);
 }

@@ -1,16 +1,17 @@
 //! Matrices as in the checkpoint, times f32 rows: the arithmetic of `kernels::exact`.
 //!
-//! A cube computes one block of sixteen output rows over the few rows of a unit (the table is that of
-//! [`sliced`](super::sliced)). Eight threads share an output; each has two of its sixteen partial sums, so that eight
-//! neighbours read 32 bytes of 16-bit weights in a row. Rows of a matrix are padded in memory to a whole number of sixteen
-//! columns; what a padded column is multiplied by is zero.
+//! A cube computes one block of sixteen outputs over a tile of rows. Eight threads share an output; each has two of its sixteen
+//! partial sums. A partial sum is a long chain, so weights come to shared memory first, many at once, and the chain never waits
+//! for the device's memory. Rows of a matrix are padded to a multiple of sixteen columns; a padded column is multiplied by zero.
 
 use cubecl::prelude::*;
 
-use super::{NO_BIAS, UNIT, numbers::half_to_f32};
+use super::{
+    numbers::{half_to_f32, tree},
+    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, fetch, field, input, locate, store},
+};
 
-/// Outputs of a block, and partial sums of an output.
-const BLOCK: usize = 16;
+/// Partial sums of an output.
 const LANES: usize = 16;
 /// Distance of two outputs' partial sums in shared memory: not a multiple of the banks.
 const STRIDE: usize = LANES + 1;
@@ -24,101 +25,85 @@ pub const BF16: u32 = 0;
 pub const F16: u32 = 1;
 pub const F32: u32 = 2;
 
-/// The fixed tree over sixteen partial sums at `at`, as `kernels::lanes` adds.
-#[cube]
-pub fn tree(lanes: &SharedMemory<f32>, at: usize) -> f32 {
-    let mut quarters = Array::<f32>::new(4usize);
-    #[unroll]
-    for lane in 0..4usize {
-        let even = lanes[at + lane] + lanes[at + lane + 8usize];
-        let odd = lanes[at + lane + 4usize] + lanes[at + lane + 12usize];
-        quarters[lane] = even + odd;
-    }
-    (quarters[0usize] + quarters[2usize]) + (quarters[1usize] + quarters[3usize])
-}
-
 /// The weight of column `column + which` of a row that begins at word `from`; `column` is even.
 #[cube]
-fn weight(slab: &Array<u32>, from: usize, column: usize, #[comptime] which: u32, #[comptime] kind: u32) -> f32 {
+fn weight(words: &SharedMemory<u32>, from: usize, column: usize, #[comptime] which: u32, #[comptime] kind: u32) -> f32 {
     if comptime!(kind == F32) {
-        f32::reinterpret(slab[from + column + comptime!(which as usize)])
+        f32::reinterpret(words[from + column + comptime!(which as usize)])
     } else if comptime!(kind == F16) {
-        half_to_f32((slab[from + column / 2usize] >> comptime!(16 * which)) & 0xFFFFu32)
+        half_to_f32((words[from + column / 2usize] >> comptime!(16 * which)) & 0xFFFFu32)
     } else if comptime!(which == 0) {
-        f32::reinterpret(slab[from + column / 2usize] << 16u32)
+        f32::reinterpret(words[from + column / 2usize] << 16u32)
     } else {
-        f32::reinterpret(slab[from + column / 2usize] & 0xFFFF_0000u32)
+        f32::reinterpret(words[from + column / 2usize] & 0xFFFF_0000u32)
     }
 }
 
-/// For each unit of `plan`: its matrix times its rows.
+/// The products of a launch, in tiles of so many `rows`.
 #[cube(launch_unchecked)]
-#[allow(clippy::too_many_arguments)]
-pub fn exact(
-    slab: &Array<u32>,
-    biases: &Array<u32>,
-    plan: &Array<u32>,
-    x: &Array<f32>,
-    out: &mut Array<f32>,
-    #[comptime] kind: u32,
-    #[comptime] tile: usize,
-) {
-    let unit = CUBE_POS_Y as usize * UNIT;
-    let block = CUBE_POS_X as usize;
-    let outputs = plan[unit + 3usize] as usize;
-    if block * BLOCK < outputs {
-        let mut lanes = SharedMemory::<f32>::new(comptime!(tile * BLOCK * STRIDE));
-        let columns = plan[unit + 1usize] as usize;
-        let words = plan[unit + 2usize] as usize;
-        let places = plan[unit + 4usize] as usize;
-        let rows = plan[unit + 5usize] as usize;
-
+pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[comptime] rows: usize) {
+    let per_quad = comptime!(if kind == F32 { 4usize } else { 8usize });
+    // Of one output at a time: quads, their columns, and their words in shared memory.
+    let quads = comptime!(if rows == 1 { 64usize } else { 32usize });
+    let round = comptime!(quads * per_quad);
+    let held = comptime!(4 * quads + SHARE);
+    let tile = locate(product, rows, BLOCK);
+    if tile.rows > 0usize {
+        let mut words = SharedMemory::<u32>::new_aligned(comptime!(BLOCK * held), 16usize);
+        let mut x = SharedMemory::<f32>::new(comptime!(rows * round));
+        let mut lanes = SharedMemory::<f32>::new(comptime!(rows * BLOCK * STRIDE));
+        let columns = field(product, &tile, COLUMNS);
+        let padded = (columns + (LANES - 1)) / LANES * LANES;
         let thread = UNIT_POS as usize;
-        let share = thread % SHARE;
-        let lane = thread / SHARE;
-        let mut sums = Array::<f32>::new(comptime!(2 * tile));
+        let (lane, share) = (thread / SHARE, thread % SHARE);
+        let output = min(CUBE_POS_X as usize * BLOCK + lane, field(product, &tile, OUTPUTS) - 1usize);
+        let from = field(product, &tile, AT) + output * (padded / per_quad);
+        // For the rows, the threads are shared out anew.
+        let copiers = comptime!(THREADS / rows);
+        let copied = thread / copiers;
+        let source = input(product, &tile, min(copied, tile.rows - 1usize));
+
+        let mut sums = Array::<f32>::new(comptime!(2 * rows));
         #[unroll]
-        for index in 0..comptime!(2 * tile) {
+        for index in 0..comptime!(2 * rows) {
             sums[index] = 0.0f32;
         }
-        if block * BLOCK + lane < outputs {
-            let from = plan[unit] as usize + (block * BLOCK + lane) * words;
-            let mut column = 2usize * share;
-            while column < columns {
-                let first = weight(slab, from, column, 0u32, kind);
-                let second = weight(slab, from, column, 1u32, kind);
+        let mut first = 0usize;
+        while first < padded {
+            let count = min(padded - first, round);
+            fetch(product, &tile, from + first / per_quad, count / per_quad, &mut words, lane * held, SHARE);
+            for step in 0..(count + copiers - 1usize) / copiers {
+                let column = step * copiers + thread % copiers;
+                let value = product.x[source + min(first + column, columns - 1usize)];
+                x[copied * round + column] = f32::reinterpret(select(first + column < columns, value, 0u32));
+            }
+            sync_cube();
+            for step in 0..count / LANES {
+                let column = step * LANES + 2usize * share;
+                let even = weight(&words, lane * held, column, 0u32, kind);
+                let odd = weight(&words, lane * held, column, 1u32, kind);
                 #[unroll]
-                for row in 0..tile {
-                    if row < rows {
-                        let at = plan[places + row] as usize + column;
-                        sums[2usize * row] = fma(x[at], first, sums[2usize * row]);
-                        if column + 1usize < columns {
-                            sums[2usize * row + 1usize] = fma(x[at + 1usize], second, sums[2usize * row + 1usize]);
-                        }
+                for row in 0..rows {
+                    if row < tile.rows {
+                        let at = row * round + column;
+                        sums[2usize * row] = fma(x[at], even, sums[2usize * row]);
+                        sums[2usize * row + 1usize] = fma(x[at + 1usize], odd, sums[2usize * row + 1usize]);
                     }
                 }
-                column += LANES;
             }
+            sync_cube();
+            first += round;
         }
         #[unroll]
-        for row in 0..tile {
-            if row < rows {
-                let at = (row * BLOCK + lane) * STRIDE + 2usize * share;
-                lanes[at] = sums[2usize * row];
-                lanes[at + 1usize] = sums[2usize * row + 1usize];
-            }
+        for row in 0..rows {
+            let at = (row * BLOCK + lane) * STRIDE + 2usize * share;
+            lanes[at] = sums[2usize * row];
+            lanes[at + 1usize] = sums[2usize * row + 1usize];
         }
         sync_cube();
-        let row = thread / BLOCK;
-        let output = block * BLOCK + thread % BLOCK;
-        if row < rows && output < outputs {
-            let mut sum = tree(&lanes, (row * BLOCK + thread % BLOCK) * STRIDE);
-            let bias = plan[unit + 7usize];
-            if bias != NO_BIAS {
-                sum += f32::reinterpret(biases[bias as usize + output]);
-            }
-            let to = plan[unit + 6usize] as usize + row * plan[unit + 8usize] as usize;
-            out[to + output] = sum;
+        if thread < tile.rows * BLOCK {
+            let output = CUBE_POS_X as usize * BLOCK + thread % BLOCK;
+            store(product, &tile, thread / BLOCK, output, tree(&lanes, thread * STRIDE), out);
         }
     }
 }

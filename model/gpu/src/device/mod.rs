@@ -1,28 +1,55 @@
 //! What runs on the device: the kernels themselves, in CubeCL, one source for CUDA and Vulkan.
 //!
-//! Nothing here knows tensors, slabs' owners or launches; a kernel sees arrays of words, a table that says where things
-//! lie, and numbers fixed when it is compiled. The arithmetic is that of the CPU kernels, operation for operation
-//! (`activations`, `sliced`, `exact`, `cpu`, `math`), so where a device rounds as IEEE 754 says and fuses what is to be
-//! fused, sums come out with the same bits. The invariant: what is written for a row depends on that row, and the order
-//! in which it is added is fixed by the shape of a matrix or by positions, never by the batch or by who else runs.
+//! Nothing here knows tensors, slabs' owners or launches; a kernel sees arrays of words, tables that say where things
+//! lie, and numbers fixed when it is compiled. The arithmetic is that of the CPU kernels, operation for operation, so where a
+//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits. The invariant: what is
+//! written for a row depends on that row, and the order in which it is added is fixed by the shape of a matrix or by
+//! positions, never by the batch or by who else runs.
 //!
 //! Kernels use 32-bit words only, integers and floats: no 8-bit or 16-bit types, no operations across a plane, no atomics.
-//! Every Vulkan device has these.
+//! Every Vulkan device has these. The one exception is the instruction of tensor cores in [`mma`].
 
-// The language of kernels has fewer methods and constants than Rust.
+// The language of kernels has fewer methods and constants than Rust, and a kernel takes every buffer as an argument.
 #![allow(clippy::approx_constant, clippy::manual_div_ceil, clippy::manual_range_contains)]
+#![allow(clippy::manual_is_multiple_of, clippy::too_many_arguments, clippy::collapsible_if, clippy::manual_rotate)]
 
+pub(crate) mod append;
 pub(crate) mod attention;
 pub(crate) mod exact;
 pub(crate) mod memory;
+pub(crate) mod mix;
+pub(crate) mod mma;
+pub(crate) mod norm;
 pub(crate) mod numbers;
+pub(crate) mod product;
 pub(crate) mod quantize;
-pub(crate) mod rows;
+pub(crate) mod route;
 pub(crate) mod sliced;
 
-/// Words of a unit in the table of a product; see [`sliced`].
-pub(crate) const UNIT: usize = 9;
-/// In a unit's place for a bias: there is none.
-pub(crate) const NO_BIAS: u32 = u32::MAX;
-/// Most rows of a unit: those of a wide tile.
-pub(crate) const TILE: usize = 8;
+/// The text of every kernel. Compiled kernels are cached by it.
+pub(crate) const SOURCES: &[&str] = &[
+    include_str!("append.rs"),
+    include_str!("attention.rs"),
+    include_str!("exact.rs"),
+    include_str!("memory.rs"),
+    include_str!("mix.rs"),
+    include_str!("mma.rs"),
+    include_str!("norm.rs"),
+    include_str!("numbers.rs"),
+    include_str!("product.rs"),
+    include_str!("quantize.rs"),
+    include_str!("route.rs"),
+    include_str!("sliced.rs"),
+];
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_source_is_left_out() {
+        for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/device")).unwrap() {
+            let path = file.unwrap().path();
+            let text = std::fs::read_to_string(&path).unwrap();
+            assert!(path.ends_with("mod.rs") || super::SOURCES.contains(&text.as_str()), "{}", path.display());
+        }
+    }
+}

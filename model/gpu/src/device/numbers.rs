@@ -61,3 +61,34 @@ pub fn exp(x: f32) -> f32 {
 pub fn silu(x: f32) -> f32 {
     x / (1.0f32 + exp(-x))
 }
+
+/// The fixed tree over sixteen partial sums at `at`, as `kernels::lanes` adds.
+#[cube]
+pub fn tree(lanes: &SharedMemory<f32>, at: usize) -> f32 {
+    let mut quarters = Array::<f32>::new(4usize);
+    #[unroll]
+    for lane in 0..4usize {
+        let even = lanes[at + lane] + lanes[at + lane + 8usize];
+        let odd = lanes[at + lane + 4usize] + lanes[at + lane + 12usize];
+        quarters[lane] = even + odd;
+    }
+    (quarters[0usize] + quarters[2usize]) + (quarters[1usize] + quarters[3usize])
+}
+
+/// The bits of `x` without its sign. They compare as magnitudes do, with infinity and then NaN above all numbers, also where
+/// a compiler assumes that there are no such values.
+#[cube]
+pub fn magnitude(x: f32) -> u32 {
+    u32::reinterpret(x) & 0x7FFF_FFFFu32
+}
+
+/// The [`magnitude`] of infinity.
+pub const INFINITE: u32 = 0x7F80_0000;
+/// The bits of a NaN.
+pub const NAN: u32 = 0x7FC0_0000;
+
+/// 2^exponent, for an exponent of a normal f32.
+#[cube]
+pub fn power_of_two(exponent: i32) -> f32 {
+    f32::reinterpret(u32::cast_from(exponent + 127i32) << 23u32)
+}

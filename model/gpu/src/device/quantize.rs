@@ -1,103 +1,85 @@
 //! Rows to int8, as `activations` says, and the gated activation before the second half of an expert.
 //!
-//! A group's values are stored as the multiplicands [`sliced`](super::sliced) wants: sixteen words, word `4 j + i` for
-//! columns `8 j + c` and `8 j + c + 2`, `c` being 0, 4, 1, 5 for `i` = 0, 1, 2, 3. It is the value of the second column plus
-//! 2^16 times that of the first. Beside them stand the scale and the scale times the sum. Groups follow one another:
-//! `[groups, 16]` and `[groups, 2]`, whatever rows they belong to.
+//! A kernel whose output a matrix will read writes it twice into one buffer: the floats, and from word `int8_at` on their int8
+//! form, `[groups, GROUP_WORDS]`. So quantizing takes no launch of its own. Where `int8_at` is zero there is no int8 form.
 
 use cubecl::prelude::*;
 
-use super::numbers::silu;
+use super::numbers::{INFINITE, NAN, magnitude, silu};
 
 /// Values of a group.
-const GROUP: usize = 32;
-/// Threads of a cube, one for each value of eight groups.
+pub const GROUP: usize = 32;
+/// Words of a group: its 32 bytes, its step, and its step times the sum of its bytes.
+pub const GROUP_WORDS: usize = 10;
+pub const STEP: usize = 8;
+pub const SUM: usize = 9;
+/// Threads of a cube that calls [`emit`].
 pub const THREADS: usize = 256;
-/// Groups of a cube.
-pub const GROUPS: usize = THREADS / GROUP;
-/// Words of a group's multiplicands.
-pub const PAIRS: usize = GROUP / 2;
 /// `activations::TINY`, as bits.
 const TINY: u32 = 0x0554_AD2E;
 
-/// Quantizes group `group` of `groups`, whose values the 32 threads of a group hold in order.
+/// Where value `index` lies in shared memory: groups begin in different banks.
 #[cube]
-fn put(value: f32, group: usize, groups: usize, pairs: &mut Array<i32>, scales: &mut Array<f32>) {
-    let mut magnitudes = SharedMemory::<u32>::new(THREADS);
-    let mut values = SharedMemory::<i32>::new(THREADS);
-    let at = UNIT_POS as usize;
-    let lane = at % GROUP;
-    let first = at - lane;
-    magnitudes[at] = u32::reinterpret(value) & 0x7FFF_FFFFu32;
-    sync_cube();
-    // Magnitudes compare like their bits, infinity and NaN above everything else.
-    let mut most = 0u32;
-    for index in 0..GROUP {
-        most = max(most, magnitudes[first + index]);
-    }
-    let usual = (most < 0x7F80_0000u32) && (most >= TINY);
-    let magnitude = f32::reinterpret(most);
-    let scale = 127.0f32 / select(usual, magnitude, 1.0f32);
-    let whole = i32::cast_from(f32::round(select(usual, value, 0.0f32) * scale));
-    values[at] = max(min(whole, 127i32), -127i32);
-    sync_cube();
-    if group < groups {
-        if lane < PAIRS {
-            let (j, i) = (lane / 4usize, lane % 4usize);
-            let column = first + 8usize * j + 4usize * (i % 2usize) + i / 2usize;
-            pairs[group * PAIRS + lane] = values[column + 2usize] + (values[column] << 16i32);
+pub fn spread(index: usize) -> usize {
+    index + index / GROUP
+}
+
+/// Quantizes `count` [`spread`] values, which are those of `out` from value `first` on: a thread for each group.
+#[cube]
+pub fn put(held: &SharedMemory<f32>, first: usize, count: usize, out: &mut Array<u32>, int8_at: u32) {
+    let group = UNIT_POS as usize;
+    if int8_at != 0u32 && group < count / GROUP {
+        let from = spread(group * GROUP);
+        let to = int8_at as usize + (first / GROUP + group) * GROUP_WORDS;
+        let mut most = 0u32;
+        for index in 0..GROUP {
+            most = max(most, magnitude(held[from + index]));
         }
-        if lane == PAIRS {
-            let mut sum = 0i32;
-            for index in 0..GROUP {
-                sum += values[first + index];
+        let finite = most < INFINITE;
+        let usual = finite && most >= TINY;
+        let scale = 127.0f32 / select(usual, f32::reinterpret(most), 1.0f32);
+        let mut sum = 0i32;
+        for word in 0..GROUP / 4 {
+            let mut bytes = 0u32;
+            #[unroll]
+            for byte in 0..4usize {
+                let value = select(usual, held[from + 4usize * word + byte], 0.0f32);
+                let whole = max(min(i32::cast_from(f32::round(value * scale)), 127i32), -127i32);
+                sum += whole;
+                bytes |= (u32::reinterpret(whole) & 0xFFu32) << comptime!(8 * byte as u32);
             }
-            let step = select(most < TINY, 0.0f32, magnitude / 127.0f32);
-            let product = step * f32::cast_from(sum);
-            // Of infinity and of NaN, NaN: made of bits, since a compiler may hold that there are none.
-            let none = most | 0x7FC0_0000u32;
-            let finite = most < 0x7F80_0000u32;
-            scales[2usize * group] = f32::reinterpret(select(finite, u32::reinterpret(step), none));
-            scales[2usize * group + 1usize] = f32::reinterpret(select(finite, u32::reinterpret(product), none));
+            out[to + word] = bytes;
         }
+        let step = select(most < TINY, 0.0f32, f32::reinterpret(most) / 127.0f32);
+        out[to + STEP] = select(finite, u32::reinterpret(step), NAN);
+        out[to + SUM] = select(finite, u32::reinterpret(step * f32::cast_from(sum)), NAN);
     }
 }
 
-/// `x [groups, 32]` to `pairs` and `scales`.
-#[cube(launch_unchecked)]
-pub fn quantize(x: &Array<f32>, pairs: &mut Array<i32>, scales: &mut Array<f32>, groups: u32) {
-    let groups = groups as usize;
-    let group = CUBE_POS * GROUPS + UNIT_POS as usize / GROUP;
-    let mut value = 0.0f32;
-    if group < groups {
-        value = x[group * GROUP + UNIT_POS as usize % GROUP];
+/// Writes each thread's `value` in both forms, as value `at` of `out` if that is before `end`. Threads have consecutive values.
+#[cube]
+pub fn emit(value: f32, at: usize, end: usize, out: &mut Array<u32>, int8_at: u32) {
+    let mut held = SharedMemory::<f32>::new(THREADS + THREADS / GROUP);
+    held[spread(UNIT_POS as usize)] = value;
+    if at < end {
+        out[at] = u32::reinterpret(value);
     }
-    put(value, group, groups, pairs, scales);
+    sync_cube();
+    let first = min(at - UNIT_POS as usize, end);
+    put(&held, first, min(end - first, THREADS), out, int8_at);
 }
 
-/// `silu(gate) * up`, with `gates_ups` the `groups * 32` gates and then as many ups: as f32 to `hidden` if `exact`, and
-/// to `pairs` and `scales` if `sliced`.
+/// So many `values` of `x` in both forms.
 #[cube(launch_unchecked)]
-pub fn activate(
-    gates_ups: &Array<f32>,
-    hidden: &mut Array<f32>,
-    pairs: &mut Array<i32>,
-    scales: &mut Array<f32>,
-    groups: u32,
-    #[comptime] exact: bool,
-    #[comptime] sliced: bool,
-) {
-    let groups = groups as usize;
-    let group = CUBE_POS * GROUPS + UNIT_POS as usize / GROUP;
-    let mut value = 0.0f32;
-    if group < groups {
-        let at = group * GROUP + UNIT_POS as usize % GROUP;
-        value = silu(gates_ups[at]) * gates_ups[groups * GROUP + at];
-        if comptime!(exact) {
-            hidden[at] = value;
-        }
-    }
-    if comptime!(sliced) {
-        put(value, group, groups, pairs, scales);
-    }
+pub fn quantize(x: &Array<f32>, out: &mut Array<u32>, values: u32) {
+    let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
+    emit(x[min(at, end - 1usize)], at, end, out, values);
+}
+
+/// `silu(gate) * up` in both forms; `gates_ups` has so many `values` of gates, and then as many of ups.
+#[cube(launch_unchecked)]
+pub fn activate(gates_ups: &Array<f32>, out: &mut Array<u32>, values: u32) {
+    let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
+    let gate = min(at, end - 1usize);
+    emit(silu(gates_ups[gate]) * gates_ups[end + gate], at, end, out, values);
 }

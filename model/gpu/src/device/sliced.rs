@@ -1,178 +1,157 @@
-//! Sliced matrices times int8 rows: the arithmetic of `kernels::sliced`.
+//! Sliced matrices times int8 rows on the ordinary units: the arithmetic of `kernels::sliced`.
 //!
-//! A cube computes one block of sixteen output rows over the few rows of a *unit*. Its threads are sixteen rows by sixteen
-//! groups: for sixteen groups at a time each thread unpacks two constants and four (or eight) words of a cell, and multiplies them by the unit's rows, exactly, in integers. Then one thread for each output adds the
-//! groups in ascending order, with the two fused operations of a group. So the integers run wide and the floats in the
-//! order that every other kernel class has.
+//! A cube computes one block of sixteen outputs over a tile of rows. Four threads share a cell: each loads the nibbles of four
+//! outputs and multiplies them by the rows, exactly, in integers. Then one thread for each output adds the groups in ascending
+//! order, with the two fused operations of a group. So the integers run wide, and the floats in the order of every other class.
 //!
-//! A word holds eight nibbles of one row; masked with `0x000F000F` at four shifts it is two nibbles 16 bits apart, `a` and
-//! `b`. Times a word of [`quantize`](super::quantize), which is `y + 2^16 x`, it is `a y + 2^16 (a x + b y)` modulo 2^32: the
-//! high half is two products, and the low half, which must be taken off, is known from the sum's low 16 bits, being less
-//! than 2^15 in magnitude over eight words, as the high half is over sixteen columns. So a multiplication does two columns.
-//!
-//! The table of a launch, `plan`, begins with a unit for each `CUBE_POS_Y`:
-//!
-//! | word | what |
-//! |---|---|
-//! | 0 | where the matrix begins in its slab, in words |
-//! | 1 | where its refine slice does, if it has one (exact matrices: columns) |
-//! | 2 | groups of a row (exact matrices: words of a row) |
-//! | 3 | outputs, all of which this launch computes |
-//! | 4 | where in `plan` the places of its rows are |
-//! | 5 | how many rows |
-//! | 6 | where the output of its first row goes, in floats |
-//! | 7 | where its bias begins in the slab of biases, or [`NO_BIAS`](super::NO_BIAS) |
-//! | 8 | how far apart the outputs of two rows lie, in floats |
-//!
-//! A row's place is its first group in `pairs` and `scales` (exact matrices: its first float).
+//! A word holds eight nibbles of one output; masked with `0x000F000F` at four shifts it is two nibbles 16 bits apart, `a` and
+//! `b`. Times `y + 2^16 x` it is `a y + 2^16 (a x + b y)` modulo 2^32. Over sixteen columns both halves stay below 2^15 in
+//! magnitude, so the high half, rounded, is the sum of the products: a multiplication does two columns.
 
 use cubecl::prelude::*;
 
-use super::{NO_BIAS, UNIT};
+use super::{
+    product::{AT, BLOCK, COLUMNS, Product, Quad, REFINE_AT, SLAB, Tile, field, input, locate, store},
+    quantize::{GROUP, GROUP_WORDS, STEP, SUM},
+};
 
-/// Outputs of a block.
-const BLOCK: usize = 16;
-/// Groups at a time.
-const GROUPS: usize = 16;
-/// Threads of a cube.
-pub const THREADS: usize = BLOCK * GROUPS;
-/// Words of a base and of a refine cell.
-const BASE: usize = 72;
-const REFINE: usize = 64;
-/// Words of a group of a row.
-const PAIRS: usize = 16;
+/// Quads of a base and of a refine cell. The constants follow the nibbles.
+pub const BASE: usize = 18;
+pub const REFINE: usize = 16;
 
-/// The dot product of 32 nibbles, four words of one row, with a group at `at`.
+/// Threads of a cube that takes so many rows. For one row, 2,048 columns are on their way from memory at once.
+pub const fn threads(rows: usize) -> usize {
+    if rows == 1 { 256 } else { 128 }
+}
+
+/// The scale and the offset of a group, from its constants (`slices::constants`) in the low half of `word`.
 #[cube]
-fn dot(nibbles: &Array<u32>, x: &SharedMemory<i32>, at: usize, #[comptime] first: usize) -> i32 {
-    let mut low = 0i32;
-    let mut high = 0i32;
+pub fn constants(word: u32, #[comptime] refined: bool) -> (f32, f32) {
+    let code = (word & 0xFFFFu32) >> 7u32;
+    let scale = f32::reinterpret(select(code == 0u32, 0u32, (code << 19u32) + 0x3280_0000u32));
+    let zero = comptime!(if refined { 16.0f32 } else { 23.5f32 });
+    // Exact: no order of operations shows.
+    (scale, scale * (zero - 2.25f32 * f32::cast_from(word & 127u32)))
+}
+
+/// The first word of the int8 form of a row of the tile.
+#[cube]
+pub fn int8_input(product: &Product, tile: &Tile, row: usize) -> usize {
+    product.int8_at as usize + input(product, tile, row) / GROUP * GROUP_WORDS
+}
+
+/// The group at `at` as sixteen multiplicands, in the order in which shifts bring nibbles.
+#[cube]
+fn multiplicands(x: &Array<u32>, at: usize) -> Array<u32> {
+    let mut pairs = Array::<u32>::new(16usize);
     #[unroll]
-    for index in 0..8usize {
-        low += i32::cast_from(nibbles[first + index]) * x[at + index];
-        high += i32::cast_from(nibbles[first + 8usize + index]) * x[at + 8usize + index];
+    for word in 0..8usize {
+        let unsigned = x[at + word] ^ 0x8080_8080u32;
+        let swapped = (unsigned << 16u32) | (unsigned >> 16u32);
+        let to = comptime!(word / 2 * 4 + word % 2);
+        pairs[to] = (swapped & 0x00FF_00FFu32) - 0x0080_0080u32;
+        pairs[comptime!(to + 2)] = ((swapped >> 8u32) & 0x00FF_00FFu32) - 0x0080_0080u32;
     }
-    ((low - ((low << 16i32) >> 16i32)) >> 16i32) + ((high - ((high << 16i32) >> 16i32)) >> 16i32)
+    pairs
 }
 
-/// The scale of a group's constants (`slices::constants`).
+/// The dot product of the 32 nibbles of an `output` with a group.
 #[cube]
-fn scale_of(constants: u32) -> f32 {
-    let code = constants >> 7u32;
-    let bits = (code << 19u32) + 0x3280_0000u32;
-    f32::reinterpret(select(code == 0u32, 0u32, bits))
+fn dot(nibbles: &Array<Quad>, pairs: &Array<u32>, #[comptime] output: usize) -> i32 {
+    let mut whole = 0i32;
+    #[unroll]
+    for half in 0..2usize {
+        let mut sum = 0x8000u32;
+        #[unroll]
+        for index in 0..8usize {
+            let quad = nibbles[comptime!(2 * half + index / 4)];
+            let two = (quad[output] >> comptime!(4 * (index % 4) as u32)) & 0x000F_000Fu32;
+            sum += two * pairs[comptime!(8 * half + index)];
+        }
+        whole += i32::reinterpret(sum) >> 16i32;
+    }
+    whole
 }
 
-/// For each unit of `plan`: its matrix times its rows.
+/// The products of a launch, in tiles of so many `rows`.
 #[cube(launch_unchecked)]
-#[allow(clippy::too_many_arguments)]
-pub fn sliced(
-    slab: &Array<u32>,
-    biases: &Array<u32>,
-    plan: &Array<u32>,
-    pairs: &Array<i32>,
-    scales: &Array<f32>,
-    out: &mut Array<f32>,
-    #[comptime] refined: bool,
-    #[comptime] tile: usize,
-) {
-    let unit = CUBE_POS_Y as usize * UNIT;
-    let block = CUBE_POS_X as usize;
-    let outputs = plan[unit + 3usize] as usize;
-    if block * BLOCK < outputs {
-        let mut x = SharedMemory::<i32>::new(comptime!(tile * GROUPS * PAIRS));
-        let mut steps = SharedMemory::<f32>::new(comptime!(tile * GROUPS * 2));
-        let mut constants = SharedMemory::<f32>::new(2usize * THREADS);
-        let mut dots = SharedMemory::<f32>::new(comptime!(tile * THREADS));
-        let base = plan[unit] as usize;
-        let refine = plan[unit + 1usize] as usize;
-        let groups = plan[unit + 2usize] as usize;
-        let places = plan[unit + 4usize] as usize;
-        let rows = plan[unit + 5usize] as usize;
-
+pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #[comptime] rows: usize) {
+    let round = comptime!(threads(rows) / 4);
+    // Distance of a thread's four outputs in shared memory, at which no two readers meet in a bank.
+    let apart = comptime!(threads(rows) + 4);
+    let tile = locate(product, rows, BLOCK);
+    if tile.rows > 0usize {
+        let mut scales = SharedMemory::<f32>::new(comptime!(4 * apart));
+        let mut offsets = SharedMemory::<f32>::new(comptime!(4 * apart));
+        let mut dots = SharedMemory::<f32>::new(comptime!(rows * 4 * apart));
+        let mut steps = SharedMemory::<f32>::new(comptime!(rows * round));
+        let mut sums = SharedMemory::<f32>::new(comptime!(rows * round));
+        let groups = field(product, &tile, COLUMNS) / GROUP;
+        let slab = field(product, &tile, SLAB);
         let thread = UNIT_POS as usize;
-        let lane = thread % BLOCK;
-        let column = thread / BLOCK;
+        let quarter = thread % 4usize;
         let mut sum = 0.0f32;
         let mut first = 0usize;
         while first < groups {
-            let group = first + column;
-            let mut nibbles = Array::<u32>::new(comptime!(if refined { 32usize } else { 16usize }));
-            let mut scale = 0.0f32;
-            let mut offset = 0.0f32;
+            let group = first + thread / 4usize;
             if group < groups {
-                let cell = base + (block * groups + group) * BASE;
-                let other = refine + (block * groups + group) * REFINE;
-                let shift = 16u32 * (lane as u32 % 2u32);
-                let both = (slab[cell + 64usize + lane / 2usize] >> shift) & 0xFFFFu32;
-                scale = scale_of(both);
-                // Exact: no order of operations shows.
-                let zero = comptime!(if refined { 16.0f32 } else { 23.5f32 });
-                offset = scale * (zero - 2.25f32 * f32::cast_from(both & 127u32));
+                let cell = CUBE_POS_X as usize * groups + group;
+                let base_at = field(product, &tile, AT) + cell * BASE;
+                let refine_at = field(product, &tile, REFINE_AT) + cell * REFINE;
+                let mut base = Array::<Quad>::new(5usize);
+                let mut refine = Array::<Quad>::new(4usize);
                 #[unroll]
-                for j in 0..4usize {
-                    let word = slab[cell + 16usize * j + lane];
-                    #[unroll]
-                    for i in 0..4usize {
-                        nibbles[4usize * j + i] = (word >> comptime!(4 * i as u32)) & 0x000F_000Fu32;
-                    }
-                    if comptime!(refined) {
-                        let word = slab[other + 16usize * j + lane];
+                for index in 0..product.slabs.len() {
+                    if slab == index {
+                        let slab = product.slabs.index(index);
+                        base[4usize] = slab[base_at + REFINE + quarter / 2usize];
                         #[unroll]
-                        for i in 0..4usize {
-                            nibbles[16usize + 4usize * j + i] = (word >> comptime!(4 * i as u32)) & 0x000F_000Fu32;
+                        for word in 0..4usize {
+                            base[word] = slab[base_at + 4usize * word + quarter];
+                            if comptime!(refined) {
+                                refine[word] = slab[refine_at + 4usize * word + quarter];
+                            }
                         }
                     }
                 }
-            }
-            // Nobody reads x any more: dots were waited for.
-            for row in 0..rows {
-                if group < groups {
-                    x[row * THREADS + thread] = pairs[(plan[places + row] as usize + first) * PAIRS + thread];
-                }
-            }
-            sync_cube();
-            if group < groups {
-                constants[2usize * thread] = scale;
-                constants[2usize * thread + 1usize] = offset;
-                for row in 0..rows {
-                    let at = row * THREADS + column * PAIRS;
-                    let mut whole = 16i32 * dot(&nibbles, &x, at, 0usize);
-                    if comptime!(refined) {
-                        whole += dot(&nibbles, &x, at, 16usize);
+                for row in 0..tile.rows {
+                    let at = int8_input(product, &tile, row) + group * GROUP_WORDS;
+                    let pairs = multiplicands(&product.x, at);
+                    if quarter == 0usize {
+                        steps[row * round + thread / 4usize] = f32::reinterpret(product.x[at + STEP]);
+                        sums[row * round + thread / 4usize] = f32::reinterpret(product.x[at + SUM]);
                     }
-                    dots[row * THREADS + thread] = f32::cast_from(whole);
+                    #[unroll]
+                    for output in 0..4usize {
+                        let mut whole = 16i32 * dot(&base, &pairs, output);
+                        if comptime!(refined) {
+                            whole += dot(&refine, &pairs, output);
+                        }
+                        dots[(4usize * row + output) * apart + thread] = f32::cast_from(whole);
+                    }
                 }
-            }
-            if thread < 2usize * GROUPS * rows {
-                let row = thread / (2usize * GROUPS);
-                let index = thread % (2usize * GROUPS);
-                if first + index / 2usize < groups {
-                    steps[thread] = scales[(plan[places + row] as usize + first) * 2usize + index];
+                let eight = base[4usize];
+                #[unroll]
+                for output in 0..4usize {
+                    let (even, odd) = (eight[comptime!(output / 2)], eight[comptime!(2 + output / 2)]);
+                    let two = select(quarter % 2usize == 0usize, even, odd);
+                    let (scale, offset) = constants(two >> comptime!(16 * (output % 2) as u32), refined);
+                    scales[output * apart + thread] = scale;
+                    offsets[output * apart + thread] = offset;
                 }
             }
             sync_cube();
-            // The row that this thread adds up, and not the group it multiplied.
-            if column < rows {
-                let count = min(GROUPS, groups - first);
-                for index in 0..count {
-                    let constant = 2usize * (index * BLOCK + lane);
-                    let step = 2usize * (column * GROUPS + index);
-                    let dot = dots[column * THREADS + index * BLOCK + lane];
-                    sum = fma(dot, constants[constant] * steps[step], sum);
-                    sum = fma(constants[constant + 1usize], steps[step + 1usize], sum);
+            let row = thread / BLOCK;
+            if row < tile.rows {
+                for index in 0..min(groups - first, round) {
+                    let at = quarter * apart + 4usize * index + thread % BLOCK / 4usize;
+                    sum = fma(dots[4usize * row * apart + at], scales[at] * steps[row * round + index], sum);
+                    sum = fma(offsets[at], sums[row * round + index], sum);
                 }
             }
-            first += GROUPS;
+            sync_cube();
+            first += round;
         }
-        let output = block * BLOCK + lane;
-        if column < rows && output < outputs {
-            let bias = plan[unit + 7usize];
-            if bias != NO_BIAS {
-                sum += f32::reinterpret(biases[bias as usize + output]);
-            }
-            let to = plan[unit + 6usize] as usize + column * plan[unit + 8usize] as usize;
-            out[to + output] = sum;
-        }
+        store(product, &tile, thread / BLOCK, CUBE_POS_X as usize * BLOCK + thread % BLOCK, sum, out);
     }
 }

@@ -1,18 +1,21 @@
-//! The GPU kernels on a Vulkan device, software or not, against the CPU's.
+//! The GPU kernels against the CPU's, on [the device of the tests](crate::device).
 //!
-//! Where no Vulkan driver is installed these tests say so and pass; with `COEL_REQUIRE_VULKAN=1`, as in CI, they fail.
 //! Matrices and norms must have the bits of the documented order of operations: the portable kernels' where the device
 //! fuses multiply-adds, which is asked of it first, and those of the same operations rounded twice where it does not.
 
-use std::io::{Write, stderr};
+use std::{
+    io::{Write, stderr},
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
-use coel_gpu::kernels::VulkanKernels;
+use coel_gpu::kernels::TensorCores;
 use coel_kernels::{
-    Gated, Kernels,
-    angles::Angles,
+    DynKernels, Gated,
+    angles::{Angles, Rotary},
     cpu::CpuKernels,
     cpu::activations::{Values, quantize},
     cpu::isa::Isa,
+    fault::DeviceFault,
     kv::Span,
     kv::{CacheShape, KvPrecision},
 };
@@ -24,8 +27,8 @@ use half::f16;
 use rand::Rng;
 
 use crate::{
-    support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, weight},
-    vulkan_device::vulkan,
+    device::{gpu, gpu_with},
+    support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, unturned, weight},
 };
 
 fn exact(values: &[f32], dtype: DType, rows: usize) -> Weight {
@@ -39,7 +42,7 @@ fn exact(values: &[f32], dtype: DType, rows: usize) -> Weight {
 }
 
 /// Whether the device rounds a multiply-add once.
-fn fuses(kernels: &mut VulkanKernels) -> bool {
+fn fuses(kernels: &mut dyn DynKernels) -> bool {
     let e = 1.0 + f32::EPSILON;
     let (mut w, mut x) = ([0.0; 17], [0.0; 17]);
     // The same partial sum: first -(e * e), rounded, then e * e.
@@ -54,7 +57,7 @@ struct Order {
 }
 
 impl Order {
-    fn of(kernels: &mut VulkanKernels) -> Self {
+    fn of(kernels: &mut dyn DynKernels) -> Self {
         Self { fused: fuses(kernels) }
     }
 
@@ -137,18 +140,18 @@ fn the_order_is_the_portable_kernels() {
 }
 
 #[test]
-fn a_vulkan_device_works() {
-    let Some(mut kernels) = vulkan() else { return };
-    assert!(coel_kernels::DynKernels::works(&mut kernels));
-    assert!(kernels.class().starts_with("vulkan-"));
-    writeln!(stderr(), "{}: multiply-adds are fused: {}", kernels.class(), fuses(&mut kernels)).unwrap();
+fn the_device_works() {
+    let Some(mut kernels) = gpu() else { return };
+    assert!(kernels.works());
+    assert!(kernels.class().starts_with("vulkan-") || kernels.class() == "cuda");
+    writeln!(stderr(), "{}: multiply-adds are fused: {}", kernels.class(), fuses(&mut *kernels)).unwrap();
 }
 
 #[test]
 fn matrices_have_the_oracles_bits() {
-    let Some(mut kernels) = vulkan() else { return };
-    let (order, mut rng) = (Order::of(&mut kernels), rng(1));
-    for (out, cols) in [(1, 32), (5, 96), (16, 512), (17, 544), (250, 1408)] {
+    let Some(mut kernels) = gpu_with(TensorCores::Off) else { return };
+    let (order, mut rng) = (Order::of(&mut *kernels), rng(1));
+    for (out, cols) in [(1, 32), (5, 96), (16, 512), (17, 544), (250, 1408), (18, 2112)] {
         let mut weights: Vec<Weight> = Precision::ALL.map(|precision| weight(precision, out, cols, &mut rng)).into();
         let values: Vec<f32> = (0..out * (cols - 1)).map(|_| rng.random_range(-0.3f32..0.3)).collect();
         let odd = [DType::BF16, DType::F16, DType::F32].map(|dtype| exact(&values, dtype, out));
@@ -156,7 +159,7 @@ fn matrices_have_the_oracles_bits() {
         for weight in &weights {
             for n in [1, 2, 7, 8, 9, 17] {
                 let x = rows(n, weight.cols(), &mut rng);
-                let found = linear(&mut kernels, &x, weight);
+                let found = linear(&mut *kernels, &x, weight);
                 check_close(&found, &reference(&x, weight), 3e-6);
                 check(
                     &found,
@@ -169,9 +172,68 @@ fn matrices_have_the_oracles_bits() {
 }
 
 #[test]
+fn tensor_cores_change_no_bit() {
+    let Some(mut ordinary) = gpu_with(TensorCores::Off) else { return };
+    for mut kernels in [TensorCores::Emulated, TensorCores::Auto].into_iter().filter_map(gpu_with) {
+        let mut rng = rng(11);
+        for (out, cols, n) in [(1, 32, 2), (17, 544, 9), (70, 288, 33)] {
+            for precision in Precision::ALL {
+                let (weight, x) = (weight(precision, out, cols, &mut rng), rows(n, cols, &mut rng));
+                let what = format!("{precision} {out} x {cols}, {n} rows");
+                check(&linear(&mut *kernels, &x, &weight), &linear(&mut *ordinary, &x, &weight), &what);
+            }
+        }
+        let (plans, x) = (mixed(64, 96, &mut rng), rows(40, 64, &mut rng));
+        let work = [(0, vec![7]), (3, (0..40).rev().collect()), (1, vec![]), (4, (5..16).collect())];
+        let [found, expected] = [&mut kernels, &mut ordinary].map(|kernels| experts(&mut **kernels, &x, &plans, &work));
+        check(&found.concat(), &expected.concat(), "experts");
+    }
+}
+
+#[test]
+fn experts_in_more_slabs_than_a_launch_binds_have_the_same_bits() {
+    let Some((mut together, mut scattered)) = gpu_with(TensorCores::Off).zip(gpu_with(TensorCores::Off)) else {
+        return;
+    };
+    // Beyond what is reserved, each matrix of this size gets a slab of its own.
+    scattered.reserve(0);
+    let mut rng = rng(12);
+    let (plans, x) = (
+        [mixed(256, 256, &mut rng), mixed(256, 256, &mut rng), mixed(256, 256, &mut rng)].concat(),
+        rows(1, 256, &mut rng),
+    );
+    let work: Vec<_> = (0..plans.len()).map(|expert| (expert, vec![0])).collect();
+    let [(expected, few), (found, more)] = [&mut together, &mut scattered].map(|kernels| {
+        (experts(&mut **kernels, &x, &plans, &work).concat(), kernels.routing().unwrap().counts().launches)
+    });
+    check(&found, &expected, "experts");
+    assert_eq!(more, few + 3, "a launch more for the gates and ups of each precision");
+}
+
+#[test]
+fn a_full_device_says_so_and_gives_no_wrong_values() {
+    fn fault<T>(work: impl FnOnce() -> T) -> DeviceFault {
+        *catch_unwind(AssertUnwindSafe(work)).err().expect("it fails").downcast().expect("a typed fault")
+    }
+    // Only of software Vulkan do we know what it refuses.
+    let Some(mut kernels) = gpu().filter(|kernels| kernels.class().contains("llvmpipe")) else { return };
+    let precision = KvPrecision::F32;
+    let shape =
+        CacheShape { layers: 1, pages: 1 << 20, page_tokens: 32, heads: 1, kv_heads: 1, head_dim: 64, precision };
+    assert_eq!(fault(|| kernels.cache(shape)), DeviceFault::Full { bytes: 8 << 30 });
+    assert!(kernels.works());
+    // What lies between two launches does not fit, while the result does.
+    let row = kernels.upload(vec![1.0; 1 << 16], 1 << 16);
+    let huge = kernels.select(&row, &vec![(0, 1); 1 << 15]);
+    let failed = fault(|| kernels.download(kernels.select(&huge, &[(0, 1)])));
+    assert!(matches!(failed, DeviceFault::Failed(_)), "{failed}");
+    assert!(kernels.works());
+}
+
+#[test]
 fn several_matrices_and_biases_at_once() {
-    let Some(mut kernels) = vulkan() else { return };
-    let (order, mut rng) = (Order::of(&mut kernels), rng(2));
+    let Some(mut kernels) = gpu() else { return };
+    let (order, mut rng) = (Order::of(&mut *kernels), rng(2));
     let weights: Vec<Weight> =
         Precision::ALL.into_iter().chain(Precision::ALL).map(|precision| weight(precision, 37, 96, &mut rng)).collect();
     let biases: Vec<Vec<f32>> = weights.iter().map(|_| rows(1, 37, &mut rng)).collect();
@@ -192,7 +254,7 @@ fn several_matrices_and_biases_at_once() {
 
 #[test]
 fn a_rows_bits_do_not_hang_on_the_batch() {
-    let Some(mut kernels) = vulkan() else { return };
+    let Some(mut kernels) = gpu() else { return };
     let (d, width, most) = (96, 160, 64);
     let mut rng = rng(3);
     let plans = mixed(d, width, &mut rng);
@@ -201,13 +263,13 @@ fn a_rows_bits_do_not_hang_on_the_batch() {
     let alone: Vec<Vec<Vec<f32>>> = (0..most)
         .map(|index| {
             let work: Vec<_> = (0..plans.len()).map(|expert| (expert, vec![0])).collect();
-            experts(&mut kernels, row(index), &plans, &work)
+            experts(&mut *kernels, row(index), &plans, &work)
         })
         .collect();
     for n in 1..=most {
         let rows: Vec<u32> = (0..n as u32).collect();
         let work: Vec<_> = (0..plans.len()).map(|expert| (expert, rows.clone())).collect();
-        let found = experts(&mut kernels, &x[..n * d], &plans, &work);
+        let found = experts(&mut *kernels, &x[..n * d], &plans, &work);
         for (slot, found) in found.iter().enumerate() {
             let (expert, index) = (slot / n, slot % n);
             assert!(bits(found) == bits(&alone[index][expert]), "row {index} of {n}, expert {expert}");
@@ -223,7 +285,7 @@ fn distance(found: &[f32], expected: &[f32]) -> f32 {
 
 #[test]
 fn experts_are_the_cpus() {
-    let Some(mut kernels) = vulkan() else { return };
+    let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(4);
     // A width that is no multiple of a group, which only exact matrices may have.
     let odd = Gated {
@@ -236,7 +298,7 @@ fn experts_are_the_cpus() {
     let x = rows(9, 64, &mut rng);
     let work =
         [(5, vec![8, 0, 3]), (1, vec![]), (3, vec![4, 4]), (0, vec![7, 6, 5, 4, 3, 2]), (2, vec![1]), (1, vec![0])];
-    let found = experts(&mut kernels, &x, &plans, &work);
+    let found = experts(&mut *kernels, &x, &plans, &work);
     let expected = experts(&mut oracle(), &x, &plans, &work);
     assert_eq!(found.len(), expected.len());
     for (index, (found, expected)) in found.iter().zip(&expected).enumerate() {
@@ -246,9 +308,9 @@ fn experts_are_the_cpus() {
 }
 
 #[test]
-fn norms_and_rotations_are_the_cpus() {
-    let Some(mut kernels) = vulkan() else { return };
-    let (order, mut rng) = (Order::of(&mut kernels), rng(5));
+fn norms_are_the_cpus() {
+    let Some(mut kernels) = gpu() else { return };
+    let (order, mut rng) = (Order::of(&mut *kernels), rng(5));
     for (n, width) in [(1, 32), (3, 52), (7, 256), (2, 4099)] {
         let (x, weight) = (rows(n, width, &mut rng), rows(1, width, &mut rng));
         let (vector, input) = (kernels.vector(weight.clone()), kernels.upload(x.clone(), width));
@@ -260,50 +322,67 @@ fn norms_and_rotations_are_the_cpus() {
         });
         check(&found, &expected.collect::<Vec<_>>(), &format!("norm of {n} x {width}"));
     }
-    let (n, half, heads) = (5, 16, 3);
+}
+
+#[test]
+fn queries_and_keys_are_normed_clipped_and_rotated_as_on_the_cpu() {
+    let Some(mut kernels) = gpu() else { return };
+    let (mut rng, n, half, heads) = (rng(13), 5, 16, 4);
     let width = heads * 2 * half;
     let turns = [0.0, 1.0, 7.0, 1000.0, 3.0].iter().flat_map(|position| {
         (0..half).map(move |pair| (position * 10_000f64.powf(-(pair as f64) / half as f64)).sin_cos())
     });
     let (sin, cos): (Vec<f64>, Vec<f64>) = turns.unzip();
     let [cos, sin] = [cos, sin].map(|values| values.into_iter().map(|value| value as f32).collect());
-    let (x, angles) = (rows(n, width, &mut rng), Angles::new(half, cos, sin));
-    let input = kernels.upload(x.clone(), width);
-    let found = kernels.rotate(input, &angles);
-    let found = kernels.download(found);
-    let mut cpu = oracle();
-    let input = cpu.upload(x, width);
-    let expected = cpu.rotate(input, &angles);
-    assert!(distance(&found, &cpu.download(expected)) < 1e-6);
+    let (angles, widths) = (Angles::new(half, cos, sin), [width, width / 2, width / 2]);
+    let qkv = widths.map(|width| (rows(n, width, &mut rng), width));
+    let precision = KvPrecision::F32;
+    let shape =
+        CacheShape { layers: 1, pages: 1, page_tokens: n, heads, kv_heads: heads / 2, head_dim: 2 * half, precision };
+    for (runs, clip) in [(None, None), (Some([2 * half; 2]), None), (Some([widths[0], widths[1]]), Some(1.5))] {
+        let weights = runs.map(|runs| runs.map(|run| rows(1, run, &mut rng)));
+        let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| {
+            let norms = weights.clone().map(|weights| weights.map(|weight| kernels.vector(weight)));
+            let rotary =
+                Rotary { norms: norms.as_ref().map(|norms| norms.each_ref()), eps: 1e-6, clip, angles: &angles };
+            let (mut cache, spans) = (kernels.cache(shape), [Span { rows: n, past: 0, pages: &[0] }]);
+            let qkv = qkv.clone().map(|(values, width)| kernels.upload(values, width));
+            let q = kernels.append(&mut cache, 0, &spans, qkv, rotary);
+            [q.clone(), kernels.attention(q, &cache, 0, None, &spans)].map(|rows| kernels.download(rows))
+        });
+        let off = [0, 1].map(|index| distance(&found[index], &expected[index]));
+        assert!(off[0] < 1e-6 && off[1] < 2e-6, "{runs:?} {clip:?}: off by {off:?}");
+    }
 }
 
 #[test]
-fn sums_bounds_selections_and_norms_of_heads_are_the_cpus() {
-    fn outputs<K: Kernels>(kernels: &mut K, [a, b]: &[Vec<f32>; 2], weight: &[f32], width: usize) -> [Vec<f32>; 4] {
-        let rows = |values: &Vec<f32>| kernels.upload(values.clone(), width);
-        let (sum, bounded) = (kernels.add(rows(a), rows(b)), kernels.clamp(rows(a), 1.5));
-        let selected = kernels.select(&rows(a), &[(3, 2), (0, 1), (3, 1)]);
-        let (input, weight) = (rows(b), kernels.vector(weight.to_vec()));
-        let normed = kernels.rms_norm(&input, &weight, 1e-6);
-        assert_eq!((selected.dims(), normed.dims()), ([4, width], input.dims()));
-        [sum, bounded, selected, normed].map(|rows| kernels.download(rows))
-    }
-    let Some(mut kernels) = vulkan() else { return };
-    let mut rng = rng(6);
-    let (n, width) = (5, 96);
-    let inputs = [0, 1].map(|_| rows(n, width, &mut rng));
-    let weight = rows(1, 32, &mut rng);
-    let found = outputs(&mut kernels, &inputs, &weight, width);
-    let expected = outputs(&mut oracle(), &inputs, &weight, width);
-    for index in 0..3 {
-        assert_eq!(bits(&found[index]), bits(&expected[index]), "output {index}");
-    }
-    assert!(distance(&found[3], &expected[3]) < 1e-6);
+fn sums_and_selections_are_the_cpus() {
+    let Some(mut kernels) = gpu() else { return };
+    let (mut rng, n, width) = (rng(6), 5, 96);
+    let [a, b, weight] = [n, n, 1].map(|n| rows(n, width, &mut rng));
+    let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| {
+        let [a, b] = [&a, &b].map(|values| kernels.upload(values.clone(), width));
+        let [sum, normed] = kernels.add_norm(&a, b, &kernels.vector(weight.clone()), 1e-6);
+        [sum, kernels.select(&a, &[(3, 2), (0, 1), (3, 1)]), normed].map(|rows| kernels.download(rows))
+    });
+    check(&found[..2].concat(), &expected[..2].concat(), "a sum and a selection");
+    assert!(distance(&found[2], &expected[2]) < 1e-6);
+}
+
+#[test]
+fn a_norm_quantizes_its_rows_as_a_launch_of_its_own_would() {
+    let Some(mut kernels) = gpu() else { return };
+    let (mut rng, width) = (rng(14), 2112);
+    let (x, norm) = (kernels.upload(rows(3, width, &mut rng), width), kernels.vector(rows(1, width, &mut rng)));
+    let (normed, weight) = (kernels.rms_norm(&x, &norm, 1e-6), weight(Precision::Q8, 5, width, &mut rng));
+    let found = kernels.linear(&normed, &kernels.matrix(weight.clone()), None);
+    let [found, normed] = [found, normed].map(|rows| kernels.download(rows));
+    check(&found, &linear(&mut *kernels, &normed, &weight), "a product");
 }
 
 /// Attention of the last rows of sessions `(past, rows)` on pages of this size, all in one batch.
-fn attend<K: Kernels>(
-    kernels: &mut K,
+fn attend(
+    kernels: &mut dyn DynKernels,
     shape: CacheShape,
     window: Option<usize>,
     sessions: &[(usize, usize)],
@@ -317,7 +396,9 @@ fn attend<K: Kernels>(
         let pages: Vec<u32> = free.by_ref().take((past + n).div_ceil(shape.page_tokens)).collect();
         let stored = Span { rows: past + n, past: 0, pages: &pages };
         let (keys, values) = (kernels.upload(keys.clone(), kv_width), kernels.upload(values.clone(), kv_width));
-        kernels.append(&mut cache, 1, &[stored], keys, values);
+        let (unused, angles) =
+            (kernels.upload(vec![0.0; stored.rows * width], width), unturned(stored.rows, shape.head_dim));
+        kernels.append(&mut cache, 1, &[stored], [unused, keys, values], (&angles).into());
         q.extend_from_slice(queries);
         tables.push(pages);
     }
@@ -329,7 +410,7 @@ fn attend<K: Kernels>(
 
 #[test]
 fn attention_is_the_cpus() {
-    let Some(mut kernels) = vulkan() else { return };
+    let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(6);
     for (kv_heads, group, dim) in [(2, 1, 32), (1, 4, 19), (3, 2, 128)] {
         let heads = kv_heads * group;
@@ -353,11 +434,14 @@ fn attention_is_the_cpus() {
                 head_dim: dim,
                 precision,
             };
-            let together = attend(&mut kernels, shape(32), window, &sessions, &values);
-            assert!(bits(&together) == bits(&attend(&mut kernels, shape(1), window, &sessions, &values)), "pages of 1");
+            let together = attend(&mut *kernels, shape(32), window, &sessions, &values);
+            assert!(
+                bits(&together) == bits(&attend(&mut *kernels, shape(1), window, &sessions, &values)),
+                "pages of 1"
+            );
             let mut alone = Vec::new();
             for (session, values) in sessions.iter().zip(&values) {
-                alone.extend(attend(&mut kernels, shape(7), window, &[*session], std::slice::from_ref(values)));
+                alone.extend(attend(&mut *kernels, shape(7), window, &[*session], std::slice::from_ref(values)));
             }
             assert!(bits(&together) == bits(&alone), "alone, on pages of 7, window {window:?}");
             let expected = attend(&mut CpuKernels::new(Isa::best(), 1), shape(32), window, &sessions, &values);
@@ -372,34 +456,34 @@ fn attention_is_the_cpus() {
 
 #[test]
 fn what_is_not_a_number_stays_none() {
-    let Some(mut kernels) = vulkan() else { return };
+    let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(7);
     for precision in Precision::ALL {
         let weight = weight(precision, 20, 64, &mut rng);
         let mut x = rows(3, 64, &mut rng);
-        let clean = linear(&mut kernels, &x, &weight);
+        let clean = linear(&mut *kernels, &x, &weight);
         for poison in [f32::NAN, f32::NEG_INFINITY] {
             x[64 + 37] = poison;
-            let found = linear(&mut kernels, &x, &weight);
+            let found = linear(&mut *kernels, &x, &weight);
             assert!(found[20..40].iter().all(|value| !value.is_finite()), "{precision} {poison}");
             assert!(bits(&found[..20]) == bits(&clean[..20]) && bits(&found[40..]) == bits(&clean[40..]));
         }
         let ends: Vec<f32> = (0..64).map(|index| [1e-45, 1e-38, 0.0, -0.0][index % 4]).collect();
-        assert!(linear(&mut kernels, &ends, &weight).iter().all(|value| value.abs() < 1e-30));
+        assert!(linear(&mut *kernels, &ends, &weight).iter().all(|value| value.abs() < 1e-30));
     }
 }
 
 #[test]
 fn what_was_brought_to_the_device_is_read_back() {
-    let Some(kernels) = vulkan() else { return };
+    let Some(kernels) = gpu() else { return };
     let mut rng = rng(10);
     let values: Vec<f32> = (0..21 * 50).map(|_| rng.random_range(-0.3f32..0.3)).collect();
     let mut weights: Vec<Weight> = Precision::ALL.map(|precision| weight(precision, 37, 96, &mut rng)).into();
     // Rows that are padded there.
     weights.extend([DType::BF16, DType::F16, DType::F32].map(|dtype| exact(&values, dtype, 21)));
-    let matrices: Vec<_> = weights.iter().map(|weight| kernels.matrix(weight.clone())).collect();
-    for (matrix, expected) in matrices.iter().zip(&weights) {
-        match (kernels.weight(matrix), expected) {
+    for expected in &weights {
+        let expert = kernels.expert(Gated { gate: expected.clone(), up: expected.clone(), down: expected.clone() });
+        match (kernels.expert_weights(&expert).up, expected) {
             (Weight::Exact(found), Weight::Exact(expected)) => {
                 assert_eq!((found.dtype(), found.rows()), (expected.dtype(), expected.rows()));
                 assert!(found.bytes() == expected.bytes(), "{}", expected.dtype());
@@ -415,7 +499,7 @@ fn what_was_brought_to_the_device_is_read_back() {
 
 #[test]
 fn what_one_matrix_leaves_the_next_one_takes() {
-    let Some(mut kernels) = vulkan() else { return };
+    let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(8);
     let x = rows(2, 96, &mut rng);
     let weights: Vec<Weight> = (0..12).map(|index| weight(Precision::ALL[index % 3], 70, 96, &mut rng)).collect();
@@ -431,7 +515,7 @@ fn what_one_matrix_leaves_the_next_one_takes() {
             let input = kernels.upload(x.clone(), 96);
             let found = kernels.linear(&input, matrix.as_ref().expect("held again"), None);
             let found = kernels.download(found);
-            assert!(bits(&found) == bits(&linear(&mut vulkan().expect("it is open"), &x, weight)));
+            assert!(bits(&found) == bits(&linear(&mut *gpu().expect("it is open"), &x, weight)));
         }
     }
 }

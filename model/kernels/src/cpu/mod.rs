@@ -21,7 +21,7 @@ use self::{
 };
 use crate::{
     ExpertWork, Kernels,
-    angles::Angles,
+    angles::{Angles, Rotary},
     kv::{CacheShape, Span},
 };
 
@@ -95,6 +95,19 @@ fn tensor(values: Vec<f32>, width: usize) -> FlexRows {
     Tensor::from_data(TensorData::new(values, [rows, width]), &FlexDevice)
 }
 
+/// Rotary embedding of rows of `width` values.
+fn rotate(values: &mut [f32], width: usize, angles: &Angles) {
+    for (row, values) in values.chunks_exact_mut(width).enumerate() {
+        let (cos, sin) = angles.row(row);
+        for head in values.chunks_exact_mut((2 * cos.len()).max(1)) {
+            let (first, second) = head.split_at_mut(cos.len());
+            for (((a, b), cos), sin) in first.iter_mut().zip(second).zip(cos).zip(sin) {
+                (*a, *b) = (*a * cos - *b * sin, *b * cos + *a * sin);
+            }
+        }
+    }
+}
+
 impl Kernels for CpuKernels {
     type Backend = Flex;
     type Matrix = Weight;
@@ -125,22 +138,6 @@ impl Kernels for CpuKernels {
         values(rows)
     }
 
-    fn add(&self, a: FlexRows, b: FlexRows) -> FlexRows {
-        let width = a.dims()[1];
-        let (mut sum, b) = (values(a), storage(&b));
-        let b: &[f32] = b.storage();
-        assert_eq!(sum.len(), b.len());
-        sum.iter_mut().zip(b).for_each(|(a, b)| *a += b);
-        tensor(sum, width)
-    }
-
-    fn clamp(&self, rows: FlexRows, limit: f32) -> FlexRows {
-        let width = rows.dims()[1];
-        let mut values = values(rows);
-        values.iter_mut().for_each(|value| *value = value.clamp(-limit, limit));
-        tensor(values, width)
-    }
-
     fn select(&self, rows: &FlexRows, ranges: &[(usize, usize)]) -> FlexRows {
         let width = rows.dims()[1];
         let rows = storage(rows);
@@ -164,29 +161,41 @@ impl Kernels for CpuKernels {
         tensor(out, width)
     }
 
-    fn rotate(&mut self, x: FlexRows, angles: &Angles) -> FlexRows {
-        let width = x.dims()[1];
-        let mut values = values(x);
-        for (row, values) in values.chunks_exact_mut(width).enumerate() {
-            let (cos, sin) = angles.row(row);
-            for head in values.chunks_exact_mut(2 * cos.len()) {
-                let (first, second) = head.split_at_mut(cos.len());
-                for (((a, b), cos), sin) in first.iter_mut().zip(second).zip(cos).zip(sin) {
-                    (*a, *b) = (*a * cos - *b * sin, *b * cos + *a * sin);
-                }
-            }
-        }
-        tensor(values, width)
+    fn add_norm(&mut self, a: &FlexRows, b: FlexRows, weight: &Vec<f32>, eps: f32) -> [FlexRows; 2] {
+        assert_eq!(a.dims(), b.dims());
+        let mut sum = values(b);
+        sum.iter_mut().zip(storage(a).storage::<f32>()).for_each(|(sum, a)| *sum += a);
+        let sum = tensor(sum, a.dims()[1]);
+        let normed = self.rms_norm(&sum, weight, eps);
+        [sum, normed]
     }
 
     fn cache(&self, shape: CacheShape) -> CpuCache {
         CpuCache::new(shape)
     }
 
-    fn append(&mut self, cache: &mut CpuCache, layer: usize, spans: &[Span<'_>], k: FlexRows, v: FlexRows) {
-        for (half, rows) in [(Half::Keys, k), (Half::Values, v)] {
-            cache.store(layer, half, spans, storage(&rows).storage());
+    fn append(
+        &mut self,
+        cache: &mut CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        mut qkv: [FlexRows; 3],
+        rotary: Rotary<'_, Vec<f32>>,
+    ) -> FlexRows {
+        let [q_width, kv_width] = [qkv[0].dims()[1], qkv[1].dims()[1]];
+        for (rows, weight) in qkv.iter_mut().zip(rotary.norms.into_iter().flatten()) {
+            *rows = self.rms_norm(rows, weight, rotary.eps);
         }
+        let mut qkv = qkv.map(values);
+        if let Some(limit) = rotary.clip {
+            qkv.iter_mut().flatten().for_each(|value| *value = value.clamp(-limit, limit));
+        }
+        let [mut q, mut k, v] = qkv;
+        rotate(&mut q, q_width, rotary.angles);
+        rotate(&mut k, kv_width, rotary.angles);
+        cache.store(layer, Half::Keys, spans, &k);
+        cache.store(layer, Half::Values, spans, &v);
+        tensor(q, q_width)
     }
 
     fn attention(

@@ -7,6 +7,8 @@ use coel_weights::matrix::{DType, Matrix};
 use half::{bf16, f16};
 use proptest::{collection::vec, prelude::*};
 
+use crate::support::unturned;
+
 /// The documented order: 16 partial sums, then a fixed tree.
 fn dot(x: &[f32], w: &[f32]) -> f32 {
     let mut lanes = [0.0f32; 16];
@@ -101,9 +103,10 @@ impl Attended {
         let (width, kv_width) = (shape.heads * shape.head_dim, shape.kv_heads * shape.head_dim);
         let mut kernels = CpuKernels::new(isa, threads);
         let mut cache = kernels.cache(shape);
-        let mut append = |kernels: &mut CpuKernels, span, [k, v]: [Vec<f32>; 2]| {
+        let mut append = |kernels: &mut CpuKernels, span: Span<'_>, [k, v]: [Vec<f32>; 2]| {
             let (k, v) = (kernels.upload(k, kv_width), kernels.upload(v, kv_width));
-            kernels.append(&mut cache, 1, &[span], k, v);
+            let (q, angles) = (kernels.upload(vec![0.0; span.rows * width], width), unturned(span.rows, self.dim));
+            kernels.append(&mut cache, 1, &[span], [q, k, v], (&angles).into());
         };
         // What lies behind a session's last position must not matter.
         let every: Vec<u32> = (0..shape.pages as u32).collect();

@@ -1,7 +1,8 @@
 //! Weights, rows and the documented results, for tests of any kernel class.
 
 use coel_kernels::{
-    ExpertWork, Gated, Kernels,
+    DeviceWork, DynKernels, Gated,
+    angles::Angles,
     cpu::CpuKernels,
     cpu::activations::{Values, quantize},
     cpu::isa::Isa,
@@ -46,6 +47,12 @@ pub fn rows(n: usize, cols: usize, rng: &mut ChaCha8Rng) -> Vec<f32> {
     (0..n * cols).map(|_| rng.random_range(-4.0f32..4.0)).collect()
 }
 
+/// Angles that leave `n` rows with heads of `dim` values as they are.
+pub fn unturned(n: usize, dim: usize) -> Angles {
+    let half = dim / 2;
+    Angles::new(half, vec![1.0; n * half], vec![0.0; n * half])
+}
+
 pub fn rng(seed: u64) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(seed)
 }
@@ -58,7 +65,7 @@ pub fn oracle() -> CpuKernels {
     CpuKernels::new(Isa::available()[0], 1)
 }
 
-pub fn linear<K: Kernels>(kernels: &mut K, x: &[f32], weight: &Weight) -> Vec<f32> {
+pub fn linear(kernels: &mut dyn DynKernels, x: &[f32], weight: &Weight) -> Vec<f32> {
     let (matrix, x) = (kernels.matrix(weight.clone()), kernels.upload(x.to_vec(), weight.cols()));
     let product = kernels.linear(&x, &matrix, None);
     kernels.download(product)
@@ -116,23 +123,15 @@ pub fn mixed(d: usize, width: usize, rng: &mut ChaCha8Rng) -> Vec<Gated<Weight>>
     experts.into()
 }
 
-pub fn experts<K: Kernels>(
-    kernels: &mut K,
+pub fn experts(
+    kernels: &mut dyn DynKernels,
     x: &[f32],
     experts: &[Gated<Weight>],
     work: &[(usize, Vec<u32>)],
 ) -> Vec<Vec<f32>> {
     let d = experts[0].gate.cols();
-    let matrices: Vec<Gated<K::Matrix>> = experts
-        .iter()
-        .cloned()
-        .map(|Gated { gate, up, down }| Gated {
-            gate: kernels.matrix(gate),
-            up: kernels.matrix(up),
-            down: kernels.matrix(down),
-        })
-        .collect();
-    let work: Vec<_> = work.iter().map(|(index, rows)| ExpertWork { expert: &matrices[*index], rows }).collect();
+    let matrices: Vec<_> = experts.iter().map(|expert| kernels.expert(expert.clone())).collect();
+    let work: Vec<_> = work.iter().map(|(index, rows)| DeviceWork { expert: &matrices[*index], rows }).collect();
     let x = kernels.upload(x.to_vec(), d);
     let outputs = kernels.experts(&x, &work);
     kernels.download(outputs).chunks(d).map(<[f32]>::to_vec).collect()

@@ -125,6 +125,9 @@ impl Executor {
             self.kernels.experts(&input, &work)
         });
         // The CPU computes while the device does.
+        if !on_cpu.is_empty() {
+            self.flush();
+        }
         let on_cpu =
             self.cpu.as_mut().filter(|_| !on_cpu.is_empty()).map(|cpu| cpu.compute(rows.to_vec(), hidden, &on_cpu));
         let on_device = pending.map_or_else(Vec::new, |rows| self.kernels.download(rows));

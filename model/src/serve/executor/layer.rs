@@ -19,7 +19,7 @@ use crate::{
     },
     offload::{cpu::CpuOffload, disk::ClaimId, meter::LayerRecall, predict::by_weight},
     serve::{
-        batch::{InFlightBatch, PendingLayer, RemoteOutputs},
+        batch::{BatchEntry, InFlightBatch, PendingLayer, RemoteOutputs, each_route, show_routes},
         error::EngineError,
         expert_source::{ExpertOutputs, ExpertRequest, SourceError},
     },
@@ -30,7 +30,7 @@ impl Executor {
     pub(crate) fn begin(&mut self, chunks: Vec<SequenceChunk>) -> Result<(Batch, Step), EngineError> {
         self.tick();
         self.gate_bias = self.state.gate_bias();
-        self.compute(|executor| Ok(executor.context()?.begin(chunks)?))
+        self.compute(|executor| Ok(executor.context()?.begin_queued(chunks)?))
     }
 
     /// Whether anything can be computed for a batch now.
@@ -43,7 +43,13 @@ impl Executor {
     /// experts, or to the logits at the end.
     pub(crate) fn step(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         let mut layer = match batch.layer.take() {
-            None => self.begin_layer(batch)?,
+            None => match self.pass_layers(&mut batch.batch)? {
+                Step::NeedExperts => self.begin_layer(batch)?,
+                Step::Logits(logits) => {
+                    self.note_passed(batch);
+                    return Ok(Some(logits));
+                }
+            },
             Some(layer) => layer,
         };
         self.take_outputs(batch, &mut layer)?;
@@ -52,7 +58,9 @@ impl Executor {
             return Ok(None);
         }
         let outputs = layer.outputs;
-        match self.compute(|executor| Ok::<_, EngineError>(executor.context()?.resume(&mut batch.batch, outputs)?))? {
+        match self
+            .compute(|executor| Ok::<_, EngineError>(executor.context()?.resume_queued(&mut batch.batch, outputs)?))?
+        {
             Step::NeedExperts => Ok(None),
             Step::Logits(logits) => Ok(Some(logits)),
         }
@@ -63,15 +71,20 @@ impl Executor {
         if let Some(claim) = batch.claim.take() {
             self.release(claim);
         }
+        if let Some(routing) = self.kernels.routing() {
+            self.state.count(|activity| activity.device = routing.counts());
+        }
     }
 
     /// Asks for the layer's experts that are not in memory and computes those that are.
     fn begin_layer(&mut self, batch: &mut InFlightBatch) -> Result<PendingLayer, EngineError> {
+        let launched = self.read_routes(&mut batch.batch)?;
+        self.note_passed(batch);
         let layer = batch.batch.layer();
         if usize::from(layer) + 1 == self.state.config.num_hidden_layers {
             batch.spare_unwanted();
         }
-        let (absent, from_disk) = self.note_routes(batch);
+        let (absent, from_disk) = self.note_routes(&mut batch.entries, layer, batch.batch.routes());
         let remote = self.ask_elsewhere(&batch.batch, &absent)?;
         self.note_recall(batch);
         if !from_disk.is_empty() {
@@ -86,8 +99,8 @@ impl Executor {
             let all = (0..self.state.config.num_experts as u16).collect::<Vec<_>>();
             self.prefetch(batch, next, &all);
         }
-        self.promote_for_batch(batch, |_| true);
-        let outputs = self.run_held(&batch.batch)?;
+        self.promote_for_batch(&mut batch.entries, layer, batch.batch.routes(), |_| true);
+        let outputs = self.run_held(&batch.batch, launched)?;
         let mut pending = PendingLayer { outputs, from_disk, remote };
         if let Some(claim) = batch.claim {
             let ready = self.ready(claim)?;
@@ -120,7 +133,9 @@ impl Executor {
         if let Some(claim) = batch.claim.filter(|_| !layer.from_disk.is_empty()) {
             let ready = self.ready(claim)?;
             if !ready.is_empty() {
-                self.promote_for_batch(batch, |id| ready.contains(&id));
+                self.promote_for_batch(&mut batch.entries, batch.batch.layer(), batch.batch.routes(), |id| {
+                    ready.contains(&id)
+                });
                 self.run_more(&batch.batch, &ready, &mut layer.outputs)?;
                 self.note_computed(&batch.batch, layer, claim, &ready);
             }
@@ -148,16 +163,21 @@ impl Executor {
 
     /// Promotes to the GPU the `wanted` experts in host memory that are worth it, and names the CPU's kernel class in
     /// the entries whose rows the CPU will compute.
-    fn promote_for_batch(&mut self, batch: &mut InFlightBatch, wanted: impl Fn(ExpertId) -> bool) {
+    fn promote_for_batch(
+        &mut self,
+        entries: &mut [BatchEntry],
+        layer: u16,
+        routes: &[Vec<Route>],
+        wanted: impl Fn(ExpertId) -> bool,
+    ) {
         if !self.has_cpu_offload() {
             return;
         }
-        let layer = batch.batch.layer();
-        let pairs = by_expert(batch.batch.routes()).into_iter();
+        let pairs = by_expert(routes).into_iter();
         let needs = pairs.map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
         let needs: Vec<_> = needs.filter(|(id, _)| wanted(*id)).collect();
-        let on_cpu = self.promote(&needs, batch.batch.routes().len());
-        batch.each_route(|entry, route| {
+        let on_cpu = self.promote(&needs, routes.len());
+        each_route(entries, routes, |entry, route| {
             let id = ExpertId { layer, index: route.expert };
             if let Some(precision) = self.precision(id).filter(|_| on_cpu.contains(&id)) {
                 entry.advanced.note_class(format!("{}/{precision}", CpuOffload::class()));
@@ -218,7 +238,7 @@ impl Executor {
     /// Whether a batch has so many rows that they will be routed to most experts of any layer.
     fn needs_nearly_all(&self, batch: &InFlightBatch) -> bool {
         let config = &self.state.config;
-        batch.rows() * config.num_experts_per_tok >= 2 * config.num_experts
+        batch.batch.rows() * config.num_experts_per_tok >= 2 * config.num_experts
     }
 
     /// Counts how many of the layer's routes had been predicted.
@@ -233,12 +253,25 @@ impl Executor {
         }
     }
 
+    /// Counts the routes of the layers that the device has computed alone.
+    fn note_passed(&mut self, batch: &mut InFlightBatch) {
+        for (layer, routes) in batch.batch.take_passed() {
+            self.note_routes(&mut batch.entries, layer, &routes);
+            // All are on the device, so this only raises their scores.
+            self.promote_for_batch(&mut batch.entries, layer, &routes, |_| true);
+        }
+    }
+
     /// Counts the layer's pairs as computed here and shows its routes to the entries that watch them. The experts that
     /// are not held here, and those that come from disk.
-    fn note_routes(&self, batch: &mut InFlightBatch) -> (BTreeSet<u16>, BTreeSet<ExpertId>) {
-        let layer = batch.batch.layer();
+    fn note_routes(
+        &self,
+        entries: &mut [BatchEntry],
+        layer: u16,
+        routes: &[Vec<Route>],
+    ) -> (BTreeSet<u16>, BTreeSet<ExpertId>) {
         let (mut absent, mut from_disk) = (BTreeSet::new(), BTreeSet::new());
-        batch.each_route(|entry, route| {
+        each_route(entries, routes, |entry, route| {
             let id = ExpertId { layer, index: route.expert };
             match self.precision(id) {
                 Some(precision) => _ = entry.advanced.precisions.insert(precision),
@@ -249,7 +282,7 @@ impl Executor {
             }
             entry.advanced.pairs_here += 1;
         });
-        batch.show_routes();
+        show_routes(entries, layer, routes);
         (absent, from_disk)
     }
 }

@@ -8,6 +8,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::Arc,
     task::{Context, Poll},
     time::Instant,
@@ -15,6 +16,7 @@ use std::{
 
 use coel_kernels::{
     DynKernels, Gated,
+    fault::DeviceFault,
     speed::{ExpertSpeed, TokenExperts},
 };
 use coel_weights::{
@@ -32,7 +34,7 @@ use crate::{
         batch::Batch,
         expert_call::by_expert,
         forward::{ForwardContext, KvCache},
-        outputs::{LayerOutputs, Weighted, add},
+        outputs::{Launched, LayerOutputs, Weighted, add},
         router::GateBias,
         trunk::{Trunk, expert_weights},
     },
@@ -45,6 +47,7 @@ use crate::{
 
 mod calls;
 mod layer;
+mod on_device;
 
 pub(crate) struct Executor {
     kernels: Box<dyn DynKernels>,
@@ -115,10 +118,14 @@ impl Executor {
     /// Runs `compute`, which must change no account of experts: a panic in it can be recovered from.
     ///
     /// # Errors
-    /// Its own, or [`Lost`](coel_weights::memory::ReadError::Lost) where mapped weights were gone.
+    /// Its own; [`DeviceFault::Full`]; or [`Lost`](coel_weights::memory::ReadError::Lost) where mapped weights were gone.
     fn compute<T>(&mut self, compute: impl FnOnce(&mut Self) -> Result<T, EngineError>) -> Result<T, EngineError> {
         self.computing = true;
-        let computed = compute(self);
+        let computed =
+            catch_unwind(AssertUnwindSafe(|| compute(self))).unwrap_or_else(|cause| match cause.downcast_ref() {
+                Some(full @ DeviceFault::Full { .. }) => Err(full.clone().into()),
+                _ => resume_unwind(cause),
+            });
         self.computing = false;
         self.files.intact()?;
         computed
@@ -178,11 +185,12 @@ impl Executor {
             let on_disk = trunk.embed_from_disk()?;
             self.state.meter.update(|stats| stats.embedding_on_disk = on_disk);
         }
-        let (options, pages) = (&self.state.options, self.state.activity().pages);
-        let cache = KvCache::new(&*self.kernels, &config, pages, options.page_tokens, options.kv);
-        if let Some(cpu) = &self.cpu {
-            self.kernels.reserve(cpu.capacity());
-        }
+        let cache = self.compute(|Self { kernels, state, cpu, .. }| {
+            if let Some(cpu) = cpu {
+                kernels.reserve(cpu.capacity());
+            }
+            Ok(KvCache::new(&**kernels, &config, state.activity().pages, state.options.page_tokens, state.options.kv))
+        })?;
         self.state.trunk_loaded(trunk.bytes());
         self.trunk = Some((trunk, cache));
         Ok(())
@@ -450,9 +458,15 @@ impl Executor {
         self.state.config.sparse_layers().find(|sparse| *sparse >= layer)
     }
 
-    /// Computes the batch's experts that are in memory, and the shared expert.
-    fn run_held(&mut self, batch: &Batch) -> Result<LayerOutputs, EngineError> {
-        self.run(batch, |_| true, true)
+    /// Computes the batch's experts that are in memory, and the shared expert. Some may have been `launched` already.
+    fn run_held(&mut self, batch: &Batch, mut launched: Option<Launched>) -> Result<LayerOutputs, EngineError> {
+        if launched.is_none() {
+            launched = self.launch(batch)?;
+        }
+        let is_open = |id: ExpertId| launched.as_ref().is_none_or(|launched| !launched.has(id.index));
+        let mut outputs = self.run(batch, is_open, launched.is_none())?;
+        outputs.launched = launched;
+        Ok(outputs)
     }
 
     /// Computes the batch's experts `ids`, all of which must be in memory, into `outputs`.
@@ -460,7 +474,8 @@ impl Executor {
         if let Some(id) = ids.iter().find(|id| !self.is_in_memory(**id)) {
             return Err(EngineError::NotHeld(*id));
         }
-        let more = self.run(batch, |id| ids.contains(&id), false)?;
+        let is_open = |id: ExpertId| outputs.launched.as_ref().is_none_or(|launched| !launched.has(id.index));
+        let more = self.run(batch, |id| ids.contains(&id) && is_open(id), false)?;
         outputs.join(more);
         Ok(())
     }
@@ -512,16 +527,30 @@ impl Executor {
             experts.get(&id).filter(|_| wanted(id)).map(|(expert, _)| expert)
         };
         let pending = context.run_experts(batch, held, shared);
+        if rows.is_some() {
+            self.flush();
+        }
         let hidden = self.state.config.hidden_size;
         let on_cpu = rows.zip(self.cpu.as_mut()).map(|(rows, cpu)| cpu.compute(rows, hidden, &on_cpu));
         let mut outputs = pending.outputs(&*self.kernels);
         if let Some(on_cpu) = on_cpu {
             add(&mut outputs.sums, &weighted, &on_cpu);
         }
+        // Nobody has waited for the experts that the device routed, so this was not their time.
+        if batch.is_on_device() {
+            return Ok(outputs);
+        }
         let rows = by_expert(batch.routes()).into_iter().map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
         let computed = rows.filter(|(id, _)| wanted(*id) && self.is_in_memory(*id));
         self.note_pace(computed, if shared { batch.routes().len() } else { 0 }, layer, since);
         Ok(outputs)
+    }
+
+    /// Has the device begin with what is queued, before the CPU computes beside it.
+    fn flush(&mut self) {
+        if let Some(routing) = self.kernels.routing() {
+            routing.flush();
+        }
     }
 
     /// Takes note of how long experts took, each with so many rows, and the layer's shared expert with its own.

@@ -12,9 +12,10 @@ use std::{
 
 use coel_kernels::{
     DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, Gated,
-    angles::Angles,
+    angles::Rotary,
     cpu::CpuKernels,
     kv::{CacheShape, Span},
+    routing::Routing,
 };
 use coel_weights::{
     checkpoint::Checkpoint,
@@ -573,16 +574,8 @@ impl DynKernels for Faulty {
         self.inner.download(rows)
     }
 
-    fn download_both(&self, rows: [DeviceRows; 2]) -> [Vec<f32>; 2] {
-        self.inner.download_both(rows)
-    }
-
-    fn add(&self, a: DeviceRows, b: DeviceRows) -> DeviceRows {
-        self.inner.add(a, b)
-    }
-
-    fn clamp(&self, rows: DeviceRows, limit: f32) -> DeviceRows {
-        self.inner.clamp(rows, limit)
+    fn routing(&mut self) -> Option<&mut dyn Routing> {
+        self.inner.routing()
     }
 
     fn select(&self, rows: &DeviceRows, ranges: &[(usize, usize)]) -> DeviceRows {
@@ -599,16 +592,23 @@ impl DynKernels for Faulty {
         self.inner.rms_norm(x, weight, eps)
     }
 
-    fn rotate(&mut self, x: DeviceRows, angles: &Angles) -> DeviceRows {
-        self.inner.rotate(x, angles)
+    fn add_norm(&mut self, a: &DeviceRows, b: DeviceRows, weight: &DeviceVector, eps: f32) -> [DeviceRows; 2] {
+        self.inner.add_norm(a, b, weight, eps)
     }
 
     fn cache(&self, shape: CacheShape) -> DeviceCache {
         self.inner.cache(shape)
     }
 
-    fn append(&mut self, cache: &mut DeviceCache, layer: usize, spans: &[Span<'_>], k: DeviceRows, v: DeviceRows) {
-        self.inner.append(cache, layer, spans, k, v);
+    fn append(
+        &mut self,
+        cache: &mut DeviceCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        qkv: [DeviceRows; 3],
+        rotary: Rotary<'_, DeviceVector>,
+    ) -> DeviceRows {
+        self.inner.append(cache, layer, spans, qkv, rotary)
     }
 
     fn attention(

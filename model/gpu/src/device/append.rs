@@ -1,0 +1,153 @@
+//! From projections to attention: queries and keys are normed, clipped and rotated, keys and values are stored.
+
+use cubecl::prelude::*;
+
+use super::{
+    attention::{F16, F32, Pages, place},
+    norm::inverse_rms,
+    numbers::f32_to_half,
+};
+
+/// Threads of a cube, which takes one head of a row.
+pub const THREADS: usize = 64;
+
+/// Queries or keys, as they were projected.
+#[derive(CubeLaunch, CubeType)]
+pub struct Projected {
+    /// `[n, heads, dim]`
+    pub values: Array<f32>,
+    /// The weight of their norm, which takes runs of `run` values: a head, or a row.
+    pub norm: Array<f32>,
+    pub run: u32,
+    pub heads: u32,
+}
+
+/// Word `word` of a row of `dim` values.
+#[cube]
+fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[comptime] dim: usize) -> u32 {
+    let mut bits = 0u32;
+    if comptime!(kind == F32) {
+        if word < dim {
+            bits = u32::reinterpret(values[word]);
+        }
+    } else if comptime!(kind == F16) {
+        for part in 0..2usize {
+            let index = 2usize * word + part;
+            if index < dim {
+                bits |= f32_to_half(values[index]) << (16u32 * part as u32);
+            }
+        }
+    } else {
+        let mut most = 0.0f32;
+        for index in 0..dim {
+            most = max(most, f32::abs(values[index]));
+        }
+        let some = most >= 1e-30f32;
+        let divisor = select(some, most, 1.0f32);
+        if word == 0usize {
+            bits = u32::reinterpret(select(some, divisor / 127.0f32, 0.0f32));
+        } else {
+            let scale = select(some, 127.0f32 / divisor, 0.0f32);
+            for part in 0..4usize {
+                let index = 4usize * (word - 1usize) + part;
+                if index < dim {
+                    let whole = i32::cast_from(f32::round(values[index] * scale));
+                    let whole = max(min(whole, 127i32), -127i32);
+                    bits |= (u32::cast_from(whole + 256i32) & 0xFFu32) << (8u32 * part as u32);
+                }
+            }
+        }
+    }
+    bits
+}
+
+/// `x` within `-limit..=limit`; a negative limit is none.
+#[cube]
+fn clipped(x: f32, limit: f32) -> f32 {
+    select(limit < 0.0f32, x, clamp(x, -limit, limit))
+}
+
+/// This cube's head of `x`, normed, clipped and rotated, to `head`.
+#[cube]
+fn rotate(
+    x: &Projected,
+    cos: &Array<f32>,
+    sin: &Array<f32>,
+    head: &mut SharedMemory<f32>,
+    eps: f32,
+    limit: f32,
+    #[comptime] normed: bool,
+    #[comptime] dim: usize,
+) {
+    let half = comptime!(dim / 2);
+    let row = CUBE_POS_Y as usize;
+    let from = (row * x.heads as usize + CUBE_POS_X as usize) * dim;
+    let within = from % x.run as usize;
+    let mut scale = 1.0f32;
+    if comptime!(normed) {
+        scale = inverse_rms(&x.values, from - within, x.run as usize, eps);
+    }
+    let mut index = UNIT_POS as usize;
+    while index < dim {
+        let mut value = x.values[from + index];
+        if comptime!(normed) {
+            value = x.norm[within + index] * (value * scale);
+        }
+        head[index] = clipped(value, limit);
+        index += THREADS;
+    }
+    sync_cube();
+    let mut index = UNIT_POS as usize;
+    while index < half {
+        let (first, second) = (head[index], head[index + half]);
+        let angle = row * half + index;
+        head[index] = first * cos[angle] - second * sin[angle];
+        head[index + half] = second * cos[angle] + first * sin[angle];
+        index += THREADS;
+    }
+    sync_cube();
+}
+
+/// For each head (`CUBE_POS_X`) and row (`CUBE_POS_Y`): its query to `queries`, its key and value to the last position that the
+/// row sees. `cos` and `sin` are `[n, dim / 2]`.
+#[cube(launch_unchecked)]
+pub fn append(
+    q: &Projected,
+    k: &Projected,
+    v: &Array<f32>,
+    cos: &Array<f32>,
+    sin: &Array<f32>,
+    pages: &Pages,
+    queries: &mut Array<f32>,
+    keys: &mut Array<u32>,
+    values: &mut Array<u32>,
+    eps: f32,
+    limit: f32,
+    #[comptime] normed: bool,
+    #[comptime] kind: u32,
+    #[comptime] dim: usize,
+) {
+    let (head, row) = (CUBE_POS_X as usize, CUBE_POS_Y as usize);
+    let mut query = SharedMemory::<f32>::new(dim);
+    let mut key = SharedMemory::<f32>::new(dim);
+    let mut value = SharedMemory::<f32>::new(dim);
+    rotate(q, cos, sin, &mut query, eps, limit, normed, dim);
+    let mut index = UNIT_POS as usize;
+    while index < dim {
+        queries[(row * q.heads as usize + head) * dim + index] = query[index];
+        if head < k.heads as usize {
+            value[index] = clipped(v[(row * k.heads as usize + head) * dim + index], limit);
+        }
+        index += THREADS;
+    }
+    if head < k.heads as usize {
+        rotate(k, cos, sin, &mut key, eps, limit, normed, dim);
+        let to = place(pages, row, pages.spans[2usize * row] as usize - 1usize, head);
+        let mut word = UNIT_POS as usize;
+        while word < pages.row_words as usize {
+            keys[to + word] = packed(&key, word, kind, dim);
+            values[to + word] = packed(&value, word, kind, dim);
+            word += THREADS;
+        }
+    }
+}

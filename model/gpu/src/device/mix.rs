@@ -1,0 +1,86 @@
+//! The end of a layer: the weighted sum of a row's experts, the gated shared expert, the residual, and the next norm.
+//!
+//! Weighted outputs are rounded to whole multiples of the row's step and added exactly, as the host does in f64. Here a whole
+//! number is two words, `high * 2^24 + low`. So a sum has the same bits whichever of its terms this device has computed.
+
+use cubecl::prelude::*;
+
+use super::{
+    norm::{Norm, THREADS, norm_row, turns},
+    numbers::{INFINITE, NAN, magnitude, power_of_two},
+    product::{LAUNCH, NONE},
+};
+
+/// Bits of the low word, and their worth.
+pub const LOW_BITS: i32 = 24;
+const HIGH: f32 = 16_777_216.0;
+/// `primitives::WHOLE_MAX`.
+const TERM_MAX: f32 = (1u64 << 46) as f32;
+
+/// `high * 2^24 + low`, rounded once; `low` is not negative.
+#[cube]
+fn rounded(high: i32, low: i32) -> f32 {
+    let high = high + (low >> LOW_BITS);
+    let low = low & 0xFF_FFFFi32;
+    // An f32 holds 24 bits of the high word. Further ones go to the low word, whose last bits then only break ties.
+    let moved = select(i32::abs(high) > 0xFF_FFFFi32, 127i32, 0i32);
+    let sticky = select((low & moved) == 0i32, 0i32, 128i32);
+    let rest = ((high & moved) << LOW_BITS) | (low - (low & moved)) | sticky;
+    f32::cast_from(high - (high & moved)) * HIGH + f32::cast_from(rest)
+}
+
+/// For each row (`CUBE_POS_X`): `residual` plus its experts to `sum`, and the norm of that to `out`.
+///
+/// `outputs` is `[n, top_k + 1, width]`. Only those count whose expert is in `table`, which has `expert_words` for each. If
+/// `has_others`, the sums begin with `others`, `[n, width, 2]`; a negative low word there is no number.
+#[cube(launch_unchecked)]
+pub fn mix(
+    residual: &Array<f32>,
+    routes: &Array<u32>,
+    outputs: &Array<f32>,
+    table: &Array<u32>,
+    others: &Array<i32>,
+    norm: &Norm,
+    sum: &mut Array<f32>,
+    out: &mut Array<u32>,
+    expert_words: u32,
+    has_others: u32,
+    #[comptime] top_k: usize,
+) {
+    let slots = comptime!(top_k + 1);
+    let (row, width) = (CUBE_POS_X as usize, norm.width as usize);
+    let pairs = CUBE_COUNT_X as usize * slots;
+    let step = i32::reinterpret(routes[2usize * pairs + row]);
+    let mut weights = Array::<f32>::new(slots);
+    let mut held = Array::<bool>::new(slots);
+    #[unroll]
+    for slot in 0..slots {
+        held[slot] = table[(routes[row * slots + slot] * expert_words) as usize + LAUNCH] != NONE;
+        weights[slot] = select(held[slot], f32::reinterpret(routes[pairs + row * slots + slot]), 0.0f32);
+    }
+    for turn in 0..turns(width) {
+        let column = turn * THREADS + UNIT_POS as usize;
+        let at = row * width + column;
+        let mut high = 0i32;
+        let mut low = 0i32;
+        if has_others != 0u32 {
+            high = others[2usize * at];
+            low = others[2usize * at + 1usize];
+        }
+        let mut is_number = low >= 0i32;
+        #[unroll]
+        for slot in 0..top_k {
+            let output = select(held[slot], outputs[(row * slots + slot) * width + column], 0.0f32);
+            is_number = is_number && max(magnitude(output), magnitude(weights[slot])) < INFINITE;
+            let term = f32::round(clamp(weights[slot] * output * power_of_two(-step), -TERM_MAX, TERM_MAX));
+            let above = f32::floor(term * (1.0 / HIGH));
+            high += i32::cast_from(above);
+            low += i32::cast_from(term - above * HIGH);
+        }
+        let total = u32::reinterpret(rounded(high, low) * power_of_two(step));
+        let routed = f32::reinterpret(select(is_number, total, NAN));
+        let shared = outputs[(row * slots + top_k) * width + column];
+        sum[at] = residual[at] + select(held[top_k], routed + shared * weights[top_k], routed);
+    }
+    norm_row(sum, norm, out);
+}

@@ -1,0 +1,270 @@
+//! The class of GPUs: kernels of our own in CubeCL, over weights packed in device memory.
+//!
+//! Owns [`GpuKernels`], generic over CubeCL's runtime, so that CUDA and Vulkan run the same source (`device`). Tensors are burn's
+//! on the same runtime, and always contiguous. A call queues its launches and does not wait: the host waits where it reads,
+//! nowhere else. Tables stay on the device until what they describe changes.
+//!
+//! The invariant is every class's: a row's bits are the same alone and in any batch. A kernel's order of additions is
+//! the CPU's, so the sums of matrices have the CPU's bits wherever the device fuses a multiply-add that is asked to be fused.
+
+use std::{cell::RefCell, collections::HashMap};
+
+use burn::tensor::{DType, Tensor, TensorPrimitive};
+use burn_cubecl::{CubeBackend, CubeRuntime, tensor::CubeTensor};
+use coel_kernels::{
+    DynKernels, ExpertWork, Kernels,
+    angles::Rotary,
+    kv::{CacheShape, Span},
+    routing::Routing,
+};
+use coel_weights::slices::{GROUP, Weight};
+use cubecl::{
+    CubeCount, CubeDim,
+    cuda::{CudaDevice, CudaRuntime},
+    wgpu::WgpuRuntime,
+};
+
+use self::products::{ExpertTables, Pairs};
+pub use self::tensor_cores::TensorCores;
+use crate::{
+    arena::Arena,
+    cuda,
+    device::{
+        memory,
+        norm::{self, NormLaunch},
+        quantize::GROUP_WORDS,
+    },
+    kv_cache::GpuCache,
+    matrix::{self, GpuMatrix, GpuVector, Id},
+    queue::{Memo, Queue, Words, cubes},
+    tables::Table,
+    vulkan::Opened,
+};
+
+mod products;
+mod routing;
+mod tensor_cores;
+
+/// The backend whose tensors the kernels take.
+pub type Backend<R> = CubeBackend<R, f32, i32, u32>;
+/// The buffer of such a tensor may go on behind its floats, with their int8 form.
+type Rows<R> = Tensor<Backend<R>, 2>;
+
+/// A table that stays while its matrices and biases are the same.
+type TableMemo<T> = Memo<Vec<Option<Id>>, T>;
+
+/// The GPU kernels on one device.
+pub struct GpuKernels<R: CubeRuntime> {
+    device: R::Device,
+    queue: Queue<R>,
+    class: String,
+    tensor_cores: TensorCores,
+    arena: RefCell<Arena>,
+    /// Tables of projections, by where their first matrix lies.
+    projections: HashMap<(usize, u32), TableMemo<Table<Words>>>,
+    /// Tables of the experts on the device, by layer.
+    layers: HashMap<usize, TableMemo<ExpertTables>>,
+    /// The pairs of routed rows.
+    pairs: Memo<[usize; 4], Pairs>,
+}
+
+/// The kernels on the CUDA device of this number, which is there. Every CUDA device rounds alike.
+///
+/// Kernels are boxed here, so that this crate compiles what a device needs, and no other does.
+pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
+    let start = || GpuKernels::<CudaRuntime>::new(CudaDevice::new(index), "cuda".into(), tensor_cores);
+    Box::new(cuda::with_kernel_cache(index, start))
+}
+
+/// The kernels on an open Vulkan device. What a driver rounds and fuses is its own, so its name is part of the class.
+pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
+    Box::new(GpuKernels::<WgpuRuntime>::new(opened.device, format!("vulkan-{}", opened.name), tensor_cores))
+}
+
+/// The whole buffer of rows: every tensor here is made by [`GpuKernels::rows`].
+fn words<R: CubeRuntime>(rows: &Rows<R>) -> Words {
+    match rows.clone().into_primitive() {
+        TensorPrimitive::Float(rows) => Words(rows.handle),
+        TensorPrimitive::QFloat(_) => unreachable!("rows are not quantized"),
+    }
+}
+
+/// The floats of rows, without their int8 form.
+fn floats<R: CubeRuntime>(rows: &Rows<R>) -> Words {
+    words(rows).part(0, rows.dims().iter().product())
+}
+
+impl<R: CubeRuntime> GpuKernels<R> {
+    /// `class` names what gives equal bits.
+    fn new(device: R::Device, class: String, tensor_cores: TensorCores) -> Self {
+        let queue = Queue::new(R::client(&device));
+        let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
+        let (projections, layers, pairs) = Default::default();
+        let mut kernels = Self { device, queue, class, tensor_cores, arena, projections, layers, pairs };
+        if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
+            kernels.tensor_cores = TensorCores::Off;
+        }
+        kernels
+    }
+
+    fn rows(&self, words: Words, [n, width]: [usize; 2]) -> Rows<R> {
+        let (client, device) = (self.queue.client().clone(), self.device.clone());
+        let rows = CubeTensor::new_contiguous(client, device, [n, width].into(), words.0, DType::F32);
+        Tensor::from_primitive(TensorPrimitive::Float(rows))
+    }
+
+    /// A buffer for rows that a matrix will read, and where their int8 form begins: at zero, if they cannot have one.
+    fn operand(&self, [n, width]: [usize; 2]) -> (Words, u32) {
+        let quantized = if width.is_multiple_of(GROUP) { n * width } else { 0 };
+        (self.queue.empty(n * width + quantized / GROUP * GROUP_WORDS), quantized as u32)
+    }
+
+    /// The argument of a kernel that norms rows, and the buffer for them.
+    fn norm(&self, dims: [usize; 2], weight: &GpuVector, eps: f32) -> (NormLaunch<R>, Words) {
+        assert_eq!(dims[1], weight.values.len());
+        let (out, int8_at) = self.operand(dims);
+        (NormLaunch::new(weight.words.arg(), dims[1] as u32, eps, int8_at), out)
+    }
+}
+
+impl<R: CubeRuntime> Kernels for GpuKernels<R> {
+    type Backend = Backend<R>;
+    type Matrix = GpuMatrix;
+    type Vector = GpuVector;
+    type Cache = GpuCache;
+
+    fn class(&self) -> String {
+        self.class.clone()
+    }
+
+    fn matrix(&self, weight: Weight) -> GpuMatrix {
+        GpuMatrix::new(&self.queue, &mut self.arena.borrow_mut(), &weight)
+    }
+
+    fn weight(&self, matrix: &GpuMatrix) -> Weight {
+        matrix.weight(&self.queue, &self.arena.borrow())
+    }
+
+    fn bytes(&self, weight: &Weight) -> u64 {
+        self.arena.borrow().share(matrix::bytes(weight))
+    }
+
+    fn reserve(&self, bytes: u64) {
+        self.arena.borrow_mut().reserve(&self.queue, bytes);
+    }
+
+    fn wait(&self) {
+        self.queue.wait();
+    }
+
+    fn routing(&mut self) -> Option<&mut dyn Routing> {
+        Some(self)
+    }
+
+    fn vector(&self, values: Vec<f32>) -> GpuVector {
+        GpuVector::new(&self.queue, values)
+    }
+
+    fn upload(&self, values: Vec<f32>, width: usize) -> Rows<R> {
+        self.rows(self.queue.upload(&values), [values.len() / width, width])
+    }
+
+    fn download(&self, rows: Rows<R>) -> Vec<f32> {
+        self.queue.read(vec![floats(&rows)])().remove(0)
+    }
+
+    fn select(&self, rows: &Rows<R>, ranges: &[(usize, usize)]) -> Rows<R> {
+        let [n, width] = rows.dims();
+        let selected: Vec<u32> =
+            ranges.iter().flat_map(|(first, count)| *first as u32..(first + count) as u32).collect();
+        if selected.iter().copied().eq(0..n as u32) {
+            return rows.clone();
+        }
+        assert!(selected.iter().all(|row| (*row as usize) < n));
+        let out = self.queue.empty(selected.len() * width);
+        // SAFETY: every row selected is one of `rows`.
+        unsafe {
+            memory::select::launch_unchecked::<R>(
+                self.queue.launch(),
+                cubes(out.len().div_ceil(memory::THREADS)),
+                CubeDim::new_1d(memory::THREADS as u32),
+                words(rows).arg(),
+                self.queue.upload(&selected).arg(),
+                out.arg(),
+                out.len() as u32,
+                width as u32,
+            );
+        }
+        self.rows(out, [selected.len(), width])
+    }
+
+    fn linears(&mut self, x: &Rows<R>, matrices: &[(&GpuMatrix, Option<&GpuVector>)]) -> Vec<Rows<R>> {
+        let outputs = self.project(x, matrices).into_iter().zip(matrices);
+        outputs.map(|(output, (matrix, _))| self.rows(output, [x.dims()[0], matrix.rows])).collect()
+    }
+
+    fn rms_norm(&mut self, x: &Rows<R>, weight: &GpuVector, eps: f32) -> Rows<R> {
+        let (norm, out) = self.norm(x.dims(), weight, eps);
+        let (count, dim) = (CubeCount::new_1d(x.dims()[0] as u32), CubeDim::new_1d(norm::THREADS as u32));
+        // SAFETY: rows are of the weight's width.
+        unsafe {
+            norm::rms_norm::launch_unchecked::<R>(self.queue.launch(), count, dim, words(x).arg(), norm, out.arg())
+        };
+        self.rows(out, x.dims())
+    }
+
+    fn add_norm(&mut self, a: &Rows<R>, b: Rows<R>, weight: &GpuVector, eps: f32) -> [Rows<R>; 2] {
+        let [n, width] = a.dims();
+        assert_eq!(a.dims(), b.dims());
+        let (sum, (norm, out)) = (self.queue.empty(n * width), self.norm(a.dims(), weight, eps));
+        // SAFETY: all rows are of the weight's width.
+        unsafe {
+            norm::add_norm::launch_unchecked::<R>(
+                self.queue.launch(),
+                CubeCount::new_1d(n as u32),
+                CubeDim::new_1d(norm::THREADS as u32),
+                words(a).arg(),
+                words(&b).arg(),
+                norm,
+                sum.arg(),
+                out.arg(),
+            );
+        }
+        [sum, out].map(|words| self.rows(words, [n, width]))
+    }
+
+    fn cache(&self, shape: CacheShape) -> GpuCache {
+        GpuCache::new(&self.queue, shape)
+    }
+
+    fn append(
+        &mut self,
+        cache: &mut GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        qkv: [Rows<R>; 3],
+        rotary: Rotary<'_, GpuVector>,
+    ) -> Rows<R> {
+        let queries = cache.append(&self.queue, layer, spans, qkv.each_ref().map(floats), rotary);
+        self.rows(queries, qkv[0].dims())
+    }
+
+    fn attention(
+        &mut self,
+        q: Rows<R>,
+        cache: &GpuCache,
+        layer: usize,
+        window: Option<usize>,
+        spans: &[Span<'_>],
+    ) -> Rows<R> {
+        let window = window.and_then(|window| u32::try_from(window).ok()).unwrap_or(u32::MAX);
+        let out = self.operand(q.dims());
+        cache.attend(&self.queue, layer, spans, window, &words(&q), &out);
+        self.rows(out.0, q.dims())
+    }
+
+    fn experts(&mut self, x: &Rows<R>, work: &[ExpertWork<'_, GpuMatrix>]) -> Rows<R> {
+        let pairs = work.iter().map(|work| work.rows.len()).sum();
+        self.rows(self.planned_experts(x, work), [pairs, x.dims()[1]])
+    }
+}

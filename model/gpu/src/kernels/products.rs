@@ -1,0 +1,216 @@
+//! Matrices times rows: projections, and experts.
+//!
+//! Any number of projections of the same rows are one launch. All experts of a layer are three: gates and ups, activation,
+//! downs. Each further form of matrices adds a launch to a product.
+
+use burn_cubecl::CubeRuntime;
+use coel_kernels::{ExpertWork, Gated};
+use cubecl::{CubeCount, CubeDim};
+
+use super::{GpuKernels, Rows, TensorCores, words};
+use crate::{
+    device::{
+        exact, mma,
+        product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
+        quantize, sliced,
+    },
+    matrix::{Form, GpuMatrix, GpuVector},
+    queue::{Words, cubes},
+    tables::{self, Entry, Launch, Table},
+};
+
+/// Rows of a tile on the ordinary units.
+const TILE_ROWS: usize = 8;
+/// A launch binds few slabs or many: each number is a kernel to compile.
+const SLABS_FEW: usize = 2;
+const SLABS_MANY: usize = 8;
+/// Bindings of a product beside its slabs.
+const OTHER_BINDINGS: usize = 5;
+
+/// Of gates and ups, and of downs.
+pub(super) type ExpertTables = [Table<Words>; 2];
+
+/// What [`tables::pairs`] gives, on the device.
+#[derive(Clone)]
+pub(super) struct Pairs {
+    pub(super) words: Words,
+    pub(super) hidden: usize,
+}
+
+/// Which rows pass which expert.
+pub(super) struct Plan {
+    pub(super) words: Words,
+    pub(super) units: usize,
+    pub(super) unit_rows: usize,
+    pub(super) pairs: Pairs,
+}
+
+/// The rows of a product.
+#[derive(Clone, Copy)]
+enum Stage<'a> {
+    Linear { rows: usize },
+    GateUp(&'a Plan),
+    Down(&'a Plan),
+}
+
+/// The tables of `experts` over rows of `d` values.
+pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, slabs_max: usize) -> [Table<Vec<u32>>; 2] {
+    for Gated { gate, up, down } in experts.iter().flatten() {
+        assert!([gate.cols, up.cols, down.rows] == [d; 3] && [up.rows, down.cols] == [gate.rows; 2]);
+    }
+    [0..2, 2..3].map(|half| {
+        let entries = experts.iter().map(|expert| {
+            let matrices = expert.iter().flat_map(|expert| half.clone().map(|index| expert.each()[index]));
+            matrices.zip(0..).map(|(matrix, offset)| Entry { matrix, bias: None, offset }).collect()
+        });
+        Table::new(&entries.collect::<Vec<_>>(), slabs_max)
+    })
+}
+
+impl<R: CubeRuntime> GpuKernels<R> {
+    /// Most slabs of one launch.
+    pub(super) fn slabs_max(&self) -> usize {
+        let bindings = self.queue.client().properties().hardware.max_bindings as usize;
+        bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
+    }
+
+    /// Rows of a unit, where a matrix has up to so many `rows`.
+    pub(super) fn unit_rows(&self, rows: usize) -> usize {
+        match self.tensor_cores {
+            _ if rows <= 1 => 1,
+            TensorCores::Off => TILE_ROWS,
+            TensorCores::Auto | TensorCores::Emulated => mma::ROWS,
+        }
+    }
+
+    /// For each matrix, with its bias, `x [n, in] -> [n, out]`.
+    pub(super) fn project(&mut self, x: &Rows<R>, matrices: &[(&GpuMatrix, Option<&GpuVector>)]) -> Vec<Words> {
+        let [rows, width] = x.dims();
+        let (mut entries, mut offset) = (Vec::new(), 0);
+        for (matrix, bias) in matrices {
+            assert!(matrix.cols == width && bias.is_none_or(|bias| bias.values.len() == matrix.rows));
+            entries.push(Entry { matrix, bias: bias.map(|bias| &bias.values[..]), offset });
+            offset += matrix.rows.next_multiple_of(self.queue.alignment());
+        }
+        let out = self.queue.empty(rows * offset);
+        let outputs = entries.iter().map(|entry| out.part(rows * entry.offset, rows * entry.matrix.rows)).collect();
+        let (place, slabs_max) = (&matrices[0].0.parts[0].place, self.slabs_max());
+        let ids = matrices.iter().flat_map(|(matrix, bias)| [Some(matrix.id), bias.map(|bias| bias.id)]).collect();
+        let table = self.projections.entry((place.slab(), place.at())).or_default().get(ids, |_| {
+            let table = Table::new(&[entries], slabs_max);
+            let words = self.queue.upload(&table.words);
+            table.at(words)
+        });
+        self.multiply(&table, Stage::Linear { rows }, &self.input(x, &table), &out);
+        outputs
+    }
+
+    /// The outputs of work that the host has planned, in its order.
+    pub(super) fn planned_experts(&self, x: &Rows<R>, work: &[ExpertWork<'_, GpuMatrix>]) -> Words {
+        let [n, d] = x.dims();
+        assert!(work.iter().flat_map(|work| work.rows).all(|row| (*row as usize) < n));
+        let experts: Vec<_> = work.iter().map(|work| Some(work.expert)).collect();
+        let [gate_up, down] = expert_tables(&experts, d, self.slabs_max());
+        let counts = work.iter().map(|work| work.rows.len());
+        let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0));
+        let plan = tables::plan(counts, unit_rows);
+        let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.gate.rows)));
+        let (pairs, hidden) = tables::pairs(pairs);
+        let units = plan.len() / tables::unit_words(unit_rows);
+        let [first, second, words, pairs] = self.queue.upload_all([&gate_up.words, &down.words, &plan, &pairs]);
+        let plan = Plan { words, units, unit_rows, pairs: Pairs { words: pairs, hidden } };
+        self.feed_forward(x, &[gate_up.at(first), down.at(second)], &plan)
+    }
+
+    /// `[pairs, d]`. The output of a pair whose expert is not in the tables means nothing.
+    pub(super) fn feed_forward(&self, x: &Rows<R>, [gate_up, down]: &ExpertTables, plan: &Plan) -> Words {
+        let values = plan.pairs.hidden;
+        let (gates_ups, hidden) = (self.queue.empty(2 * values), self.operand([1, values]));
+        self.multiply(gate_up, Stage::GateUp(plan), &self.input(x, gate_up), &gates_ups);
+        // SAFETY: both buffers were made for so many values.
+        unsafe {
+            quantize::activate::launch_unchecked::<R>(
+                self.queue.launch(),
+                cubes(values.div_ceil(quantize::THREADS)),
+                CubeDim::new_1d(quantize::THREADS as u32),
+                gates_ups.arg(),
+                hidden.0.arg(),
+                values as u32,
+            );
+        }
+        let outputs = self.queue.empty(plan.pairs.words.len() / 2 * x.dims()[1]);
+        self.multiply(down, Stage::Down(plan), &hidden, &outputs);
+        outputs
+    }
+
+    /// `x` as the matrices of `table` read it, and where its int8 form begins.
+    fn input(&self, x: &Rows<R>, table: &Table<Words>) -> (Words, u32) {
+        let (buffer, values) = (words(x), x.dims().iter().product::<usize>());
+        if buffer.len() > values || table.launches.iter().all(|launch| matches!(launch.form, Form::Exact(_))) {
+            return (buffer, values as u32);
+        }
+        let (out, int8_at) = self.operand(x.dims());
+        // SAFETY: rows of a sliced matrix are whole groups, so `out` has room for both forms.
+        unsafe {
+            quantize::quantize::launch_unchecked::<R>(
+                self.queue.launch(),
+                cubes(values.div_ceil(quantize::THREADS)),
+                CubeDim::new_1d(quantize::THREADS as u32),
+                buffer.arg(),
+                out.arg(),
+                values as u32,
+            );
+        }
+        (out, int8_at)
+    }
+
+    fn multiply(&self, table: &Table<Words>, stage: Stage<'_>, (x, int8_at): &(Words, u32), out: &Words) {
+        let (code, plan, stride) = match stage {
+            Stage::Linear { rows } => (LINEAR, None, rows),
+            Stage::GateUp(plan) => (GATE_UP, Some(plan), plan.pairs.hidden),
+            Stage::Down(plan) => (DOWN, Some(plan), 0),
+        };
+        let unit_rows = plan.map_or(self.unit_rows(stride), |plan| plan.unit_rows);
+        let rows = plan.map_or(stride, |plan| plan.units * unit_rows);
+        let arena = self.arena.borrow();
+        for (Launch { form, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
+            let bound = self.slabs_max().min(if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY });
+            let product = ProductLaunch::new(
+                slabs.iter().cycle().take(bound).map(|slab| arena.slab(*slab).arg()).collect(),
+                table.words.arg(),
+                // Projections read neither, but something must be bound.
+                plan.map_or(&table.words, |plan| &plan.words).arg(),
+                plan.map_or(&table.words, |plan| &plan.pairs.words).arg(),
+                x.arg(),
+                *int8_at,
+                code,
+                launch,
+                unit_rows as u32,
+                stride as u32,
+            );
+            let grid = |blocks: usize, tile: usize, threads: usize| {
+                let [x, y] = [outputs.div_ceil(blocks * BLOCK), rows.div_ceil(tile)];
+                (CubeCount::Static(x as u32, y as u32, table.parts as u32), CubeDim::new_1d(threads as u32))
+            };
+            let (client, out, tile) = (self.queue.launch(), out.arg(), unit_rows.min(TILE_ROWS));
+            // SAFETY: the table was made of matrices that are in their slabs, and whose shapes fit `x` and `out`.
+            unsafe {
+                match *form {
+                    Form::Exact(kind) => {
+                        let (count, dim) = grid(1, tile, exact::THREADS);
+                        exact::exact::launch_unchecked::<R>(client, count, dim, product, out, kind, tile);
+                    }
+                    Form::Sliced { refined } if unit_rows == mma::ROWS => {
+                        let (count, dim) = grid(mma::BLOCKS, mma::ROWS, mma::THREADS);
+                        let emulated = self.tensor_cores == TensorCores::Emulated;
+                        mma::mma::launch_unchecked::<R>(client, count, dim, product, out, refined, emulated);
+                    }
+                    Form::Sliced { refined } => {
+                        let (count, dim) = grid(1, tile, sliced::threads(tile));
+                        sliced::sliced::launch_unchecked::<R>(client, count, dim, product, out, refined, tile);
+                    }
+                }
+            }
+        }
+    }
+}

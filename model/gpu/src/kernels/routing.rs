@@ -1,0 +1,182 @@
+//! [`Routing`] on a GPU: the second half of a layer in six launches, and a seventh that plans where there are several rows.
+
+use burn_cubecl::CubeRuntime;
+use coel_kernels::{
+    DeviceExpert, DeviceRows, DeviceVector,
+    routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing},
+};
+use cubecl::{CubeCount, CubeDim};
+
+use super::{
+    GpuKernels, floats,
+    products::{Pairs, Plan, expert_tables},
+    words,
+};
+use crate::{
+    device::{mix, norm, product::ENTRY, route},
+    queue::Words,
+    tables,
+};
+
+/// The probabilities of so many experts fit shared memory.
+const EXPERTS_MAX: usize = 2048;
+/// The low words of so many terms add up without overflow.
+const TOP_K_MAX: usize = 64;
+
+/// What [`Routing::mix`] needs.
+struct Outputs {
+    /// `[n, top_k + 1, d]`
+    values: Words,
+    routes: Routes,
+    /// Says which experts were computed, in so many words for each.
+    table: Words,
+    expert_words: usize,
+}
+
+/// A whole number as the two words that `device::mix` reads.
+fn two_words(whole: f64) -> [i32; 2] {
+    // No sum of experts gets further, and no NaN is below it.
+    match whole.abs() < (1u64 << 53) as f64 {
+        true => [(whole as i64 >> mix::LOW_BITS) as i32, (whole as i64 & ((1 << mix::LOW_BITS) - 1)) as i32],
+        false => [0, -1],
+    }
+}
+
+impl<R: CubeRuntime> GpuKernels<R> {
+    /// Sorts the pairs of `routes` by expert, of which there are so many.
+    fn plan(&self, routes: &Routes, experts: usize, pairs: Pairs) -> Plan {
+        let (count, unit_rows) = (routes.rows() * (routes.top_k + 1), self.unit_rows(routes.rows()));
+        let chosen = words(routes.words.as_tensor::<Self>());
+        if unit_rows == 1 {
+            return Plan { words: chosen, units: count, unit_rows, pairs };
+        }
+        // Each expert that is chosen begins a unit with its first pair.
+        let begun = experts.min(routes.rows() * routes.top_k + 1);
+        let units = begun + (count - begun) / unit_rows;
+        let plan = self.queue.empty(units * tables::unit_words(unit_rows));
+        // SAFETY: routes name experts below `experts`, and their pairs fill no more units than these.
+        unsafe {
+            route::plan::launch_unchecked::<R>(
+                self.queue.launch(),
+                CubeCount::new_1d(1),
+                CubeDim::new_1d(route::THREADS as u32),
+                chosen.arg(),
+                plan.arg(),
+                count as u32,
+                units as u32,
+                unit_rows,
+                experts,
+            );
+        }
+        Plan { words: plan, units, unit_rows, pairs }
+    }
+}
+
+impl<R: CubeRuntime> Routing for GpuKernels<R> {
+    fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes> {
+        let Router { matrix, shared_gate, top_k, norm_topk_prob, finer_bits } = router;
+        let ([n, d], experts) = (x.dims(), matrix.get::<Self>().rows);
+        assert!(residual.dims() == x.dims() && (1..=experts).contains(&top_k));
+        if experts > EXPERTS_MAX || top_k > TOP_K_MAX {
+            return None;
+        }
+        let matrices = [matrix].into_iter().chain(shared_gate).map(|matrix| (matrix.get::<Self>(), None));
+        let logits = self.project(x.as_tensor::<Self>(), &matrices.collect::<Vec<_>>());
+        let width = 2 * (top_k + 1) + 1;
+        let routes = self.queue.empty(n * width);
+        // SAFETY: there are logits for each row. Without a shared expert they stand in for its gate, which nothing uses.
+        unsafe {
+            route::route::launch_unchecked::<R>(
+                self.queue.launch(),
+                CubeCount::new_1d(n as u32),
+                CubeDim::new_1d(route::THREADS as u32),
+                logits[0].arg(),
+                logits[logits.len() - 1].arg(),
+                words(residual.as_tensor::<Self>()).arg(),
+                routes.arg(),
+                d as u32,
+                finer_bits,
+                experts,
+                top_k,
+                norm_topk_prob,
+            );
+        }
+        Some(Routes { words: DeviceRows::of::<Self>(self.rows(routes, [n, width])), top_k })
+    }
+
+    fn routed_experts(
+        &mut self,
+        layer: usize,
+        x: &DeviceRows,
+        routes: &Routes,
+        experts: &[Option<&DeviceExpert>],
+    ) -> RoutedOutputs {
+        let ([n, d], top_k, slabs_max) = (x.dims(), routes.top_k, self.slabs_max());
+        assert_eq!(n, routes.rows());
+        let experts: Vec<_> = experts.iter().map(|expert| expert.map(DeviceExpert::get::<Self>)).collect();
+        let ids = experts.iter().map(|expert| expert.map(|expert| expert.gate.id)).collect();
+        let tables = self.layers.entry(layer).or_default().get(ids, |_| {
+            let [gate_up, down] = expert_tables(&experts, d, slabs_max);
+            let [first, second] = self.queue.upload_all([&gate_up.words, &down.words]);
+            [gate_up.at(first), down.at(second)]
+        });
+        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.gate.rows));
+        let (shared, routed) = (widths.next_back().unwrap_or(0), widths.max().unwrap_or(0));
+        let pairs = self.pairs.get([n, top_k, routed, shared], |_| {
+            let of_row = |row| std::iter::repeat_n((row, routed), top_k).chain([(row, shared)]);
+            let (words, hidden) = tables::pairs((0..n as u32).flat_map(of_row));
+            Pairs { words: self.queue.upload(&words), hidden }
+        });
+        let plan = self.plan(routes, experts.len(), Pairs::clone(&pairs));
+        let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan);
+        let (table, expert_words) = (tables[1].words.clone(), tables[1].parts * ENTRY);
+        RoutedOutputs(Box::new(Outputs { values, routes: routes.clone(), table, expert_words }))
+    }
+
+    fn mix(
+        &mut self,
+        residual: &DeviceRows,
+        outputs: &RoutedOutputs,
+        others: Option<&[f64]>,
+        norm: &DeviceVector,
+        eps: f32,
+    ) -> [DeviceRows; 2] {
+        let Outputs { values, routes, table, expert_words } = outputs.0.downcast_ref().expect("outputs of a GPU");
+        let [n, d] = residual.dims();
+        assert!(values.len() == n * (routes.top_k + 1) * d && others.is_none_or(|others| others.len() == n * d));
+        let others = others.map(|others| self.queue.upload(&others.iter().copied().map(two_words).collect::<Vec<_>>()));
+        let (sum, (norm, out)) = (self.queue.empty(n * d), self.norm([n, d], norm.get::<Self>(), eps));
+        // SAFETY: routes, outputs and sums are those of these rows.
+        unsafe {
+            mix::mix::launch_unchecked::<R>(
+                self.queue.launch(),
+                CubeCount::new_1d(n as u32),
+                CubeDim::new_1d(norm::THREADS as u32),
+                words(residual.as_tensor::<Self>()).arg(),
+                words(routes.words.as_tensor::<Self>()).arg(),
+                values.arg(),
+                table.arg(),
+                others.as_ref().unwrap_or(table).arg(),
+                norm,
+                sum.arg(),
+                out.arg(),
+                *expert_words as u32,
+                u32::from(others.is_some()),
+                routes.top_k,
+            );
+        }
+        [sum, out].map(|words| DeviceRows::of::<Self>(self.rows(words, [n, d])))
+    }
+
+    fn read(&self, rows: &[&DeviceRows]) -> PendingRead {
+        self.queue.read(rows.iter().map(|rows| floats(rows.as_tensor::<Self>())).collect())
+    }
+
+    fn flush(&self) {
+        self.queue.flush();
+    }
+
+    fn counts(&self) -> QueueCounts {
+        self.queue.counts()
+    }
+}

@@ -1,0 +1,224 @@
+//! The way to a device and back.
+//!
+//! Owns [`Queue`], through which every allocation, upload, launch and read goes, and is counted. The invariant: no values are
+//! read once any work before them has failed; the read raises a [`DeviceFault`]. It does not know what the words mean.
+
+use std::{
+    cell::Cell,
+    collections::HashMap,
+    fmt::Display,
+    future::poll_fn,
+    mem,
+    panic::{self, AssertUnwindSafe},
+    sync::{
+        Arc, LazyLock, Mutex, Once, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::{Context, Poll, Waker},
+};
+
+use bytemuck::NoUninit;
+use coel_kernels::{
+    fault::DeviceFault,
+    routing::{PendingRead, QueueCounts},
+};
+use cubecl::{
+    CubeCount, Runtime, bytes::Bytes, client::ComputeClient, future::block_on, prelude::ArrayArg, server::Handle,
+    stream_id::StreamId,
+};
+
+/// Cubes along the first axis of a launch that has more.
+const CUBES_WIDE: usize = 32768;
+
+/// At least `n` cubes, which their kernel counts in a row.
+pub(crate) fn cubes(n: usize) -> CubeCount {
+    CubeCount::Static(n.clamp(1, CUBES_WIDE) as u32, n.div_ceil(CUBES_WIDE).max(1) as u32, 1)
+}
+
+/// 32-bit words on the device.
+#[derive(Clone, Debug)]
+pub(crate) struct Words(pub(crate) Handle);
+
+impl Words {
+    pub(crate) fn len(&self) -> usize {
+        self.0.size_in_used() as usize / 4
+    }
+
+    /// `count` words from `first` on. For a kernel, `first` is a multiple of [`Queue::alignment`].
+    pub(crate) fn part(&self, first: usize, count: usize) -> Self {
+        Self(self.0.clone().offset_start(4 * first as u64).offset_end(4 * (self.len() - first - count) as u64))
+    }
+
+    /// As an argument of a kernel.
+    pub(crate) fn arg<R: Runtime>(&self) -> ArrayArg<R> {
+        // SAFETY: the handle is of so many words.
+        unsafe { ArrayArg::from_raw_parts(self.0.clone(), self.len()) }
+    }
+}
+
+/// One device, as one thread uses it.
+pub(crate) struct Queue<R: Runtime> {
+    client: ComputeClient<R>,
+    counts: Cell<QueueCounts>,
+    /// Launches and uploads at the last flush.
+    flushed: Cell<u64>,
+}
+
+impl<R: Runtime> Queue<R> {
+    pub(crate) fn new(client: ComputeClient<R>) -> Self {
+        checked(|| client.exclusive(watch_this_thread));
+        Self { client, counts: Cell::default(), flushed: Cell::default() }
+    }
+
+    /// For its properties, and for tensors.
+    pub(crate) fn client(&self) -> &ComputeClient<R> {
+        &self.client
+    }
+
+    /// The client for one launch.
+    pub(crate) fn launch(&self) -> &ComputeClient<R> {
+        self.counts.update(|counts| QueueCounts { launches: counts.launches + 1, ..counts });
+        &self.client
+    }
+
+    pub(crate) fn counts(&self) -> QueueCounts {
+        self.counts.get()
+    }
+
+    /// A binding begins at a multiple of so many words.
+    pub(crate) fn alignment(&self) -> usize {
+        (self.client.properties().memory.alignment as usize / 4).max(1)
+    }
+
+    /// Words for a kernel to write.
+    pub(crate) fn empty(&self, words: usize) -> Words {
+        assert!(u32::try_from(words).is_ok(), "kernels count words in 32 bits");
+        Words(self.client.empty(4 * words.max(1)))
+    }
+
+    /// Words that stay for long, outside of CubeCL's pools. Raises [`DeviceFault::Full`].
+    pub(crate) fn reserve(&self, words: usize) -> Words {
+        self.flush();
+        let client = &self.client;
+        let reserved = attempt(|| {
+            let handle = client.memory_persistent_allocation((), |()| client.empty(4 * words.max(1)))?;
+            client.flush().map(|()| Words(handle))
+        });
+        reserved.unwrap_or_else(|_| DeviceFault::Full { bytes: 4 * words as u64 }.raise())
+    }
+
+    pub(crate) fn upload<T: NoUninit>(&self, values: &[T]) -> Words {
+        self.counts.update(|counts| QueueCounts { uploads: counts.uploads + 1, ..counts });
+        Words(self.client.create(Bytes::from_bytes_vec(bytemuck::cast_slice(values).to_vec())))
+    }
+
+    /// Several tables in one upload.
+    pub(crate) fn upload_all<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
+        let mut all = Vec::new();
+        let places = tables.map(|table| {
+            let (first, count) = (all.len(), table.len().max(1));
+            all.extend_from_slice(table);
+            all.resize((first + count).next_multiple_of(self.alignment()), 0);
+            (first, count)
+        });
+        let all = self.upload(&all);
+        places.map(|(first, count)| all.part(first, count))
+    }
+
+    /// Begins to read. On CUDA the words come through pinned memory.
+    pub(crate) fn read(&self, words: Vec<Words>) -> PendingRead {
+        // On Vulkan, a read does not report the launches before it that failed.
+        self.flush();
+        self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
+        let (client, handles) = (self.client.clone(), words.into_iter().map(|words| words.0).collect());
+        // CubeCL's future borrows its client, so both move into one of ours. Its first poll only queues the read.
+        let mut read = Box::pin(async move {
+            let read = client.read_async(handles);
+            let mut polled = false;
+            poll_fn(|_| if mem::replace(&mut polled, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+            read.await
+        });
+        checked(|| Ok::<_, String>(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()));
+        Box::new(|| checked(|| block_on(read)).iter().map(|bytes| bytemuck::pod_collect_to_vec(bytes)).collect())
+    }
+
+    /// Has the device begin with what is queued, and raises the fault of what could not be.
+    pub(crate) fn flush(&self) {
+        // On CUDA a flush waits for the work before the last one, so none is made in vain.
+        let QueueCounts { launches, uploads, .. } = self.counts();
+        if self.flushed.replace(launches + uploads) != launches + uploads {
+            checked(|| self.client.flush());
+        }
+    }
+
+    /// Returns when the device has done what is queued.
+    pub(crate) fn wait(&self) {
+        self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
+        checked(|| block_on(self.client.sync()));
+    }
+}
+
+/// A value on the device that is made again only when its key changes, or after a fault, which may have struck its upload.
+#[derive(Debug)]
+pub(crate) struct Memo<K, V>(Option<(K, u64, Arc<V>)>);
+
+impl<K, V> Default for Memo<K, V> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<K: PartialEq, V> Memo<K, V> {
+    pub(crate) fn get(&mut self, key: K, make: impl FnOnce(&K) -> V) -> Arc<V> {
+        let faults = FAULTS.load(Ordering::Relaxed);
+        self.0.take_if(|(old, faults_then, _)| *old != key || *faults_then != faults);
+        let made = || {
+            let value = Arc::new(make(&key));
+            (key, faults, value)
+        };
+        self.0.get_or_insert_with(made).2.clone()
+    }
+}
+
+/// Faults in this process so far.
+static FAULTS: AtomicU64 = AtomicU64::new(0);
+/// The first panic of a device's thread that has not been reported, by the thread whose work it struck.
+static PANICS: LazyLock<Mutex<HashMap<StreamId, String>>> = LazyLock::new(Mutex::default);
+
+/// CubeCL runs a device's work on a thread of its own. Where an allocation fails there, it panics, catches the panic, and skips
+/// the launches that need the memory; later kernels then read stale values, and no error is left. So we note those panics.
+fn watch_this_thread() {
+    thread_local!(static WATCHED: Cell<bool> = const { Cell::new(false) });
+    static HOOK: Once = Once::new();
+    WATCHED.set(true);
+    HOOK.call_once(|| {
+        let others = panic::take_hook();
+        panic::set_hook(Box::new(move |panic| {
+            if !WATCHED.get() {
+                return others(panic);
+            }
+            let why = || panic.payload_as_str().unwrap_or("no message").to_owned();
+            PANICS.lock().unwrap_or_else(PoisonError::into_inner).entry(StreamId::current()).or_insert_with(why);
+        }));
+    });
+}
+
+/// The result of a call that waits for the device's thread, unless it or any work before it has failed.
+fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
+    let result = panic::catch_unwind(AssertUnwindSafe(call));
+    let earlier = PANICS.lock().unwrap_or_else(PoisonError::into_inner).remove(&StreamId::current());
+    let why = match (earlier, result) {
+        (None, Ok(Ok(value))) => return Ok(value),
+        (Some(why), _) => why,
+        (None, Ok(Err(error))) => error.to_string(),
+        (None, Err(_)) => "its driver does not answer".to_owned(),
+    };
+    FAULTS.fetch_add(1, Ordering::Relaxed);
+    tracing::debug!(why, "work on the GPU failed");
+    // Drivers add backtraces and whole sources.
+    Err(why.split_whitespace().take(40).collect::<Vec<_>>().join(" "))
+}
+
+fn checked<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> T {
+    attempt(call).unwrap_or_else(|why| DeviceFault::Failed(why).raise())
+}

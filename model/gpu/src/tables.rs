@@ -1,0 +1,148 @@
+//! The tables by which kernels of products find matrices and rows, as `device::product` reads them.
+//!
+//! Owns [`Table`] (where matrices lie, and which launch computes each) and [`plan`] (which rows pass which expert). A launch
+//! takes all matrices of one form in the slabs that it can bind, so the experts of a layer are mostly one launch. How work
+//! is shared out changes no result. Pure.
+
+use coel_weights::slices::GROUP;
+
+use crate::{
+    device::product::{
+        AT, BIAS, COLUMNS, ENTRY, FIRST, LAUNCH, NONE, OFFSET, OUTPUTS, REFINE_AT, SLAB, UNIT_HEAD, WIDTH,
+    },
+    matrix::{Form, GpuMatrix},
+};
+
+/// A matrix in a table.
+pub(crate) struct Entry<'a> {
+    pub(crate) matrix: &'a GpuMatrix,
+    pub(crate) bias: Option<&'a [f32]>,
+    /// Where its outputs begin, in multiples of the product's stride.
+    pub(crate) offset: usize,
+}
+
+/// One launch of a product.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Launch {
+    pub(crate) form: Form,
+    pub(crate) slabs: Vec<usize>,
+    /// Of its largest part.
+    pub(crate) outputs: usize,
+}
+
+/// The matrices of one product. Its words are on the host at first, then on the device.
+#[derive(Debug)]
+pub(crate) struct Table<W> {
+    pub(crate) words: W,
+    /// Entries of each expert.
+    pub(crate) parts: usize,
+    pub(crate) launches: Vec<Launch>,
+}
+
+impl Table<Vec<u32>> {
+    /// Of `experts`, each with its matrices or with none. A launch binds at most `slabs_max` slabs.
+    pub(crate) fn new(experts: &[Vec<Entry<'_>>], slabs_max: usize) -> Self {
+        let parts = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.matrix.parts.len()).sum::<usize>();
+        let parts = experts.iter().map(parts).max().unwrap_or(0).max(1);
+        let (mut words, mut launches) = (vec![NONE; experts.len() * parts * ENTRY], Vec::new());
+        for (expert, entries) in experts.iter().enumerate() {
+            let mut at = expert * parts * ENTRY;
+            for Entry { matrix, bias, offset } in entries {
+                let bias_at = bias.map_or(NONE as usize, |_| words.len());
+                words.extend(bias.iter().copied().flatten().map(|value| value.to_bits()));
+                for part in &matrix.parts {
+                    let (launch, slab) = bind(&mut launches, matrix.form, part.place.slab(), slabs_max);
+                    launches[launch].outputs = launches[launch].outputs.max(part.rows);
+                    let fields = [
+                        (LAUNCH, launch),
+                        (SLAB, slab),
+                        (AT, part.place.at() as usize / 4),
+                        (REFINE_AT, part.refine_at as usize / 4),
+                        (COLUMNS, matrix.cols),
+                        (OUTPUTS, part.rows),
+                        (FIRST, part.first),
+                        (WIDTH, matrix.rows),
+                        (OFFSET, *offset),
+                        (BIAS, bias_at),
+                    ];
+                    fields.into_iter().for_each(|(field, value)| words[at + field] = value as u32);
+                    at += ENTRY;
+                }
+            }
+        }
+        Self { words, parts, launches }
+    }
+
+    /// The same table with its words elsewhere.
+    pub(crate) fn at<W>(self, words: W) -> Table<W> {
+        Table { words, parts: self.parts, launches: self.launches }
+    }
+}
+
+/// The launch for matrices of a form in a slab, and the slab's place among those that it binds.
+fn bind(launches: &mut Vec<Launch>, form: Form, slab: usize, slabs_max: usize) -> (usize, usize) {
+    // Only the last launch of a form has room left.
+    for (index, launch) in launches.iter_mut().enumerate().filter(|(_, launch)| launch.form == form) {
+        if !launch.slabs.contains(&slab) && launch.slabs.len() < slabs_max {
+            launch.slabs.push(slab);
+        }
+        if let Some(place) = launch.slabs.iter().position(|bound| *bound == slab) {
+            return (index, place);
+        }
+    }
+    launches.push(Launch { form, slabs: vec![slab], outputs: 0 });
+    (launches.len() - 1, 0)
+}
+
+/// For each pair, given as its row and its expert's width: the row, and where its hidden values begin. Then the hidden values of
+/// all pairs.
+pub(crate) fn pairs(pairs: impl Iterator<Item = (u32, usize)>) -> (Vec<u32>, usize) {
+    let (mut words, mut hidden) = (Vec::new(), 0);
+    for (row, width) in pairs {
+        words.extend([row, hidden as u32]);
+        hidden += width.next_multiple_of(GROUP);
+    }
+    (words, hidden.max(GROUP))
+}
+
+/// The plan of pairs that are sorted by expert already; `counts` says how many each expert has.
+pub(crate) fn plan(counts: impl Iterator<Item = usize>, unit_rows: usize) -> Vec<u32> {
+    let (mut words, mut first) = (Vec::new(), 0);
+    for (count, expert) in counts.zip(0..) {
+        for skipped in (0..count).step_by(unit_rows) {
+            words.push(expert);
+            if unit_rows > 1 {
+                words.push(unit_rows.min(count - skipped) as u32);
+                words.extend(((first + skipped) as u32..).take(unit_rows));
+            }
+        }
+        first += count;
+    }
+    words
+}
+
+/// Words of a unit of a plan.
+pub(crate) fn unit_words(unit_rows: usize) -> usize {
+    if unit_rows == 1 { 1 } else { UNIT_HEAD + unit_rows }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_launch_takes_one_form_and_as_many_slabs_as_it_can_bind() {
+        let [q4, q8] = [false, true].map(|refined| Form::Sliced { refined });
+        let mut launches = Vec::new();
+        let matrices = [(q4, 5), (q4, 7), (q8, 5), (q4, 9), (q4, 7), (q4, 1)];
+        let bound = matrices.map(|(form, slab)| bind(&mut launches, form, slab, 2));
+        assert_eq!(bound, [(0, 0), (0, 1), (1, 0), (2, 0), (0, 1), (2, 1)]);
+    }
+
+    #[test]
+    fn pairs_become_units_and_have_groups_of_their_own() {
+        assert_eq!(plan([1, 0, 1].into_iter(), 1), [0, 2]);
+        assert_eq!(plan([3, 0, 1].into_iter(), 2), [0, 2, 0, 1, 0, 1, 2, 3, 2, 1, 3, 4]);
+        assert_eq!(pairs([(7, 50), (2, 32)].into_iter()), (vec![7, 0, 2, 64], 96));
+    }
+}

@@ -1,0 +1,38 @@
+//! The device that tests run on: `cuda:0` where there is one, else `vulkan:0`, software or not.
+//!
+//! Where there is neither the tests say so and pass; with `COEL_REQUIRE_VULKAN=1`, as in CI, they fail.
+
+use std::{
+    env,
+    io::{Write, stderr},
+    sync::Once,
+};
+
+use coel_gpu::{
+    cuda,
+    kernels::{TensorCores, on_cuda, on_vulkan},
+    vulkan,
+};
+use coel_kernels::DynKernels;
+
+/// The kernels as an engine opens them.
+pub fn gpu() -> Option<Box<dyn DynKernels>> {
+    gpu_with(TensorCores::Auto)
+}
+
+pub fn gpu_with(tensor_cores: TensorCores) -> Option<Box<dyn DynKernels>> {
+    static SAID: Once = Once::new();
+    if cuda::probe(0).is_ok() {
+        return Some(on_cuda(0, tensor_cores));
+    }
+    match vulkan::open(0) {
+        Ok(opened) => Some(on_vulkan(opened, tensor_cores)),
+        Err(why) => {
+            assert!(env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why}");
+            // Past the test harness, which keeps what passing tests print to itself.
+            let said = "skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers";
+            SAID.call_once(|| writeln!(stderr(), "{said}").expect("stderr"));
+            None
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Routers and sums of experts on a device that works beside the host.
+//!
+//! Owns [`Routing`]. A GPU is fast while its queue is full, so it chooses a row's experts, computes those that it holds and adds
+//! them up by itself. The host reads the routes when it needs them. The invariant: a layer's output has the same bits
+//! whichever of its experts the device computed in this way, and whichever came as sums from elsewhere.
+
+use std::{any::Any, ops::Sub};
+
+use crate::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector};
+
+/// A layer's router.
+#[derive(Clone, Copy)]
+pub struct Router<'a> {
+    /// `[num_experts, d]`
+    pub matrix: &'a DeviceMatrix,
+    /// `[1, d]`, where there is a shared expert.
+    pub shared_gate: Option<&'a DeviceMatrix>,
+    pub top_k: usize,
+    pub norm_topk_prob: bool,
+    /// How much finer than the residual's values the step of sums is, in bits.
+    pub finer_bits: i32,
+}
+
+/// The routes of rows, on the device.
+#[derive(Clone)]
+pub struct Routes {
+    /// Experts `[n, top_k + 1]` as u32, their weights `[n, top_k + 1]`, and the exponents of steps `[n]` as i32. A row's last
+    /// expert is the shared one, whose number is `num_experts`.
+    pub words: DeviceRows,
+    pub top_k: usize,
+}
+
+impl Routes {
+    /// The routed experts of `row` with their weights, ascending, and the exponent of its step; `words` were read from the device.
+    pub fn row<'a>(&self, words: &'a [f32], row: usize) -> (impl Iterator<Item = (u16, f32)> + use<'a>, i8) {
+        let (first, pairs) = (row * (self.top_k + 1), self.rows() * (self.top_k + 1));
+        let routes = (first..first + self.top_k).map(move |pair| (words[pair].to_bits() as u16, words[pairs + pair]));
+        (routes, words[2 * pairs + row].to_bits() as i8)
+    }
+
+    pub fn rows(&self) -> usize {
+        self.words.dims()[0]
+    }
+}
+
+/// The outputs of routed experts, on the device.
+pub struct RoutedOutputs(pub Box<dyn Any + Send>);
+
+/// Waits for rows that are being read, and gives their values.
+pub type PendingRead = Box<dyn FnOnce() -> Vec<Vec<f32>>>;
+
+/// What the host has asked of a device so far. Decoding one sequence is bound by these.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueCounts {
+    pub launches: u64,
+    pub uploads: u64,
+    /// How often the host waited for the device.
+    pub round_trips: u64,
+}
+
+impl Sub for QueueCounts {
+    type Output = Self;
+
+    fn sub(self, earlier: Self) -> Self {
+        let Self { launches, uploads, round_trips } = earlier;
+        Self {
+            launches: self.launches - launches,
+            uploads: self.uploads - uploads,
+            round_trips: self.round_trips - round_trips,
+        }
+    }
+}
+
+/// The second half of a layer with experts. No operation waits for the device.
+pub trait Routing {
+    /// Routes the rows `x [n, d]`, the norm of `residual`. `None` where the router is too large for the device's kernel.
+    fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes>;
+
+    /// Computes the pairs of `routes` whose expert is given. `experts` are all of `layer` by index, and then the shared one.
+    fn routed_experts(
+        &mut self,
+        layer: usize,
+        x: &DeviceRows,
+        routes: &Routes,
+        experts: &[Option<&DeviceExpert>],
+    ) -> RoutedOutputs;
+
+    /// `residual` plus the weighted `outputs`, and the norm of that. `others` are the sums of the experts that were computed
+    /// elsewhere, in multiples of each row's step, `[n, d]`.
+    fn mix(
+        &mut self,
+        residual: &DeviceRows,
+        outputs: &RoutedOutputs,
+        others: Option<&[f64]>,
+        norm: &DeviceVector,
+        eps: f32,
+    ) -> [DeviceRows; 2];
+
+    /// Begins to read `rows`, in one round trip. Work that is queued later does not hold it up.
+    fn read(&self, rows: &[&DeviceRows]) -> PendingRead;
+
+    /// Has the device begin with what is queued, since the host turns to other things.
+    fn flush(&self);
+
+    fn counts(&self) -> QueueCounts;
+}

@@ -1,0 +1,111 @@
+//! A layer's experts on a device that routes by itself.
+//!
+//! Such a device computes the experts that it holds before the host knows which were chosen. Where it holds all of a layer's, the
+//! batch [passes](ForwardContext::pass) the layer, and its routes come with the next read. The invariant: every pair counts once,
+//! among the device's outputs or in the host's sums, and no bit shows in which.
+
+use coel_kernels::{
+    DeviceExpert, DeviceRows,
+    routing::{Routes, Routing},
+};
+
+use super::{
+    batch::{Batch, Step},
+    forward::ForwardContext,
+    outputs::{Launched, LayerOutputs},
+    router::Route,
+    sums::SumStep,
+};
+
+/// Waits for a read, and gives the values that were asked for.
+type Read = Box<dyn FnOnce(&mut Batch) -> Vec<Vec<f32>>>;
+
+/// Routes and steps of the rows, from the `words` that were read.
+fn decode(routes: &Routes, words: &[f32]) -> (Vec<Vec<Route>>, Vec<SumStep>) {
+    let rows = (0..routes.rows()).map(|row| {
+        let (chosen, step) = routes.row(words, row);
+        let step = SumStep::from_exponent(step).expect("devices keep steps in range");
+        (chosen.map(|(expert, weight)| Route { expert, weight }).collect(), step)
+    });
+    rows.unzip()
+}
+
+impl ForwardContext<'_> {
+    fn routing(&mut self) -> &mut dyn Routing {
+        self.kernels.routing().expect("the device has routed these rows")
+    }
+
+    /// Has the device compute the shared expert, and its pairs of the experts that it has `held`, by index. `None` where the
+    /// host has routed the rows.
+    pub(crate) fn launch(&mut self, batch: &Batch, held: &[Option<&DeviceExpert>]) -> Option<Launched> {
+        let routes = batch.on_device.as_ref()?;
+        let mut experts = held.to_vec();
+        experts.resize(self.trunk.config.num_experts, None);
+        experts.push(self.trunk.shared(batch.layer).map(|shared| &shared.expert));
+        let outputs = self.routing().routed_experts(batch.layer, &batch.normed, routes, &experts);
+        Some(Launched { outputs, held: experts.iter().map(Option::is_some).collect() })
+    }
+
+    /// Takes a batch through a layer all of whose experts are `held`, without waiting for the device.
+    pub(crate) fn pass(&mut self, batch: &mut Batch, held: &[Option<&DeviceExpert>]) -> Step {
+        let launched = self.launch(batch, held).expect("the device has routed these rows");
+        [batch.residual, batch.normed] = self.mix(batch, &launched, None);
+        let layer = batch.layer();
+        batch.unread.extend(batch.on_device.take().map(|routes| (layer, routes)));
+        batch.layer += 1;
+        self.compute_layers(batch)
+    }
+
+    /// Brings the routes that the device has chosen to the host, with the rows that experts elsewhere will need. Experts that are
+    /// `held` are launched behind the read, so the device works on while the host waits.
+    pub(crate) fn read_routes(
+        &mut self,
+        batch: &mut Batch,
+        held: Option<&[Option<&DeviceExpert>]>,
+    ) -> Option<Launched> {
+        let routes = batch.on_device.clone()?;
+        let holds_all = held.is_some_and(|held| held.iter().all(Option::is_some));
+        let rows = (!holds_all).then_some(&batch.normed);
+        let read = self.begin_read(batch, [&routes.words].into_iter().chain(rows));
+        let launched = held.and_then(|held| self.launch(batch, held));
+        self.routing().flush();
+        let mut values = read(batch).into_iter();
+        (batch.routes, batch.steps) = decode(&routes, &values.next().expect("routes were read"));
+        batch.normed_values = values.next();
+        launched
+    }
+
+    /// The values of the batch's `logits`, if it has any, and the routes of the layers that it has passed.
+    pub(super) fn read_logits(&mut self, batch: &mut Batch, logits: Option<DeviceRows>) -> Vec<f32> {
+        match self.kernels.routing() {
+            Some(_) => self.begin_read(batch, &logits)(batch).pop().unwrap_or_default(),
+            None => logits.map(|logits| self.kernels.download(logits)).unwrap_or_default(),
+        }
+    }
+
+    /// Begins to read `rows`. The routes of the layers that the batch has passed come in the same round trip.
+    fn begin_read<'b>(&mut self, batch: &'b Batch, rows: impl IntoIterator<Item = &'b DeviceRows>) -> Read {
+        let all: Vec<_> = batch.unread.iter().map(|(_, routes)| &routes.words).chain(rows).collect();
+        let read = self.routing().read(&all);
+        Box::new(|batch| {
+            let mut values = read().into_iter();
+            let passed = batch.unread.drain(..).zip(&mut values);
+            batch.passed.extend(passed.map(|((layer, routes), words)| (layer, decode(&routes, &words).0)));
+            values.collect()
+        })
+    }
+
+    /// The end of a layer, as [`finish_layer`](Self::finish_layer) says. `None` where the host has routed the rows.
+    pub(super) fn finish_on_device(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Option<[DeviceRows; 2]> {
+        let launched = match &outputs.launched {
+            Some(launched) => launched,
+            None => &self.launch(batch, &[])?,
+        };
+        Some(self.mix(batch, launched, (outputs.sums.added() > 0).then(|| outputs.sums.multiples())))
+    }
+
+    fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> [DeviceRows; 2] {
+        let (norm, eps) = (self.trunk.norm_before(batch.layer + 1), self.trunk.config.rms_norm_eps);
+        self.routing().mix(&batch.residual, &launched.outputs, others, norm, eps)
+    }
+}

@@ -1,0 +1,76 @@
+//! Layers on a device that routes by itself.
+//!
+//! Decides when the host waits for routes. It does not while the device holds all experts of a layer: then a token takes one round
+//! trip. The invariant: routes are accounted for in the turn that computed them, so no expert is exchanged in between.
+
+use coel_kernels::DeviceExpert;
+use coel_weights::layout::ExpertId;
+
+use super::Executor;
+use crate::{
+    nn::{
+        batch::{Batch, Step},
+        forward::ForwardContext,
+        outputs::Launched,
+    },
+    serve::error::EngineError,
+};
+
+/// Up to so many rows, a round trip to the device costs a layer much of its time.
+const FEW_ROWS: usize = 32;
+
+impl Executor {
+    /// Takes a batch through the layers whose experts are all on the device, as far as there are such.
+    pub(super) fn pass_layers(&mut self, batch: &mut Batch) -> Result<Step, EngineError> {
+        // Calls of peers queue behind all of it, and a prompt takes too long for them.
+        let keeps_peers_waiting = || batch.rows() > FEW_ROWS && self.state.source().is_some();
+        if !batch.is_on_device() || self.disk.is_some() || self.state.options.measure_recall || keeps_peers_waiting() {
+            return Ok(Step::NeedExperts);
+        }
+        while batch.is_on_device() {
+            let passed = self.with_held(batch.layer(), |context, held| {
+                held.iter().all(Option::is_some).then(|| context.pass(batch, held))
+            });
+            match passed? {
+                Some(Step::NeedExperts) => {}
+                Some(logits) => return Ok(logits),
+                None => break,
+            }
+        }
+        Ok(Step::NeedExperts)
+    }
+
+    /// Waits for the layer's routes. The device goes on with its experts meanwhile, unless it pays to promote others first.
+    pub(super) fn read_routes(&mut self, batch: &mut Batch) -> Result<Option<Launched>, EngineError> {
+        if !batch.is_on_device() {
+            return Ok(None);
+        }
+        let at_once = batch.rows() <= FEW_ROWS || !self.has_cpu_offload();
+        self.with_held(batch.layer(), |context, held| {
+            context.read_routes(batch, (at_once || held.iter().all(Option::is_some)).then_some(held))
+        })
+    }
+
+    /// Has the device begin with its experts of the layer.
+    pub(super) fn launch(&mut self, batch: &Batch) -> Result<Option<Launched>, EngineError> {
+        if !batch.is_on_device() {
+            return Ok(None);
+        }
+        self.with_held(batch.layer(), |context, held| context.launch(batch, held))
+    }
+
+    /// Computes with the experts of a layer that are on the device, by index.
+    fn with_held<T>(
+        &mut self,
+        layer: u16,
+        compute: impl FnOnce(&mut ForwardContext<'_>, &[Option<&DeviceExpert>]) -> T,
+    ) -> Result<T, EngineError> {
+        self.compute(|Self { kernels, trunk, experts, gate_bias, state, .. }| {
+            let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
+            let ids = (0..state.config.num_experts as u16).map(|index| ExpertId { layer, index });
+            let held: Vec<_> = ids.map(|id| experts.get(&id).map(|(expert, _)| expert)).collect();
+            let mut context = ForwardContext { kernels: &mut **kernels, trunk, cache, gate_bias: gate_bias.as_deref() };
+            Ok(compute(&mut context, &held))
+        })
+    }
+}
