@@ -10,11 +10,14 @@ use std::{
     future::poll_fn,
     mem,
     panic::{self, AssertUnwindSafe},
+    pin::pin,
     sync::{
-        Arc, LazyLock, Mutex, Once, PoisonError,
+        Arc, LazyLock, Mutex, Once, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    task::{Context, Poll, Waker},
+    task::{Context, Poll, Wake, Waker},
+    thread::{self, Thread},
+    time::Duration,
 };
 
 use bytemuck::NoUninit;
@@ -23,8 +26,7 @@ use coel_kernels::{
     routing::{PendingRead, QueueCounts},
 };
 use cubecl::{
-    CubeCount, Runtime, bytes::Bytes, client::ComputeClient, future::block_on, prelude::ArrayArg, server::Handle,
-    stream_id::StreamId,
+    CubeCount, Runtime, bytes::Bytes, client::ComputeClient, prelude::ArrayArg, server::Handle, stream_id::StreamId,
 };
 
 /// Cubes along the first axis of a launch that has more.
@@ -56,18 +58,22 @@ impl Words {
     }
 }
 
+/// Why the driver has given a device up, once it has.
+pub(crate) type Lost = Arc<OnceLock<String>>;
+
 /// One device, as one thread uses it.
 pub(crate) struct Queue<R: Runtime> {
     client: ComputeClient<R>,
+    lost: Lost,
     counts: Cell<QueueCounts>,
     /// Launches and uploads at the last flush.
     flushed: Cell<u64>,
 }
 
 impl<R: Runtime> Queue<R> {
-    pub(crate) fn new(client: ComputeClient<R>) -> Self {
+    pub(crate) fn new(client: ComputeClient<R>, lost: Lost) -> Self {
         checked(|| client.exclusive(watch_this_thread));
-        Self { client, counts: Cell::default(), flushed: Cell::default() }
+        Self { client, lost, counts: Cell::default(), flushed: Cell::default() }
     }
 
     /// For its properties, and for tensors.
@@ -104,7 +110,11 @@ impl<R: Runtime> Queue<R> {
             let handle = client.memory_persistent_allocation((), |()| client.empty(4 * words.max(1)))?;
             client.flush().map(|()| Words(handle))
         });
-        reserved.unwrap_or_else(|_| DeviceFault::Full { bytes: 4 * words as u64 }.raise())
+        reserved.unwrap_or_else(|_| {
+            // A device that is lost refuses memory too.
+            self.wait();
+            DeviceFault::Full { bytes: 4 * words as u64 }.raise()
+        })
     }
 
     pub(crate) fn upload<T: NoUninit>(&self, values: &[T]) -> Words {
@@ -139,7 +149,10 @@ impl<R: Runtime> Queue<R> {
             read.await
         });
         checked(|| Ok::<_, String>(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()));
-        Box::new(|| checked(|| block_on(read)).iter().map(|bytes| bytemuck::pod_collect_to_vec(bytes)).collect())
+        let lost = self.lost.clone();
+        Box::new(move || {
+            checked(|| block_on(read, &lost)).iter().map(|bytes| bytemuck::pod_collect_to_vec(bytes)).collect()
+        })
     }
 
     /// Has the device begin with what is queued, and raises the fault of what could not be.
@@ -154,7 +167,7 @@ impl<R: Runtime> Queue<R> {
     /// Returns when the device has done what is queued.
     pub(crate) fn wait(&self) {
         self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
-        checked(|| block_on(self.client.sync()));
+        checked(|| block_on(self.client.sync(), &self.lost));
     }
 }
 
@@ -203,6 +216,24 @@ fn watch_this_thread() {
     });
 }
 
+/// Waits for the device, or until it is `lost`: what waits for a lost Vulkan device is never woken.
+fn block_on<T, E: Display>(work: impl Future<Output = Result<T, E>>, lost: &Lost) -> Result<T, String> {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let (mut work, waker) = (pin!(work), Arc::new(Unpark(thread::current())).into());
+    loop {
+        match (work.as_mut().poll(&mut Context::from_waker(&waker)), lost.get()) {
+            (_, Some(why)) => return Err(why.clone()),
+            (Poll::Ready(result), None) => return result.map_err(|error| error.to_string()),
+            (Poll::Pending, None) => thread::park_timeout(Duration::from_millis(100)),
+        }
+    }
+}
+
 /// The result of a call that waits for the device's thread, unless it or any work before it has failed.
 fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
     let result = panic::catch_unwind(AssertUnwindSafe(call));
@@ -221,4 +252,22 @@ fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, Stri
 
 fn checked<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> T {
     attempt(call).unwrap_or_else(|why| DeviceFault::Failed(why).raise())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_that_nobody_ends_ends_with_the_device() {
+        let (lost, mut polls) = (Lost::default(), 0);
+        let never = poll_fn(|_| {
+            polls += 1;
+            if polls == 2 {
+                lost.set("reset".into()).unwrap();
+            }
+            Poll::<Result<(), String>>::Pending
+        });
+        assert_eq!(block_on(never, &lost), Err("reset".into()));
+    }
 }

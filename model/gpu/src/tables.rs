@@ -39,6 +39,12 @@ pub(crate) struct Table<W> {
     pub(crate) launches: Vec<Launch>,
 }
 
+impl<W> Table<W> {
+    pub(crate) fn has_sliced(&self) -> bool {
+        self.launches.iter().any(|launch| matches!(launch.form, Form::Sliced { .. }))
+    }
+}
+
 impl Table<Vec<u32>> {
     /// Of `experts`, each with its matrices or with none. A launch binds at most `slabs_max` slabs.
     pub(crate) fn new(experts: &[Vec<Entry<'_>>], slabs_max: usize) -> Self {

@@ -15,12 +15,15 @@ use cubecl::{
 };
 use wgpu::{Adapter, AdapterInfo, Backend, Backends, DeviceType, Features, Instance, InstanceDescriptor, MemoryHints};
 
+use crate::queue::Lost;
+
 /// An open device.
 #[derive(Clone, Debug)]
 pub struct Opened {
     pub device: WgpuDevice,
     /// As the driver calls it.
     pub name: String,
+    pub(crate) lost: Lost,
 }
 
 fn adapters() -> (Instance, Vec<Adapter>) {
@@ -94,8 +97,11 @@ pub fn open(number: usize) -> Result<Opened, String> {
         ..Default::default()
     };
     let (device, queue) = block_on(adapter.request_device(&descriptor)).map_err(|error| format!("{name}: {error}"))?;
+    let lost = Lost::default();
+    let noted = lost.clone();
+    device.set_device_lost_callback(move |_, why| _ = noted.set(format!("it was reset or removed: {why}")));
     let setup = WgpuSetup { instance, adapter, device, queue, backend: Backend::Vulkan };
-    let opened = Opened { device: init_device(setup, RuntimeOptions::default()), name };
+    let opened = Opened { device: init_device(setup, RuntimeOptions::default()), name, lost };
     open.insert(number, opened.clone());
     Ok(opened)
 }

@@ -8,7 +8,7 @@ use std::{fmt, panic};
 /// Why a device did not do its work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceFault {
-    /// It has no room for so many bytes more. Nothing else is affected.
+    /// It has no room for so many bytes more. What it holds is unharmed.
     Full { bytes: u64 },
     /// Queued work is lost, in the driver's words. The device may be, too.
     Failed(String),

@@ -13,6 +13,9 @@ mod gpu;
 mod part_blobs;
 mod routing;
 mod slices;
+#[path = "../../kernels/tests/it/support.rs"]
+#[allow(dead_code)]
+mod support;
 mod survey;
 mod synth;
 #[path = "../../gpu/tests/it/device.rs"]

@@ -12,15 +12,18 @@ use coel_model::{
     },
     weights::{
         matrix::{DType, Matrix},
-        slices::Weight,
+        slices::{Precision, Weight},
     },
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::test_device::{gpu, gpu_with};
+use crate::{
+    support::weight,
+    test_device::{gpu, gpu_with},
+};
 
-const D: usize = 40;
+const D: usize = 32;
 
 fn random(count: usize, size: f32, rng: &mut ChaCha8Rng) -> Vec<f32> {
     (0..count).map(|_| rng.random_range(-size..size)).collect()
@@ -76,7 +79,8 @@ fn sums_are_the_hosts_whichever_experts_the_device_holds() {
     let rng = &mut ChaCha8Rng::seed_from_u64(2);
     for (tensor_cores, n) in [(TensorCores::Off, 1), (TensorCores::Off, 19), (TensorCores::Emulated, 45)] {
         let Some(mut kernels) = gpu_with(tensor_cores) else { return };
-        let mut weight = || matrix(&random(D * D, 0.5, rng));
+        let mut precisions = Precision::ALL.into_iter().chain([Precision::Q4]).cycle();
+        let mut weight = || weight(precisions.next().unwrap(), D, D, rng);
         let experts: Vec<_> =
             (0..10).map(|_| kernels.expert(Gated { gate: weight(), up: weight(), down: weight() })).collect();
         // Beside a small residual, sums pass 2^48 steps and terms are cut.

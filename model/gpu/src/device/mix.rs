@@ -8,7 +8,7 @@ use cubecl::prelude::*;
 use super::{
     norm::{Norm, THREADS, norm_row, turns},
     numbers::{INFINITE, NAN, magnitude, power_of_two},
-    product::{LAUNCH, NONE},
+    product::{LAUNCH, NONE, entries},
 };
 
 /// Bits of the low word, and their worth.
@@ -55,7 +55,7 @@ pub fn mix(
     let mut held = Array::<bool>::new(slots);
     #[unroll]
     for slot in 0..slots {
-        held[slot] = table[(routes[row * slots + slot] * expert_words) as usize + LAUNCH] != NONE;
+        held[slot] = table[entries(table, routes[row * slots + slot] as usize, expert_words as usize) + LAUNCH] != NONE;
         weights[slot] = select(held[slot], f32::reinterpret(routes[pairs + row * slots + slot]), 0.0f32);
     }
     for turn in 0..turns(width) {

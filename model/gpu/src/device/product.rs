@@ -71,6 +71,13 @@ pub struct Tile {
     listed: bool,
 }
 
+/// Where the entries of an expert begin, which take so many `words`. After a launch that failed, routes are any bits; they must not
+/// lead out of the table, which would cost the whole device.
+#[cube]
+pub fn entries(table: &Array<u32>, expert: usize, words: usize) -> usize {
+    min(expert, table.len() / words - 1usize) * words
+}
+
 /// What this cube computes, in a kernel that takes so many `rows` and `outputs` at a time.
 #[cube]
 pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
@@ -91,7 +98,7 @@ pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: u
         first = unit + UNIT_HEAD + skipped;
         listed = true;
     }
-    let entry = (expert * CUBE_COUNT_Z as usize + CUBE_POS_Z as usize) * ENTRY;
+    let entry = entries(&product.table, expert, CUBE_COUNT_Z as usize * ENTRY) + CUBE_POS_Z as usize * ENTRY;
     let inside = CUBE_POS_X as usize * outputs < product.table[entry + OUTPUTS] as usize;
     let wanted = inside && product.table[entry + LAUNCH] == product.launch;
     Tile { entry, rows: select(wanted, min(count, rows), 0usize), first, listed }

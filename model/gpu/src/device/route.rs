@@ -11,8 +11,9 @@ use super::{
     product::UNIT_HEAD,
 };
 
-/// Threads of a cube.
+/// Threads of a cube of [`route`], and of [`plan`].
 pub const THREADS: usize = 256;
+pub const PLAN_THREADS: usize = 64;
 
 /// The mean exponent of the values of this cube's row that have one, for the first thread.
 #[cube]
@@ -121,7 +122,9 @@ pub fn route(
     }
 }
 
-/// Sorts `pairs` by expert into [units](super::product) of `unit_rows`, in one cube. The rest of the `units` have no pairs.
+/// Sorts `pairs` into [units](super::product) of `unit_rows`, a cube for each expert. The rest of the `units` have no pairs.
+///
+/// No cube waits for another: it leaves a unit for each earlier expert that is chosen, and one for every `unit_rows` of their pairs.
 #[cube(launch_unchecked)]
 pub fn plan(
     routes: &Array<u32>,
@@ -131,42 +134,54 @@ pub fn plan(
     #[comptime] unit_rows: usize,
     #[comptime] experts: usize,
 ) {
-    let mut taken = SharedMemory::<u32>::new(experts);
+    let mut chosen = SharedMemory::<u32>::new(experts);
+    // Each thread's count of this expert's pairs, and of the room that earlier experts take, in pairs.
+    let mut counts = SharedMemory::<u32>::new(PLAN_THREADS);
+    let mut rooms = SharedMemory::<u32>::new(PLAN_THREADS);
     let words = comptime!(UNIT_HEAD + unit_rows);
-    let thread = UNIT_POS as usize;
+    let (expert, thread) = (CUBE_POS_X, UNIT_POS as usize);
     for turn in 0..turns(experts) {
-        let expert = turn * THREADS + thread;
-        let mut count = 0usize;
-        for pair in 0..pairs as usize {
-            count += select(routes[pair] as usize == expert, 1usize, 0usize);
+        chosen[turn * PLAN_THREADS + thread] = 0u32;
+    }
+    sync_cube();
+    let mut mine = 0u32;
+    let mut earlier = 0u32;
+    for turn in 0..turns(pairs as usize) {
+        let of = routes[turn * PLAN_THREADS + thread];
+        mine += select(of == expert, 1u32, 0u32);
+        if of < expert {
+            earlier += 1u32;
+            // Whoever else writes here writes the same.
+            chosen[of as usize] = comptime!(unit_rows as u32);
         }
-        taken[expert] = ((count + unit_rows - 1usize) / unit_rows) as u32;
     }
     sync_cube();
     for turn in 0..turns(experts) {
-        let expert = turn * THREADS + thread;
-        let mut first = 0usize;
-        for other in 0..expert {
-            first += taken[other] as usize;
-        }
-        let mut count = 0usize;
-        for pair in 0..pairs as usize {
-            if routes[pair] as usize == expert {
-                let (unit, row) = ((first + count / unit_rows) * words, count % unit_rows);
-                plan[unit] = expert as u32;
-                plan[unit + 1usize] = row as u32 + 1u32;
-                plan[unit + UNIT_HEAD + row] = pair as u32;
-                count += 1usize;
-            }
-        }
+        earlier += chosen[turn * PLAN_THREADS + thread];
     }
-    let mut used = 0usize;
-    for expert in 0..experts {
-        used += taken[expert] as usize;
+    counts[thread] = mine;
+    rooms[thread] = earlier;
+    sync_cube();
+    let mut room = 0usize;
+    let mut count = 0usize;
+    let mut place = 0usize;
+    for other in 0..PLAN_THREADS {
+        room += rooms[other] as usize;
+        count += counts[other] as usize;
+        place += select(other < thread, counts[other], 0u32) as usize;
     }
-    for turn in 0..turns(units as usize - used) {
-        let unit = (used + turn * THREADS + thread) * words;
-        plan[unit] = 0u32;
-        plan[unit + 1usize] = 0u32;
+    let first = room / unit_rows;
+    let end = select(expert + 1u32 == CUBE_COUNT_X, units as usize, (room + count) / unit_rows + min(count, 1usize));
+    for turn in 0..turns(end - first) {
+        let unit = turn * PLAN_THREADS + thread;
+        plan[(first + unit) * words] = expert;
+        plan[(first + unit) * words + 1usize] = min(count - min(count, unit * unit_rows), unit_rows) as u32;
+    }
+    for turn in 0..turns(pairs as usize) {
+        let pair = turn * PLAN_THREADS + thread;
+        if routes[pair] == expert {
+            plan[(first + place / unit_rows) * words + UNIT_HEAD + place % unit_rows] = pair as u32;
+            place += 1usize;
+        }
     }
 }

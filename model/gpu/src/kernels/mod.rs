@@ -36,7 +36,7 @@ use crate::{
     },
     kv_cache::GpuCache,
     matrix::{self, GpuMatrix, GpuVector, Id},
-    queue::{Memo, Queue, Words, cubes},
+    queue::{Lost, Memo, Queue, Words, cubes},
     tables::Table,
     vulkan::Opened,
 };
@@ -72,13 +72,18 @@ pub struct GpuKernels<R: CubeRuntime> {
 ///
 /// Kernels are boxed here, so that this crate compiles what a device needs, and no other does.
 pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
-    let start = || GpuKernels::<CudaRuntime>::new(CudaDevice::new(index), "cuda".into(), tensor_cores);
+    let start = || GpuKernels::<CudaRuntime>::new(CudaDevice::new(index), Lost::default(), "cuda".into(), tensor_cores);
     Box::new(cuda::with_kernel_cache(index, start))
 }
 
 /// The kernels on an open Vulkan device. What a driver rounds and fuses is its own, so its name is part of the class.
 pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
-    Box::new(GpuKernels::<WgpuRuntime>::new(opened.device, format!("vulkan-{}", opened.name), tensor_cores))
+    Box::new(GpuKernels::<WgpuRuntime>::new(
+        opened.device,
+        opened.lost,
+        format!("vulkan-{}", opened.name),
+        tensor_cores,
+    ))
 }
 
 /// The whole buffer of rows: every tensor here is made by [`GpuKernels::rows`].
@@ -96,8 +101,8 @@ fn floats<R: CubeRuntime>(rows: &Rows<R>) -> Words {
 
 impl<R: CubeRuntime> GpuKernels<R> {
     /// `class` names what gives equal bits.
-    fn new(device: R::Device, class: String, tensor_cores: TensorCores) -> Self {
-        let queue = Queue::new(R::client(&device));
+    fn new(device: R::Device, lost: Lost, class: String, tensor_cores: TensorCores) -> Self {
+        let queue = Queue::new(R::client(&device), lost);
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let (projections, layers, pairs) = Default::default();
         let mut kernels = Self { device, queue, class, tensor_cores, arena, projections, layers, pairs };

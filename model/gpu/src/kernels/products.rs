@@ -74,12 +74,13 @@ impl<R: CubeRuntime> GpuKernels<R> {
         bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
     }
 
-    /// Rows of a unit, where a matrix has up to so many `rows`.
-    pub(super) fn unit_rows(&self, rows: usize) -> usize {
-        match self.tensor_cores {
-            _ if rows <= 1 => 1,
-            TensorCores::Off => TILE_ROWS,
-            TensorCores::Auto | TensorCores::Emulated => mma::ROWS,
+    /// Rows of a unit, where a matrix of `table` has up to so many `rows`. The kernel for tensor cores has a quarter of the cubes,
+    /// too few for one tile.
+    pub(super) fn unit_rows<W>(&self, rows: usize, table: &Table<W>) -> usize {
+        match rows {
+            0..=1 => 1,
+            _ if rows > TILE_ROWS && self.tensor_cores != TensorCores::Off && table.has_sliced() => mma::ROWS,
+            _ => TILE_ROWS,
         }
     }
 
@@ -112,7 +113,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let experts: Vec<_> = work.iter().map(|work| Some(work.expert)).collect();
         let [gate_up, down] = expert_tables(&experts, d, self.slabs_max());
         let counts = work.iter().map(|work| work.rows.len());
-        let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0));
+        let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0), &gate_up);
         let plan = tables::plan(counts, unit_rows);
         let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.gate.rows)));
         let (pairs, hidden) = tables::pairs(pairs);
@@ -146,7 +147,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// `x` as the matrices of `table` read it, and where its int8 form begins.
     fn input(&self, x: &Rows<R>, table: &Table<Words>) -> (Words, u32) {
         let (buffer, values) = (words(x), x.dims().iter().product::<usize>());
-        if buffer.len() > values || table.launches.iter().all(|launch| matches!(launch.form, Form::Exact(_))) {
+        if buffer.len() > values || !table.has_sliced() {
             return (buffer, values as u32);
         }
         let (out, int8_at) = self.operand(x.dims());
@@ -170,7 +171,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Stage::GateUp(plan) => (GATE_UP, Some(plan), plan.pairs.hidden),
             Stage::Down(plan) => (DOWN, Some(plan), 0),
         };
-        let unit_rows = plan.map_or(self.unit_rows(stride), |plan| plan.unit_rows);
+        let unit_rows = plan.map_or(self.unit_rows(stride, table), |plan| plan.unit_rows);
         let rows = plan.map_or(stride, |plan| plan.units * unit_rows);
         let arena = self.arena.borrow();
         for (Launch { form, slabs, outputs }, launch) in table.launches.iter().zip(0..) {

@@ -44,22 +44,20 @@ fn two_words(whole: f64) -> [i32; 2] {
 
 impl<R: CubeRuntime> GpuKernels<R> {
     /// Sorts the pairs of `routes` by expert, of which there are so many.
-    fn plan(&self, routes: &Routes, experts: usize, pairs: Pairs) -> Plan {
-        let (count, unit_rows) = (routes.rows() * (routes.top_k + 1), self.unit_rows(routes.rows()));
+    fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> Plan {
+        let count = routes.rows() * (routes.top_k + 1);
         let chosen = words(routes.words.as_tensor::<Self>());
         if unit_rows == 1 {
             return Plan { words: chosen, units: count, unit_rows, pairs };
         }
-        // Each expert that is chosen begins a unit with its first pair.
-        let begun = experts.min(routes.rows() * routes.top_k + 1);
-        let units = begun + (count - begun) / unit_rows;
+        let units = experts.min(count) + count / unit_rows;
         let plan = self.queue.empty(units * tables::unit_words(unit_rows));
         // SAFETY: routes name experts below `experts`, and their pairs fill no more units than these.
         unsafe {
             route::plan::launch_unchecked::<R>(
                 self.queue.launch(),
-                CubeCount::new_1d(1),
-                CubeDim::new_1d(route::THREADS as u32),
+                CubeCount::new_1d(experts as u32),
+                CubeDim::new_1d(route::PLAN_THREADS as u32),
                 chosen.arg(),
                 plan.arg(),
                 count as u32,
@@ -127,7 +125,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
             let (words, hidden) = tables::pairs((0..n as u32).flat_map(of_row));
             Pairs { words: self.queue.upload(&words), hidden }
         });
-        let plan = self.plan(routes, experts.len(), Pairs::clone(&pairs));
+        let plan = self.plan(routes, experts.len(), self.unit_rows(n, &tables[0]), Pairs::clone(&pairs));
         let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan);
         let (table, expert_words) = (tables[1].words.clone(), tables[1].parts * ENTRY);
         RoutedOutputs(Box::new(Outputs { values, routes: routes.clone(), table, expert_words }))

@@ -176,7 +176,7 @@ fn tensor_cores_change_no_bit() {
     let Some(mut ordinary) = gpu_with(TensorCores::Off) else { return };
     for mut kernels in [TensorCores::Emulated, TensorCores::Auto].into_iter().filter_map(gpu_with) {
         let mut rng = rng(11);
-        for (out, cols, n) in [(1, 32, 2), (17, 544, 9), (70, 288, 33)] {
+        for (out, cols, n) in [(1, 32, 16), (17, 544, 9), (70, 288, 33)] {
             for precision in Precision::ALL {
                 let (weight, x) = (weight(precision, out, cols, &mut rng), rows(n, cols, &mut rng));
                 let what = format!("{precision} {out} x {cols}, {n} rows");

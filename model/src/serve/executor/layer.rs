@@ -12,8 +12,9 @@ use coel_weights::layout::ExpertId;
 use super::Executor;
 use crate::{
     nn::{
-        batch::{Batch, SequenceChunk, Step},
+        batch::{Batch, DecodeError, SequenceChunk, Step},
         expert_call::by_expert,
+        forward::ForwardContext,
         outputs::LayerOutputs,
         router::Route,
     },
@@ -30,7 +31,7 @@ impl Executor {
     pub(crate) fn begin(&mut self, chunks: Vec<SequenceChunk>) -> Result<(Batch, Step), EngineError> {
         self.tick();
         self.gate_bias = self.state.gate_bias();
-        self.compute(|executor| Ok(executor.context()?.begin_queued(chunks)?))
+        self.queue(|context| context.begin_queued(chunks))
     }
 
     /// Whether anything can be computed for a batch now.
@@ -58,12 +59,22 @@ impl Executor {
             return Ok(None);
         }
         let outputs = layer.outputs;
-        match self
-            .compute(|executor| Ok::<_, EngineError>(executor.context()?.resume_queued(&mut batch.batch, outputs)?))?
-        {
+        match self.queue(|context| context.resume_queued(&mut batch.batch, outputs))? {
             Step::NeedExperts => Ok(None),
             Step::Logits(logits) => Ok(Some(logits)),
         }
+    }
+
+    /// Queues the work that a turn ends with. If the device refuses it, that shows here, and not in the next job.
+    fn queue<T>(
+        &mut self,
+        work: impl FnOnce(&mut ForwardContext<'_>) -> Result<T, DecodeError>,
+    ) -> Result<T, EngineError> {
+        self.compute(|executor| {
+            let queued = work(&mut executor.context()?)?;
+            executor.flush();
+            Ok(queued)
+        })
     }
 
     /// Ends a batch: unpins its experts.

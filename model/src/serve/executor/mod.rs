@@ -527,9 +527,7 @@ impl Executor {
             experts.get(&id).filter(|_| wanted(id)).map(|(expert, _)| expert)
         };
         let pending = context.run_experts(batch, held, shared);
-        if rows.is_some() {
-            self.flush();
-        }
+        self.flush();
         let hidden = self.state.config.hidden_size;
         let on_cpu = rows.zip(self.cpu.as_mut()).map(|(rows, cpu)| cpu.compute(rows, hidden, &on_cpu));
         let mut outputs = pending.outputs(&*self.kernels);
@@ -546,7 +544,7 @@ impl Executor {
         Ok(outputs)
     }
 
-    /// Has the device begin with what is queued, before the CPU computes beside it.
+    /// Has the device begin with what is queued, since this thread turns to other work.
     fn flush(&mut self) {
         if let Some(routing) = self.kernels.routing() {
             routing.flush();

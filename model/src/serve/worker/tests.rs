@@ -509,6 +509,8 @@ fn a_call_takes_experts_from_both_memories() {
 struct Switches {
     panics: AtomicBool,
     lost: AtomicBool,
+    /// What the next operation raises.
+    fault: Mutex<Option<DeviceFault>>,
     /// Rows whose logits were computed.
     logit_rows: AtomicUsize,
 }
@@ -527,6 +529,10 @@ impl Faulty {
     }
 
     fn check(&self) {
+        let fault = self.switches.fault.lock().unwrap().take();
+        if let Some(fault) = fault {
+            fault.raise();
+        }
         assert!(!self.switches.lost.load(Ordering::Relaxed), "device lost");
         assert!(!self.switches.panics.swap(false, Ordering::Relaxed), "out of device memory");
     }
@@ -701,6 +707,21 @@ fn a_panic_while_experts_change_places_ends_the_thread_by_name() {
     while bench.worker.guarded(None, &mut bench.queue, &|| bench.now).is_some_and(|turn| turn == Turn::Again) {}
     let fault = bench.engine.fault().expect("the accounts may be torn");
     assert!(fault.contains("loaded or moved") && fault.contains("out of device memory"), "{fault}");
+}
+
+#[test]
+fn a_fault_of_the_device_reaches_the_request_as_it_is() {
+    let (mut bench, switches) = Faulty::bench();
+    let expected = bench.alone(&tokens(9, 4)).0;
+    for fault in [DeviceFault::Full { bytes: 1 << 30 }, DeviceFault::Failed("a launch failed".into())] {
+        let mut request = bench.ask(bench.open(40), &tokens(30, 1));
+        bench.round();
+        *switches.fault.lock().unwrap() = Some(fault.clone());
+        bench.rest();
+        let error = poll(&mut request).expect("answered").1.unwrap_err();
+        assert!(matches!(&error, EngineError::Fault(found) if *found == fault), "{error}");
+        assert!(bench.alone(&tokens(9, 4)).0 == expected);
+    }
 }
 
 #[test]
