@@ -1,16 +1,17 @@
 //! The device's memory for weights.
 //!
 //! Owns [`Arena`]: a few large slabs that hold every matrix, so that one launch reads the experts of a layer from
-//! a few bindings, and [`SlabRange`], the words of one of them, given back when it is dropped. The arena grows by an eighth of
+//! a few bindings, and [`SlabRange`], the words of one of them, given back when it is dropped. The arena grows by half of
 //! what it has, within bounds, or by what is reserved, and never shrinks: what one expert leaves the next one takes. What is written goes through a
 //! buffer of bounded size, so loading takes no second copy of a large matrix.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cubecl::{CubeDim, Runtime};
+use cubecl::Runtime;
 
 use crate::{
     device::memory,
+    launch::launch,
     queue::{Queue, Words, cubes},
     ranges::{ALIGNED, Range, Ranges},
 };
@@ -95,7 +96,7 @@ impl Arena {
     /// The first `bytes` of a place, a whole number of words, as they were put there.
     pub(crate) fn get<R: Runtime>(&self, queue: &Queue<R>, place: &SlabRange, bytes: usize) -> Vec<u8> {
         let words = self.slabs[place.slab()].part(place.at() as usize, bytes / 4);
-        bytemuck::cast_slice(&queue.read(vec![words])()[0]).to_vec()
+        bytemuck::cast_slice(&queue.read(vec![words])()[0][..]).to_vec()
     }
 
     /// What a matrix of `bytes` takes of the slabs, with its part of what is left at the end of one where several such lie.
@@ -143,7 +144,7 @@ impl Arena {
         let needed = 4 * u64::from(words);
         let wanted = match self.bounded {
             true => needed.next_multiple_of(SLAB_STEP).min(most),
-            false => needed.max(held / 8).next_multiple_of(SLAB_LEAST).min(most),
+            false => needed.max(held / 2).next_multiple_of(SLAB_LEAST).min(most),
         };
         let words = (wanted / 4) as u32;
         self.slabs.push(queue.reserve(words as usize));
@@ -158,14 +159,12 @@ impl Arena {
         let from = queue.upload(bytes);
         // SAFETY: the piece lies inside the place, and the place inside the slab.
         unsafe {
-            memory::copy::launch_unchecked::<R>(
-                queue.launch(),
+            launch!(
+                memory::copy::Copy,
+                queue,
                 cubes(words.div_ceil(memory::THREADS)),
-                CubeDim::new_1d(memory::THREADS as u32),
-                from.arg(),
-                self.slab(slab).arg(),
-                at,
-                words as u32,
+                memory::THREADS,
+                [from.arg(), self.slab(slab).arg(), at, words as u32]
             );
         }
         self.ahead += bytes.len();

@@ -10,7 +10,7 @@ use coel_kernels::{
     angles::Rotary,
     kv::{CacheShape, KvPrecision, Span},
 };
-use cubecl::{CubeCount, CubeDim, Runtime};
+use cubecl::{CubeCount, Runtime};
 
 use crate::{
     device::{
@@ -18,6 +18,7 @@ use crate::{
         attention::{self, PagesLaunch},
         quantize,
     },
+    launch::launch,
     matrix::GpuVector,
     queue::{Memo, Queue, Words, cubes},
 };
@@ -122,24 +123,25 @@ impl GpuCache {
         let (queries, [keys, values]) = (queue.empty(q.len()), &self.layers[layer]);
         // SAFETY: pages of spans are pages of this cache, which the caller has checked.
         unsafe {
-            append::append::launch_unchecked::<R>(
-                queue.launch(),
+            launch!(
+                append::append::Append,
+                queue,
                 CubeCount::Static(heads as u32, n as u32, 1),
-                CubeDim::new_1d(append::THREADS as u32),
-                projected(&q, 0, heads),
-                projected(&k, 1, kv_heads),
-                v.arg(),
-                angles[0].arg(),
-                angles[1].arg(),
-                self.pages(&self.spans(queue, spans)[0]),
-                queries.arg(),
-                keys.arg(),
-                values.arg(),
-                eps,
-                clip.unwrap_or(-1.0),
-                norms.is_some(),
-                Self::kind(self.shape),
-                head_dim,
+                append::THREADS,
+                [
+                    projected(&q, 0, heads),
+                    projected(&k, 1, kv_heads),
+                    v.arg(),
+                    angles[0].arg(),
+                    angles[1].arg(),
+                    self.pages(&self.spans(queue, spans)[0]),
+                    queries.arg(),
+                    keys.arg(),
+                    values.arg(),
+                    eps,
+                    clip.unwrap_or(-1.0)
+                ],
+                [norms.is_some(), Self::kind(self.shape), head_dim]
             );
         }
         queries
@@ -167,38 +169,43 @@ impl GpuCache {
             let rows = (tiles[end] - tiles[first]) as usize;
             // SAFETY: pages of spans are pages of this cache, which the caller has checked; `parts` holds these rows.
             unsafe {
-                attention::run::launch_unchecked::<R>(
-                    queue.launch(),
+                launch!(
+                    attention::run::Run,
+                    queue,
                     CubeCount::Static(runs.len() as u32, heads as u32, (end - first) as u32),
-                    CubeDim::new_1d(attention::RUN as u32),
-                    q.arg(),
-                    keys.arg(),
-                    values.arg(),
-                    self.pages(table),
-                    tiles_there.arg(),
-                    parts.arg(),
-                    first as u32,
-                    window,
-                    runs.start as u32,
-                    1.0 / (head_dim as f32).sqrt(),
-                    Self::kind(self.shape),
-                    head_dim,
+                    attention::RUN,
+                    [
+                        q.arg(),
+                        keys.arg(),
+                        values.arg(),
+                        self.pages(table),
+                        tiles_there.arg(),
+                        parts.arg(),
+                        first as u32,
+                        window,
+                        runs.start as u32,
+                        1.0 / (head_dim as f32).sqrt()
+                    ],
+                    [Self::kind(self.shape), head_dim]
                 );
-                attention::combine::launch_unchecked::<R>(
-                    queue.launch(),
+                launch!(
+                    attention::combine::Combine,
+                    queue,
                     cubes((rows * heads * head_dim).div_ceil(quantize::THREADS)),
-                    CubeDim::new_1d(quantize::THREADS as u32),
-                    parts.arg(),
-                    table.arg(),
-                    out.arg(),
-                    *int8_at,
-                    tiles[first],
-                    tiles[end],
-                    heads as u32,
-                    runs.len() as u32,
-                    window,
-                    runs.start as u32,
-                    head_dim,
+                    quantize::THREADS,
+                    [
+                        parts.arg(),
+                        table.arg(),
+                        out.arg(),
+                        *int8_at,
+                        tiles[first],
+                        tiles[end],
+                        heads as u32,
+                        runs.len() as u32,
+                        window,
+                        runs.start as u32
+                    ],
+                    [head_dim]
                 );
             }
             first = end;

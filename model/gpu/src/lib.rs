@@ -7,7 +7,7 @@
 //! | `device` | the kernels themselves, in CubeCL |
 //! | `arena`, `ranges`, `matrix`, `kv_cache` | device memory: slabs, the ranges in them, matrices, keys and values |
 //! | `tables` | where matrices lie and which rows pass them, as kernels read it |
-//! | `queue` | uploads, launches and reads; how they fail |
+//! | `queue`, `launch` | uploads, launches and reads; how they fail |
 //!
 //! The invariant is every kernel class's: a row's bits are the same alone and in any batch. Nothing here knows sessions, or
 //! where else an expert is.
@@ -18,6 +18,7 @@ pub mod cuda;
 mod device;
 pub mod kernels;
 mod kv_cache;
+mod launch;
 pub mod matrix;
 mod queue;
 mod ranges;

@@ -4,11 +4,12 @@
 //! read once any work before them has failed; the read raises a [`DeviceFault`]. It does not know what the words mean.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     collections::HashMap,
     fmt::Display,
     future::poll_fn,
     mem,
+    ops::Deref,
     panic::{self, AssertUnwindSafe},
     pin::pin,
     sync::{
@@ -23,7 +24,7 @@ use std::{
 use bytemuck::NoUninit;
 use coel_kernels::{
     fault::DeviceFault,
-    routing::{PendingRead, QueueCounts},
+    routing::{PendingRead, QueueCounts, Values},
 };
 use cubecl::{
     CubeCount, Runtime, bytes::Bytes, client::ComputeClient, prelude::ArrayArg, server::Handle, stream_id::StreamId,
@@ -65,6 +66,7 @@ pub(crate) type Lost = Arc<OnceLock<String>>;
 pub(crate) struct Queue<R: Runtime> {
     client: ComputeClient<R>,
     lost: Lost,
+    scratch: RefCell<Scratch>,
     counts: Cell<QueueCounts>,
     /// Launches and uploads at the last flush.
     flushed: Cell<u64>,
@@ -73,7 +75,7 @@ pub(crate) struct Queue<R: Runtime> {
 impl<R: Runtime> Queue<R> {
     pub(crate) fn new(client: ComputeClient<R>, lost: Lost) -> Self {
         checked(|| client.exclusive(watch_this_thread));
-        Self { client, lost, counts: Cell::default(), flushed: Cell::default() }
+        Self { client, lost, scratch: RefCell::default(), counts: Cell::default(), flushed: Cell::default() }
     }
 
     /// For its properties, and for tensors.
@@ -99,7 +101,7 @@ impl<R: Runtime> Queue<R> {
     /// Words for a kernel to write.
     pub(crate) fn empty(&self, words: usize) -> Words {
         assert!(u32::try_from(words).is_ok(), "kernels count words in 32 bits");
-        Words(self.client.empty(4 * words.max(1)))
+        self.scratch.borrow_mut().get(words, || Words(self.client.empty(4 * words.max(1))))
     }
 
     /// Words that stay for long, outside of CubeCL's pools. Raises [`DeviceFault::Full`].
@@ -150,9 +152,7 @@ impl<R: Runtime> Queue<R> {
         });
         checked(|| Ok::<_, String>(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()));
         let lost = self.lost.clone();
-        Box::new(move || {
-            checked(|| block_on(read, &lost)).iter().map(|bytes| bytemuck::pod_collect_to_vec(bytes)).collect()
-        })
+        Box::new(move || checked(|| block_on(read, &lost)).into_iter().map(values).collect())
     }
 
     /// Has the device begin with what is queued, and raises the fault of what could not be.
@@ -168,6 +168,51 @@ impl<R: Runtime> Queue<R> {
     pub(crate) fn wait(&self) {
         self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
         checked(|| block_on(self.client.sync(), &self.lost));
+    }
+}
+
+/// What was read, without a copy.
+fn values(bytes: Bytes) -> Values {
+    struct Read(Bytes);
+    impl Deref for Read {
+        type Target = [f32];
+
+        fn deref(&self) -> &[f32] {
+            bytemuck::cast_slice(&self.0)
+        }
+    }
+    Box::new(Read(bytes))
+}
+
+/// Small buffers, by their words. To ask CubeCL for one costs as much as a launch, and every layer needs the same ones.
+#[derive(Default)]
+struct Scratch {
+    buffers: HashMap<usize, Vec<Words>>,
+    words: usize,
+    /// A fault may have struck an allocation, so buffers are given up when there were more than these.
+    faults: u64,
+}
+
+impl Scratch {
+    /// Most words of one buffer, and of all.
+    const WORDS_MAX: usize = 1 << 17;
+    const TOTAL_MAX: usize = 1 << 21;
+
+    /// A buffer that nobody holds. Queued launches may still use it: they run before any later one.
+    fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
+        let faults = FAULTS.load(Ordering::Relaxed);
+        if self.faults != faults || self.words > Self::TOTAL_MAX {
+            *self = Self { faults, ..Self::default() };
+        }
+        if let Some(free) = self.buffers.get(&words).into_iter().flatten().find(|buffer| buffer.0.can_mut()) {
+            return free.clone();
+        }
+        let buffer = allocate();
+        if words <= Self::WORDS_MAX {
+            self.words += words;
+            self.buffers.entry(words).or_default().push(buffer.clone());
+        }
+        buffer
     }
 }
 
@@ -247,7 +292,7 @@ fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, Stri
     FAULTS.fetch_add(1, Ordering::Relaxed);
     tracing::debug!(why, "work on the GPU failed");
     // Drivers add backtraces and whole sources.
-    Err(why.split_whitespace().take(40).collect::<Vec<_>>().join(" "))
+    Err(why.split_whitespace().take_while(|word| !word.starts_with("Backtrace")).take(40).collect::<Vec<_>>().join(" "))
 }
 
 fn checked<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> T {

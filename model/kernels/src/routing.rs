@@ -4,7 +4,10 @@
 //! them up by itself. The host reads the routes when it needs them. The invariant: a layer's output has the same bits
 //! whichever of its experts the device computed in this way, and whichever came as sums from elsewhere.
 
-use std::{any::Any, ops::Sub};
+use std::{
+    any::Any,
+    ops::{Deref, Sub},
+};
 
 use crate::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector};
 
@@ -46,8 +49,11 @@ impl Routes {
 /// The outputs of routed experts, on the device.
 pub struct RoutedOutputs(pub Box<dyn Any + Send>);
 
+/// The values of rows, where the device has put them.
+pub type Values = Box<dyn Deref<Target = [f32]>>;
+
 /// Waits for rows that are being read, and gives their values.
-pub type PendingRead = Box<dyn FnOnce() -> Vec<Vec<f32>>>;
+pub type PendingRead = Box<dyn FnOnce() -> Vec<Values>>;
 
 /// What the host has asked of a device so far. Decoding one sequence is bound by these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -268,10 +268,7 @@ impl ForwardContext<'_> {
         let normed = (!ranges.is_empty()).then(|| self.kernels.select(&batch.normed, &ranges));
         let logits = normed.map(|normed| self.kernels.linear(&normed, &self.trunk.head, None));
         let values = self.read_logits(batch, logits);
-        if wanted.len() == 1 {
-            return vec![values];
-        }
-        let mut values = values.as_slice();
+        let mut values = values.as_ref().map_or(&[][..], |values| values);
         let split = wanted.iter().map(|(_, count)| {
             let (mine, rest) = values.split_at(count * config.vocab_size);
             values = rest;

@@ -6,7 +6,7 @@
 
 use coel_kernels::{
     DeviceExpert, DeviceRows,
-    routing::{Routes, Routing},
+    routing::{Routes, Routing, Values},
 };
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
 };
 
 /// Waits for a read, and gives the values that were asked for.
-type Read = Box<dyn FnOnce(&mut Batch) -> Vec<Vec<f32>>>;
+type Read = Box<dyn FnOnce(&mut Batch) -> Vec<Values>>;
 
 /// Routes and steps of the rows, from the `words` that were read.
 fn decode(routes: &Routes, words: &[f32]) -> (Vec<Vec<Route>>, Vec<SumStep>) {
@@ -71,15 +71,15 @@ impl ForwardContext<'_> {
         self.routing().flush();
         let mut values = read(batch).into_iter();
         (batch.routes, batch.steps) = decode(&routes, &values.next().expect("routes were read"));
-        batch.normed_values = values.next();
+        batch.normed_values = values.next().map(|values| values.to_vec());
         launched
     }
 
     /// The values of the batch's `logits`, if it has any, and the routes of the layers that it has passed.
-    pub(super) fn read_logits(&mut self, batch: &mut Batch, logits: Option<DeviceRows>) -> Vec<f32> {
+    pub(super) fn read_logits(&mut self, batch: &mut Batch, logits: Option<DeviceRows>) -> Option<Values> {
         match self.kernels.routing() {
-            Some(_) => self.begin_read(batch, &logits)(batch).pop().unwrap_or_default(),
-            None => logits.map(|logits| self.kernels.download(logits)).unwrap_or_default(),
+            Some(_) => self.begin_read(batch, &logits)(batch).pop(),
+            None => logits.map(|logits| Box::new(self.kernels.download(logits)) as Values),
         }
     }
 

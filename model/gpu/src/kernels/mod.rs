@@ -19,7 +19,7 @@ use coel_kernels::{
 };
 use coel_weights::slices::{GROUP, Weight};
 use cubecl::{
-    CubeCount, CubeDim,
+    CubeCount,
     cuda::{CudaDevice, CudaRuntime},
     wgpu::WgpuRuntime,
 };
@@ -35,6 +35,7 @@ use crate::{
         quantize::GROUP_WORDS,
     },
     kv_cache::GpuCache,
+    launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
     queue::{Lost, Memo, Queue, Words, cubes},
     tables::Table,
@@ -175,7 +176,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn download(&self, rows: Rows<R>) -> Vec<f32> {
-        self.queue.read(vec![floats(&rows)])().remove(0)
+        self.queue.read(vec![floats(&rows)])()[0].to_vec()
     }
 
     fn select(&self, rows: &Rows<R>, ranges: &[(usize, usize)]) -> Rows<R> {
@@ -187,17 +188,15 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         }
         assert!(selected.iter().all(|row| (*row as usize) < n));
         let out = self.queue.empty(selected.len() * width);
+        let selection = self.queue.upload(&selected);
         // SAFETY: every row selected is one of `rows`.
         unsafe {
-            memory::select::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                memory::select::Select,
+                self.queue,
                 cubes(out.len().div_ceil(memory::THREADS)),
-                CubeDim::new_1d(memory::THREADS as u32),
-                words(rows).arg(),
-                self.queue.upload(&selected).arg(),
-                out.arg(),
-                out.len() as u32,
-                width as u32,
+                memory::THREADS,
+                [words(rows).arg(), selection.arg(), out.arg(), out.len() as u32, width as u32]
             );
         }
         self.rows(out, [selected.len(), width])
@@ -210,10 +209,10 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
 
     fn rms_norm(&mut self, x: &Rows<R>, weight: &GpuVector, eps: f32) -> Rows<R> {
         let (norm, out) = self.norm(x.dims(), weight, eps);
-        let (count, dim) = (CubeCount::new_1d(x.dims()[0] as u32), CubeDim::new_1d(norm::THREADS as u32));
+        let count = CubeCount::new_1d(x.dims()[0] as u32);
         // SAFETY: rows are of the weight's width.
         unsafe {
-            norm::rms_norm::launch_unchecked::<R>(self.queue.launch(), count, dim, words(x).arg(), norm, out.arg())
+            launch!(norm::rms_norm::RmsNorm, self.queue, count, norm::THREADS, [words(x).arg(), norm, out.arg()])
         };
         self.rows(out, x.dims())
     }
@@ -224,15 +223,12 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         let (sum, (norm, out)) = (self.queue.empty(n * width), self.norm(a.dims(), weight, eps));
         // SAFETY: all rows are of the weight's width.
         unsafe {
-            norm::add_norm::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                norm::add_norm::AddNorm,
+                self.queue,
                 CubeCount::new_1d(n as u32),
-                CubeDim::new_1d(norm::THREADS as u32),
-                words(a).arg(),
-                words(&b).arg(),
-                norm,
-                sum.arg(),
-                out.arg(),
+                norm::THREADS,
+                [words(a).arg(), words(&b).arg(), norm, sum.arg(), out.arg()]
             );
         }
         [sum, out].map(|words| self.rows(words, [n, width]))

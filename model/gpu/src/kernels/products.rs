@@ -5,7 +5,7 @@
 
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{ExpertWork, Gated};
-use cubecl::{CubeCount, CubeDim};
+use cubecl::CubeCount;
 
 use super::{GpuKernels, Rows, TensorCores, words};
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
         product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
         quantize, sliced,
     },
+    launch::launch,
     matrix::{Form, GpuMatrix, GpuVector},
     queue::{Words, cubes},
     tables::{self, Entry, Launch, Table},
@@ -130,13 +131,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.multiply(gate_up, Stage::GateUp(plan), &self.input(x, gate_up), &gates_ups);
         // SAFETY: both buffers were made for so many values.
         unsafe {
-            quantize::activate::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                quantize::activate::Activate,
+                self.queue,
                 cubes(values.div_ceil(quantize::THREADS)),
-                CubeDim::new_1d(quantize::THREADS as u32),
-                gates_ups.arg(),
-                hidden.0.arg(),
-                values as u32,
+                quantize::THREADS,
+                [gates_ups.arg(), hidden.0.arg(), values as u32]
             );
         }
         let outputs = self.queue.empty(plan.pairs.words.len() / 2 * x.dims()[1]);
@@ -153,13 +153,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let (out, int8_at) = self.operand(x.dims());
         // SAFETY: rows of a sliced matrix are whole groups, so `out` has room for both forms.
         unsafe {
-            quantize::quantize::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                quantize::quantize::Quantize,
+                self.queue,
                 cubes(values.div_ceil(quantize::THREADS)),
-                CubeDim::new_1d(quantize::THREADS as u32),
-                buffer.arg(),
-                out.arg(),
-                values as u32,
+                quantize::THREADS,
+                [buffer.arg(), out.arg(), values as u32]
             );
         }
         (out, int8_at)
@@ -189,26 +188,44 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 unit_rows as u32,
                 stride as u32,
             );
-            let grid = |blocks: usize, tile: usize, threads: usize| {
+            let grid = |blocks: usize, tile: usize| {
                 let [x, y] = [outputs.div_ceil(blocks * BLOCK), rows.div_ceil(tile)];
-                (CubeCount::Static(x as u32, y as u32, table.parts as u32), CubeDim::new_1d(threads as u32))
+                CubeCount::Static(x as u32, y as u32, table.parts as u32)
             };
-            let (client, out, tile) = (self.queue.launch(), out.arg(), unit_rows.min(TILE_ROWS));
+            let (out, tile) = (out.arg(), unit_rows.min(TILE_ROWS));
             // SAFETY: the table was made of matrices that are in their slabs, and whose shapes fit `x` and `out`.
             unsafe {
                 match *form {
                     Form::Exact(kind) => {
-                        let (count, dim) = grid(1, tile, exact::THREADS);
-                        exact::exact::launch_unchecked::<R>(client, count, dim, product, out, kind, tile);
+                        launch!(
+                            exact::exact::Exact,
+                            self.queue,
+                            grid(1, tile),
+                            exact::THREADS,
+                            [product, out],
+                            [kind, tile]
+                        );
                     }
                     Form::Sliced { refined } if unit_rows == mma::ROWS => {
-                        let (count, dim) = grid(mma::BLOCKS, mma::ROWS, mma::THREADS);
                         let emulated = self.tensor_cores == TensorCores::Emulated;
-                        mma::mma::launch_unchecked::<R>(client, count, dim, product, out, refined, emulated);
+                        launch!(
+                            mma::mma::Mma,
+                            self.queue,
+                            grid(mma::BLOCKS, mma::ROWS),
+                            mma::THREADS,
+                            [product, out],
+                            [refined, emulated]
+                        );
                     }
                     Form::Sliced { refined } => {
-                        let (count, dim) = grid(1, tile, sliced::threads(tile));
-                        sliced::sliced::launch_unchecked::<R>(client, count, dim, product, out, refined, tile);
+                        launch!(
+                            sliced::sliced::Sliced,
+                            self.queue,
+                            grid(1, tile),
+                            sliced::threads(tile),
+                            [product, out],
+                            [refined, tile]
+                        );
                     }
                 }
             }

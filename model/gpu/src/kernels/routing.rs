@@ -5,7 +5,7 @@ use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceVector,
     routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing},
 };
-use cubecl::{CubeCount, CubeDim};
+use cubecl::CubeCount;
 
 use super::{
     GpuKernels, floats,
@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     device::{mix, norm, product::ENTRY, route},
+    launch::launch,
     queue::Words,
     tables,
 };
@@ -54,16 +55,13 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let plan = self.queue.empty(units * tables::unit_words(unit_rows));
         // SAFETY: routes name experts below `experts`, and their pairs fill no more units than these.
         unsafe {
-            route::plan::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                route::plan::Plan,
+                self.queue,
                 CubeCount::new_1d(experts as u32),
-                CubeDim::new_1d(route::PLAN_THREADS as u32),
-                chosen.arg(),
-                plan.arg(),
-                count as u32,
-                units as u32,
-                unit_rows,
-                experts,
+                route::PLAN_THREADS,
+                [chosen.arg(), plan.arg(), count as u32, units as u32],
+                [unit_rows, experts]
             );
         }
         Plan { words: plan, units, unit_rows, pairs }
@@ -84,19 +82,20 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let routes = self.queue.empty(n * width);
         // SAFETY: there are logits for each row. Without a shared expert they stand in for its gate, which nothing uses.
         unsafe {
-            route::route::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                route::route::Route,
+                self.queue,
                 CubeCount::new_1d(n as u32),
-                CubeDim::new_1d(route::THREADS as u32),
-                logits[0].arg(),
-                logits[logits.len() - 1].arg(),
-                words(residual.as_tensor::<Self>()).arg(),
-                routes.arg(),
-                d as u32,
-                finer_bits,
-                experts,
-                top_k,
-                norm_topk_prob,
+                route::THREADS,
+                [
+                    logits[0].arg(),
+                    logits[logits.len() - 1].arg(),
+                    words(residual.as_tensor::<Self>()).arg(),
+                    routes.arg(),
+                    d as u32,
+                    finer_bits
+                ],
+                [experts, top_k, norm_topk_prob]
             );
         }
         Some(Routes { words: DeviceRows::of::<Self>(self.rows(routes, [n, width])), top_k })
@@ -146,21 +145,24 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let (sum, (norm, out)) = (self.queue.empty(n * d), self.norm([n, d], norm.get::<Self>(), eps));
         // SAFETY: routes, outputs and sums are those of these rows.
         unsafe {
-            mix::mix::launch_unchecked::<R>(
-                self.queue.launch(),
+            launch!(
+                mix::mix::Mix,
+                self.queue,
                 CubeCount::new_1d(n as u32),
-                CubeDim::new_1d(norm::THREADS as u32),
-                words(residual.as_tensor::<Self>()).arg(),
-                words(routes.words.as_tensor::<Self>()).arg(),
-                values.arg(),
-                table.arg(),
-                others.as_ref().unwrap_or(table).arg(),
-                norm,
-                sum.arg(),
-                out.arg(),
-                *expert_words as u32,
-                u32::from(others.is_some()),
-                routes.top_k,
+                norm::THREADS,
+                [
+                    words(residual.as_tensor::<Self>()).arg(),
+                    words(routes.words.as_tensor::<Self>()).arg(),
+                    values.arg(),
+                    table.arg(),
+                    others.as_ref().unwrap_or(table).arg(),
+                    norm,
+                    sum.arg(),
+                    out.arg(),
+                    *expert_words as u32,
+                    u32::from(others.is_some())
+                ],
+                [routes.top_k]
             );
         }
         [sum, out].map(|words| DeviceRows::of::<Self>(self.rows(words, [n, d])))

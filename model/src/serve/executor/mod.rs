@@ -124,7 +124,12 @@ impl Executor {
         let computed =
             catch_unwind(AssertUnwindSafe(|| compute(self))).unwrap_or_else(|cause| match cause.downcast_ref() {
                 Some(full @ DeviceFault::Full { .. }) => Err(full.clone().into()),
-                _ => resume_unwind(cause),
+                Some(failed) => {
+                    // Unwinding drops the reply of a job, and its asker then looks for the reason.
+                    self.state.set_panicked(&failed.to_string());
+                    resume_unwind(cause)
+                }
+                None => resume_unwind(cause),
             });
         self.computing = false;
         self.files.intact()?;

@@ -1,0 +1,66 @@
+//! Launches that cost the host little.
+//!
+//! The launch function that CubeCL generates for a kernel first copies all properties of the device, trees of supported types
+//! among them, though no argument of ours needs them. [`launch!`] does the rest of what that function does.
+
+use cubecl::prelude::*;
+
+use crate::device::{
+    append::{Projected, ProjectedLaunch},
+    attention::{Pages, PagesLaunch},
+    norm::{Norm, NormLaunch},
+    product::{Product, ProductLaunch},
+};
+
+/// What is passed to a kernel at run time.
+pub(crate) trait Argument<R: Runtime>: Sized {
+    /// As the kernel declares it. Arrays of 32-bit values are all passed alike.
+    type Declared: LaunchArg<RuntimeArg<R> = Self>;
+
+    fn pass(self, launcher: &mut KernelLauncher<R>) -> <Self::Declared as LaunchArg>::CompilationArg {
+        Self::Declared::register(self, launcher)
+    }
+}
+
+macro_rules! arguments {
+    ($($passed:ty => $declared:ty,)*) => {
+        $(impl<R: Runtime> Argument<R> for $passed {
+            type Declared = $declared;
+        })*
+    };
+}
+
+arguments! {
+    u32 => u32,
+    i32 => i32,
+    f32 => f32,
+    ArrayArg<R> => Array<u32>,
+    NormLaunch<R> => Norm,
+    PagesLaunch<R> => Pages,
+    ProductLaunch<R> => Product,
+    ProjectedLaunch<R> => Projected,
+}
+
+/// `launch!(module::kernel::Kernel, queue, cubes, threads, [arguments], [constants])` on the runtime `R`. Unsafe: bounds are not checked.
+macro_rules! launch {
+    ($module:ident::$function:ident::$kernel:ident, $queue:expr, $cubes:expr, $threads:expr,
+     [$($argument:expr),* $(,)?] $(, [$($constant:expr),* $(,)?])? $(,)?) => {{
+        let (client, dim) = ($queue.launch(), cubecl::CubeDim::new_1d($threads as u32));
+        if false {
+            // Has the compiler check the arguments against the kernel's.
+            $module::$function::launch_unchecked::<R>(client, $cubes, dim, $($argument,)* $($($constant),*)?);
+        } else {
+            let settings = cubecl::KernelSettings::default().cube_dim(dim);
+            let mut launcher = cubecl::prelude::KernelLauncher::<R>::new(settings.clone());
+            let kernel = $module::$function::$kernel::<R>::new(
+                settings,
+                client.clone(),
+                $($crate::launch::Argument::<R>::pass($argument, &mut launcher),)*
+                $($($constant),*)?
+            );
+            launcher.launch_unchecked($cubes, kernel, client);
+        }
+    }};
+}
+
+pub(crate) use launch;
