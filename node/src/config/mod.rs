@@ -123,7 +123,7 @@ pub struct NodeArgs {
     /// How exactly values travel to other nodes and back: `exact`, `bf16`, `int8` down to `int4`, a preset, or `auto` [default: exact].
     ///
     /// Fewer bytes give other answers. The preset `high` (int8) moves the bundled model's predictions by a KL divergence below 1e-4 nats,
-    /// `balanced` (int6) below 1e-3; `coel eval --wire` measures another model. `auto` rounds only where a link is slow, within 1e-3 nats or a
+    /// `balanced` (int6) below 1e-3; `coel eval --wire` measures another model. `auto` rounds only where a link is slow, within 1e-3 nats on that model or a
     /// limit such as `auto:1e-4` or `auto:int8`. With `auto` and `bf16`, the same request may get different answers.
     #[serde(alias = "wire")]
     #[arg(long, env = "COEL_QUALITY", value_name = "QUALITY", visible_alias = "wire")]

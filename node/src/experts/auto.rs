@@ -17,6 +17,9 @@ const SLOWER: f64 = 1.1;
 /// Seconds that rounding and Rice codes add to a value and its sum, at both ends together (`coel-testnet bench calls`).
 const ROUNDING_S: f64 = 2e-9;
 
+/// From so many bytes a second on, time that grows with the bytes is that of copying and encrypting them: loopback looks no faster.
+const FAST_BYTES_S: f64 = 150e6;
+
 /// An exponentially weighted least-squares line.
 #[derive(Debug, Clone, Copy, Default)]
 struct Regression {
@@ -87,6 +90,9 @@ impl CallTimes {
 
     /// The finest precision, down to `coarsest`, at which the call is about as fast as at any of them.
     pub fn choose(&self, coarsest: WirePrecision, call: CallSize) -> WirePrecision {
+        if self.link.slope() < 1.0 / FAST_BYTES_S {
+            return WirePrecision::Exact;
+        }
         let seconds = |precision: WirePrecision| {
             let values = call.values as f64;
             let rounding = if matches!(precision, WirePrecision::Bits(_)) { values * ROUNDING_S } else { 0.0 };
@@ -132,6 +138,12 @@ mod tests {
         assert!(count(&slow, high) > 1950, "{}", count(&slow, high));
         assert!(slow.iter().all(|chosen| !matches!(chosen, WirePrecision::Bits(..8))));
         assert_eq!(count(&answer(&mut times, high, 5e9, 1e-4)[24..], WirePrecision::Exact), 2000);
+    }
+
+    #[test]
+    fn a_link_as_fast_as_loopback_is_not_rounded() {
+        let chosen = answer(&mut CallTimes::default(), WirePrecision::BALANCED, 3e8, 1e-4);
+        assert_eq!(count(&chosen, WirePrecision::Exact), 2024);
     }
 
     #[test]
