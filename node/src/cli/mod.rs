@@ -408,6 +408,12 @@ mod tests {
     }
 
     #[test]
+    fn a_bench_is_of_a_model_or_of_the_kernels() {
+        let parses = |flags: &str| Cli::try_parse_from(format!("coel bench {flags}").split_whitespace()).is_ok();
+        assert_eq!(["--kernels", "--model x", "", "--kernels --model x"].map(parses), [true, true, false, false]);
+    }
+
+    #[test]
     fn times_are_read_with_their_unit() {
         for (text, seconds) in [("90", 90), ("90s", 90), ("30m", 1800), ("24h", 86400), ("7d", 604_800)] {
             assert_eq!(duration(text), Ok(Duration::from_secs(seconds)));

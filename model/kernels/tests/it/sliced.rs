@@ -216,3 +216,15 @@ proptest! {
         }
     }
 }
+
+/// The other tests compare with portable code for the same processor. This hash was taken on x86, and holds ARM to it.
+#[test]
+fn every_architecture_has_the_same_bits() {
+    let mut rng = rng(21);
+    let (plans, x) = (mixed(96, 160, &mut rng), rows(9, 96, &mut rng));
+    let work: Vec<_> = (0..plans.len()).map(|expert| (expert, (0..9).collect())).collect();
+    let outputs = experts(&mut CpuKernels::default(), &x, &plans, &work).concat();
+    let hash =
+        bits(&outputs).into_iter().fold(0u64, |hash, bits| (hash ^ u64::from(bits)).wrapping_mul(0x100_0000_01B3));
+    assert_eq!(hash, 3892992069843850595);
+}
