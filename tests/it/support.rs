@@ -107,7 +107,7 @@ impl Ended {
     /// Asserts success, and returns the output.
     #[track_caller]
     pub fn printed(&self) -> &str {
-        assert_eq!(self.code, Some(0), "{self:#?}");
+        assert_eq!(self.code, Some(0), "\n{}\n{}", self.stdout, self.stderr);
         self.stdout.trim()
     }
 }

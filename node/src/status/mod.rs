@@ -95,7 +95,7 @@ pub struct NodeStatus {
     pub liveness: String,
     /// On its way out.
     pub leaving: bool,
-    /// Has a vote in the log.
+    /// Has a vote in the log, as of the last completed change of voters.
     pub voter: bool,
     /// The addresses at which it may be found, the most recently proven first.
     #[serde(default)]

@@ -25,6 +25,8 @@ pub(super) struct Sources {
     pub timing: Timing,
     /// Those whose votes count at the start.
     pub voters: BTreeSet<NodeId>,
+    /// Those of the last completed change, at the start.
+    pub settled_voters: BTreeSet<NodeId>,
     /// Where the state is published.
     pub state: Published,
 }
@@ -33,15 +35,18 @@ pub(super) struct Sources {
 pub(super) struct Followed {
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
+    pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
     /// Why the log has failed, if it has.
     pub fault: watch::Receiver<Option<String>>,
 }
 
 /// Tells it until the log stops.
 pub(super) fn follow(sources: Sources) -> Followed {
-    let Sources { mut metrics, mut full, mut standing, timing, voters, state } = sources;
+    let Sources { mut metrics, mut full, mut standing, timing, voters, settled_voters, state } = sources;
     let (leader, voters, fault) = (watch::Sender::new(None), watch::Sender::new(voters), watch::Sender::new(None));
-    let followed = Followed { leader: leader.subscribe(), voters: voters.subscribe(), fault: fault.subscribe() };
+    let (settled, settled_voters) = watch::channel(settled_voters);
+    let followed =
+        Followed { leader: leader.subscribe(), voters: voters.subscribe(), settled_voters, fault: fault.subscribe() };
     runtime::spawn(async move {
         loop {
             let seen = metrics.borrow_and_update().clone();
@@ -49,6 +54,11 @@ pub(super) fn follow(sources: Sources) -> Followed {
                 let now = voters_now(known, &seen);
                 std::mem::replace(known, now.clone()) != now
             });
+            if let [voters] = &seen.membership_config.membership().get_joint_config()[..]
+                && *seen.membership_config.log_id() <= seen.last_applied
+            {
+                settled.send_replace(voters.clone());
+            }
             let is_stuck = full.borrow_and_update().is_some()
                 || (standing.borrow_and_update().is_lost() && votes_alone(seen.id, slice::from_ref(&voters.borrow())));
             let now = known_leader(&seen, timing).filter(|leader| !is_stuck || *leader != seen.id);

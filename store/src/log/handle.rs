@@ -216,14 +216,18 @@ impl Log {
             .map_err(|error| LogError::Fatal(error.to_string()))?;
         let voters = raft.with_raft_state(|state| {
             let memberships = [state.membership_state.committed(), state.membership_state.effective()];
-            memberships.into_iter().flat_map(|membership| membership.voter_ids()).collect()
+            // The first half of a joint configuration is the old one.
+            let settled = memberships[0].membership().get_joint_config().first().cloned().unwrap_or_default();
+            (memberships.into_iter().flat_map(|membership| membership.voter_ids()).collect(), settled)
         });
+        let (voters, settled_voters) = voters.await.map_err(|error| LogError::Fatal(error.to_string()))?;
         let followed = follow(Sources {
             metrics: raft.metrics(),
             full: full.clone(),
             standing: recollection.standing(),
             timing,
-            voters: voters.await.map_err(|error| LogError::Fatal(error.to_string()))?,
+            voters,
+            settled_voters,
             state: Arc::clone(&state),
         });
         let elections = Arc::new(Elections::new(timing));
@@ -236,6 +240,7 @@ impl Log {
             state: state.subscribe(),
             leader: followed.leader,
             voters: followed.voters,
+            settled_voters: followed.settled_voters,
             fault: followed.fault,
             presence: Mutex::default(),
             departure: tokio::sync::Mutex::default(),
@@ -331,6 +336,11 @@ impl Log {
     /// The members whose votes count; those of before and after, while a change of voters is not agreed on.
     pub fn voters(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.0.voters.clone()
+    }
+
+    /// The voters as of the last completed change. Until the next one completes, the mesh needs a majority of these.
+    pub fn settled_voters(&self) -> BTreeSet<NodeId> {
+        self.0.settled_voters.borrow().clone()
     }
 
     /// The groups of voters of which each needs a majority, as this node's log has them: two while they are being changed.

@@ -31,6 +31,7 @@ pub(super) struct LocalMember {
     pub state: watch::Receiver<Arc<State>>,
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
+    pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
     /// Why the log has failed, if it has.
     pub fault: watch::Receiver<Option<String>>,
     /// Who was there when this node last looked at the voters as their leader.

@@ -24,26 +24,45 @@ impl Transport for Nobody {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_counts_until_its_removal_is_agreed_on_after_a_restart_too() {
+fn set(ids: &[u64]) -> BTreeSet<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+/// The voters that count and the settled ones, in a log of these `configurations` that is agreed on up to this index.
+async fn voters(configurations: &[&[&[u64]]], agreed: usize) -> [BTreeSet<NodeId>; 2] {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::open(&dir.path().join("log"), None).unwrap();
     let mut store = SledLog::open(disk.clone()).await.unwrap();
     let identity = Identity { node: NodeId(1), mesh: MeshId([1; 16]) };
     store.begin(identity, &BTreeMap::new()).await.unwrap();
-    let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
     let nodes: BTreeMap<_, _> = (1..=3).map(|id| (NodeId(id), RaftNode { peer: Peer(vec![id as u8]) })).collect();
-    let membership = |index, voters: &[u64]| Entry {
+    let membership = |(index, halves): (u64, &&[&[u64]])| Entry {
         log_id: LogId::new(CommittedLeaderId::new(1, NodeId(2)), index),
-        payload: Payload::Membership(Membership::new(vec![set(voters)], nodes.clone())),
+        payload: Payload::Membership(Membership::new(halves.iter().map(|half| set(half)).collect(), nodes.clone())),
         author: None,
     };
-    let agreed = membership(0, &[1, 2, 3]);
-    store.blocking_append([agreed.clone(), membership(1, &[2])]).await.unwrap();
-    store.save_committed(Some(agreed.log_id)).await.unwrap();
+    let entries: Vec<_> = (0..).zip(configurations).map(membership).collect();
+    store.blocking_append(entries.clone()).await.unwrap();
+    store.save_committed(Some(entries[agreed].log_id)).await.unwrap();
     let log = Log::start(disk, store, identity, false, Arc::new(Nobody), Timing::default()).await.unwrap();
-    assert_eq!(*log.voters().borrow(), set(&[1, 2, 3]));
-    log.shutdown().await;
+    // Once it has stopped, it has published all that it would.
+    log.clone().shutdown().await;
+    log.voters().wait_for(|_| false).await.unwrap_err();
+    [log.voters().borrow().clone(), log.settled_voters()]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_counts_until_its_removal_is_agreed_on_after_a_restart_too() {
+    assert_eq!(voters(&[&[&[1, 2, 3]], &[&[2]]], 0).await, [set(&[1, 2, 3]), set(&[1, 2, 3])]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_voters_are_settled_only_once_the_mesh_can_lose_the_old_one() {
+    let (old, new) = (&[2][..], &[1, 2, 3][..]);
+    let change: [&[_]; 3] = [&[old], &[old, new], &[new]];
+    for (last, agreed, settled) in [(1, 0, old), (1, 1, old), (2, 1, old), (2, 2, new)] {
+        assert_eq!(voters(&change[..=last], agreed).await, [set(new), set(settled)], "{last} {agreed}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
