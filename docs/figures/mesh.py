@@ -1,9 +1,9 @@
 """Three real nodes: how soon they know one another, what they send when idle, how soon they notice a death and a move.
 
-    unshare --user --map-root-user --net python3 docs/figures/mesh.py join|idle|kill|move tcp|quic|both|blocked RUNS target/release/coel
+    unshare --user --map-root-user --net python3 docs/figures/mesh.py join|idle|kill|move|renumber tcp|quic|both|blocked RUNS target/release/coel
 
 Each node has a network namespace of its own, on one bridge. With `blocked`, nodes listen on both transports, and a firewall refuses TCP until the
-measurement begins: they are connected over QUIC alone. Needs `ip`, `ss` and `iptables`.
+measurement begins: they are connected over QUIC alone. With `renumber`, all move at once, so only mDNS can find them. Needs `ip`, `ss` and `iptables`.
 """
 
 import json
@@ -45,7 +45,7 @@ class Node:
         return run(*self.inside, "sh", "-c", line)
 
     def start(self, *how):
-        flags = ["--data", self.data, "--listen", LISTEN, "--device", "cpu", "--mdns", "false"]
+        flags = ["--data", self.data, "--listen", LISTEN, "--device", "cpu", "--mdns", str(WHAT == "renumber").lower()]
         self.process = self.spawn(*self.inside, *COEL, *how, *flags)
 
     def ask(self, *command):
@@ -98,6 +98,11 @@ def measure(stack):
         # Until it is up at the new address, and no TCP connection to the old one is left for a call to fall on.
         found = lambda node: node.knows(2) and "10.0.0.33" in str(node.peers()[1]["addresses"])
         return [until([first, second], lambda node: found(node) and not node.shell("ss -Htn state established dst 10.0.0.3"))]
+    if WHAT == "renumber":
+        for change in ("del 10.0.0", "add 10.0.1"):
+            for node in nodes:
+                node.shell(f"ip addr {change}.{node.number}/24 dev eth0")
+        return [until(nodes, lambda node: node.knows(2) and all("10.0.1." in str(peer["addresses"]) for peer in node.peers()))]
     before = [node.sent() for node in nodes]
     time.sleep(IDLE_S)
     return [(node.sent() - sent) / IDLE_S for node, sent in zip(nodes, before)]
