@@ -80,7 +80,18 @@ impl MeshView {
 
     /// The voters, and what gossip takes each of them for.
     pub fn quorum(&self) -> Quorum {
-        let (voters, state, peers) = (self.log.voters().borrow().clone(), self.state(), self.peers());
+        let voters = self.log.voters().borrow().clone();
+        self.quorum_of(voters)
+    }
+
+    /// The same, or that of the old voters while a change is under way and fewer of them may be lost.
+    pub fn weakest_quorum(&self) -> Quorum {
+        let (all, old) = (self.quorum(), self.quorum_of(self.log.settled_voters()));
+        if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
+    }
+
+    fn quorum_of(&self, voters: BTreeSet<NodeId>) -> Quorum {
+        let (state, peers) = (self.state(), self.peers());
         let known = |node: &NodeId| {
             let member = state.members.get(node)?;
             if *node == self.node() {

@@ -115,7 +115,7 @@ impl StatusView {
         let parted = log.parted().borrow().keys().copied().collect();
         let exclusion = self.view.exclusion();
         // What its voters do is no matter to a node that is not let in.
-        let quorum = if exclusion.is_none() { self.view.quorum() } else { Quorum::default() };
+        let quorum = if exclusion.is_none() { self.view.weakest_quorum() } else { Quorum::default() };
         let others = warnings(state, &quorum, self.view.copied(), parted);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
         let full = full_disk(log.full_disk(), self.blobs.full_disk());

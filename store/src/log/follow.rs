@@ -54,7 +54,8 @@ pub(super) fn follow(sources: Sources) -> Followed {
                 let now = voters_now(known, &seen);
                 std::mem::replace(known, now.clone()) != now
             });
-            if let [voters] = &seen.membership_config.membership().get_joint_config()[..]
+            // The first half of a joint configuration is the old one.
+            if let Some(voters) = seen.membership_config.membership().get_joint_config().first()
                 && *seen.membership_config.log_id() <= seen.last_applied
             {
                 settled.send_replace(voters.clone());
