@@ -8,6 +8,8 @@
 
 use coel_kernels::cpu::{isa::Isa, primitives::add_whole};
 
+use super::codec::vectorized;
+
 /// How much finer the step is than the row's values, in bits.
 pub(crate) const FINER_BITS: i32 = 22;
 /// The exponent's bias in an f32.
@@ -130,7 +132,14 @@ impl ExpertSums {
 /// Not generic, so that it is optimized with this crate whoever joins sums.
 #[inline(never)]
 fn add_scaled(sums: &mut [f64], others: &[f64], ratio: f64) {
-    sums.iter_mut().zip(others).for_each(|(sum, other)| *sum += other * ratio);
+    vectorized(
+        #[inline(always)]
+        || {
+            for (sum, other) in sums.iter_mut().zip(others) {
+                *sum += other * ratio;
+            }
+        },
+    );
 }
 
 #[cfg(test)]
