@@ -519,3 +519,32 @@ fn what_one_matrix_leaves_the_next_one_takes() {
         }
     }
 }
+
+#[test]
+fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
+    let Some(mut kernels) = gpu() else { return };
+    let (mut rng, n, dim, precision) = (rng(15), 100, 256, KvPrecision::F16);
+    let mut cache = kernels.cache(CacheShape {
+        layers: 1,
+        pages: 1,
+        page_tokens: n,
+        heads: 1,
+        kv_heads: 1,
+        head_dim: dim,
+        precision,
+    });
+    // One page stands for all, and a window keeps the work small.
+    let pages = [0; 2000];
+    let (prompt, long) = (Span { rows: n, past: 0, pages: &pages }, Span { rows: 1, past: 180_000, pages: &pages });
+    let qkv = [(); 3].map(|()| kernels.upload(rows(n, dim, &mut rng), dim));
+    let q = kernels.append(&mut cache, 0, &[prompt], qkv, (&unturned(n, dim)).into());
+    let mut attend = |spans: &[Span<'_>]| {
+        let q = kernels.select(&q, &spans.iter().map(|span| (0, span.rows)).collect::<Vec<_>>());
+        let before = kernels.routing().unwrap().counts();
+        let out = kernels.attention(q, &cache, 0, Some(20), spans);
+        (kernels.download(out), (kernels.routing().unwrap().counts() - before).launches)
+    };
+    let (together, launches) = attend(&[prompt, long]);
+    assert_eq!(launches, 4);
+    check(&together, &[attend(&[prompt]).0, attend(&[long]).0].concat(), "attention");
+}
