@@ -6,6 +6,7 @@
 
 use std::{
     any::Any,
+    collections::BTreeMap,
     ops::{Deref, Sub},
 };
 
@@ -46,6 +47,22 @@ impl Routes {
     }
 }
 
+/// For each row, some tokens among which are its likeliest, on the device.
+pub struct Shortlists {
+    /// Pairs of a token, as u32, and its logit. A pair may be repeated.
+    pub words: DeviceRows,
+}
+
+impl Shortlists {
+    /// Each row's tokens, ascending, and their logits; `words` were read from the device.
+    pub fn rows<'a>(&self, words: &'a [f32]) -> impl Iterator<Item = (Vec<u32>, Vec<f32>)> + use<'a> {
+        words.chunks_exact(self.words.dims()[1]).map(|row| {
+            let pairs = row.as_chunks().0.iter().map(|[token, logit]| (token.to_bits(), *logit));
+            pairs.collect::<BTreeMap<_, _>>().into_iter().unzip()
+        })
+    }
+}
+
 /// The outputs of routed experts, on the device.
 pub struct RoutedOutputs(pub Box<dyn Any + Send>);
 
@@ -77,7 +94,7 @@ impl Sub for QueueCounts {
     }
 }
 
-/// The second half of a layer with experts. No operation waits for the device.
+/// The second half of a layer with experts, and the end of a step. No operation waits for the device.
 pub trait Routing {
     /// Routes the rows `x [n, d]`, the norm of `residual`. `None` where the router is too large for the device's kernel.
     fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes>;
@@ -101,6 +118,10 @@ pub trait Routing {
         norm: &DeviceVector,
         eps: f32,
     ) -> [DeviceRows; 2];
+
+    /// At least the `count` likeliest tokens of each row of `logits [n, vocab]`, equal ones by id. Logits that are not finite count as
+    /// the likeliest. `None` where `count` is too large for the device's kernel.
+    fn shortlist(&mut self, logits: &DeviceRows, count: usize) -> Option<Shortlists>;
 
     /// Begins to read `rows`, in one round trip. Work that is queued later does not hold it up.
     fn read(&self, rows: &[&DeviceRows]) -> PendingRead;

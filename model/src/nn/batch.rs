@@ -20,6 +20,8 @@ pub enum Want {
     Nothing,
     /// The last: `[vocab]`.
     Last,
+    /// Of the last, those of so many of the likeliest tokens will do. A GPU then returns a shortlist instead of `[vocab]`.
+    Top(usize),
     /// All: `[n, vocab]`. The caller bounds n; the result takes 4 * n * vocab bytes.
     All,
 }
@@ -29,7 +31,7 @@ impl Want {
     pub fn of(self, rows: usize) -> usize {
         match self {
             Self::Nothing => 0,
-            Self::Last => rows.min(1),
+            Self::Last | Self::Top(_) => rows.min(1),
             Self::All => rows,
         }
     }
@@ -122,6 +124,10 @@ pub struct Batch {
     pub(super) routes: Vec<Vec<Route>>,
     /// What each row's expert outputs are rounded to.
     pub(super) steps: Vec<SumStep>,
+    /// So many of the likeliest tokens will do for every chunk.
+    pub(crate) top: Option<usize>,
+    /// For each chunk the tokens that its logits belong to, where the device has made shortlists.
+    pub(crate) shortlists: Vec<Vec<u32>>,
 }
 
 impl Batch {
@@ -132,8 +138,22 @@ impl Batch {
         layer: usize,
         [residual, normed]: [DeviceRows; 2],
     ) -> Self {
-        let (normed_values, on_device, unread, passed, routes, steps) = Default::default();
-        Self { chunks, angles, layer, residual, normed, normed_values, on_device, unread, passed, routes, steps }
+        let (normed_values, on_device, unread, passed, routes, steps, top, shortlists) = Default::default();
+        Self {
+            chunks,
+            angles,
+            layer,
+            residual,
+            normed,
+            normed_values,
+            on_device,
+            unread,
+            passed,
+            routes,
+            steps,
+            top,
+            shortlists,
+        }
     }
 
     pub(crate) fn rows(&self) -> usize {

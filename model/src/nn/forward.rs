@@ -267,6 +267,9 @@ impl ForwardContext<'_> {
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();
         let normed = (!ranges.is_empty()).then(|| self.kernels.select(&batch.normed, &ranges));
         let logits = normed.map(|normed| self.kernels.linear(&normed, &self.trunk.head, None));
+        if let Some(shortlisted) = logits.as_ref().and_then(|logits| self.read_shortlists(batch, logits)) {
+            return shortlisted;
+        }
         let values = self.read_logits(batch, logits);
         let mut values = values.as_ref().map_or(&[][..], |values| values);
         let split = wanted.iter().map(|(_, count)| {

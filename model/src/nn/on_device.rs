@@ -83,6 +83,17 @@ impl ForwardContext<'_> {
         }
     }
 
+    /// For each chunk, the `logits` of a shortlist. `None` where the batch needs all, or the device makes no shortlists.
+    pub(super) fn read_shortlists(&mut self, batch: &mut Batch, logits: &DeviceRows) -> Option<Vec<Vec<f32>>> {
+        let shortlists = self.kernels.routing()?.shortlist(logits, batch.top?)?;
+        let words = self.begin_read(batch, [&shortlists.words])(batch).remove(0);
+        let mut rows = shortlists.rows(&words);
+        let chunks = batch.chunks.iter().map(|chunk| rows.by_ref().take(chunk.wanted).last().unwrap_or_default());
+        let (tokens, logits) = chunks.unzip();
+        batch.shortlists = tokens;
+        Some(logits)
+    }
+
     /// Begins to read `rows`. The routes of the layers that the batch has passed come in the same round trip.
     fn begin_read<'b>(&mut self, batch: &'b Batch, rows: impl IntoIterator<Item = &'b DeviceRows>) -> Read {
         let all: Vec<_> = batch.unread.iter().map(|(_, routes)| &routes.words).chain(rows).collect();

@@ -222,14 +222,19 @@ impl Batches {
 
     fn launch(&mut self, executor: &mut Executor, scheduled: &[ScheduledChunk], clock: &dyn Fn() -> Instant) {
         let (since, arrangement) = (clock(), executor.state().arrangement());
-        let (mut chunks, mut entries) = (Vec::new(), Vec::new());
+        let (mut chunks, mut entries, mut top) = (Vec::new(), Vec::new(), Some(0));
         for chunk in scheduled {
             let OpenRequest { session, past: first, want, watch, .. } = self.requests[&chunk.request];
             let Rows { tokens, past, pages, last } = self.admission.take_rows(session, chunk.rows);
             let wanted = match want {
-                Want::Last if !last => 0,
+                Want::Last | Want::Top(_) if !last => 0,
                 // Not of rows of earlier requests that are computed again: whoever asked has bounded its own.
                 want => want.of((past + tokens.len()).saturating_sub(first).min(tokens.len())),
+            };
+            top = match want {
+                _ if wanted == 0 => top,
+                Want::Top(count) => top.map(|others| count.max(others)),
+                _ => None,
             };
             chunks.push(SequenceChunk { tokens, past, pages, wanted });
             entries.push(BatchEntry::new(*chunk, session, watch));
@@ -240,7 +245,8 @@ impl Batches {
             activity.rows += scheduled.iter().map(|chunk| chunk.rows as u64).sum::<u64>();
         });
         match executor.begin(chunks) {
-            Ok((batch, step)) => {
+            Ok((mut batch, step)) => {
+                batch.top = top;
                 let batch = InFlightBatch::new(batch, entries, since, arrangement);
                 match step {
                     Step::NeedExperts => self.in_flight.push_back(batch),
@@ -251,16 +257,19 @@ impl Batches {
         }
     }
 
-    fn complete(&mut self, executor: &Executor, batch: InFlightBatch, logits: Vec<Vec<f32>>, now: Instant) {
+    fn complete(&mut self, executor: &Executor, mut batch: InFlightBatch, logits: Vec<Vec<f32>>, now: Instant) {
         let (chunks, took) = (batch.chunks(), now.saturating_duration_since(batch.since));
         let same = executor.state().arrangement() == batch.arrangement;
+        let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
+            let shortlist = shortlists.next().filter(|_| chunk.wanted > 0);
             let by = (same && !entry.has_fallback).then(|| (batch.arrangement.id, entry.advanced.origin()));
             self.admission.computed(entry.session, entry.chunk.rows, by);
             if let Some(request) = self.requests.get_mut(&entry.chunk.request) {
                 // Rows of earlier requests that had to be computed again.
                 let again = request.past.saturating_sub(chunk.past).min(entry.chunk.rows);
                 request.advanced.add(&entry.advanced);
+                request.advanced.shortlist = shortlist;
                 match request.advanced.logits.is_empty() {
                     true => request.advanced.logits = logits,
                     false => request.advanced.logits.append(&mut logits),

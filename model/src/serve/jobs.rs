@@ -101,8 +101,10 @@ pub type Routes = Vec<Vec<Vec<Route>>>;
 /// What an advance brought, and what it took.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Advanced {
-    /// As wanted: `[vocab]` or `[n, vocab]`.
+    /// As wanted: `[vocab]`, `[n, vocab]`, or one for each token of the shortlist.
     pub logits: Vec<f32>,
+    /// The tokens that the logits belong to, ascending, where they are not all. Only for [`Want::Top`].
+    pub shortlist: Option<Vec<u32>>,
     /// Of the tokens, those that were found in the prefix cache and not computed.
     pub cached_tokens: usize,
     /// (row, expert) pairs computed on this machine.

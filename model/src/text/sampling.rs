@@ -218,6 +218,25 @@ impl Sampler {
         Ok(Choice { token, logprobs })
     }
 
+    /// How many of the likeliest tokens decide a choice, unless any token may.
+    pub fn top(&self) -> Option<usize> {
+        let params = &self.params;
+        let penalties = (params.repetition_penalty, params.frequency_penalty, params.presence_penalty);
+        let count = if params.temperature == 0.0 { 1 } else { params.top_k };
+        (count > 0 && penalties == (1.0, 0.0, 0.0) && params.logit_bias.is_empty()).then_some(count)
+    }
+
+    /// The choice that [`pick`](Self::pick) would make, from the `logits` of a `shortlist`: ascending tokens that include the
+    /// [`top`](Self::top) ones.
+    pub fn pick_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Choice, SamplingError> {
+        let id = |place: u32| shortlist[place as usize];
+        match self.pick(logits, &[], &[], None, None) {
+            Ok(choice) => Ok(Choice { token: id(choice.token), logprobs: None }),
+            Err(SamplingError::NotFinite { token, value }) => Err(SamplingError::NotFinite { token: id(token), value }),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The logits after penalties and biases, or `None` where these change nothing.
     fn adjust(&self, logits: &[f32], prompt: &[u32], answer: &[u32]) -> Option<Vec<f32>> {
         let SamplingParams { repetition_penalty, frequency_penalty, presence_penalty, logit_bias, .. } = &self.params;
@@ -356,13 +375,7 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
 /// The index of the largest score, the lowest where several are equal. `scores` is not empty and holds no
 /// NaN.
 fn argmax(scores: &[f32]) -> u32 {
-    let mut best = 0;
-    for (index, score) in scores.iter().enumerate() {
-        if *score > scores[best] {
-            best = index;
-        }
-    }
-    best as u32
+    (0u32..).zip(scores.iter().copied()).min_by(|a, b| b.1.total_cmp(&a.1)).map_or(0, |(token, _)| token)
 }
 
 /// How likely `token` was by these logits, with that many of the likeliest.

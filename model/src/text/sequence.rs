@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub use params::{GenerateParams, LOGPROBS_MAX, STOP_BYTES_MAX, STOP_STRINGS_MAX};
 
 use crate::text::grammar::Allowed;
-use crate::text::sampling::{Logprobs, ParamError, Sampler, SamplingError};
+use crate::text::sampling::{Choice, Logprobs, ParamError, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
 use stop::StopFilter;
 
@@ -191,11 +191,29 @@ impl Sequence {
 
     /// Like [`accept`](Self::accept), among the tokens that are allowed.
     pub fn accept_allowed(&mut self, logits: &[f32], allowed: Option<&Allowed>) -> Result<Emitted, SequenceError> {
-        if self.finish.is_some() {
-            return Err(SequenceError::Finished);
-        }
+        self.check_open()?;
         let (prompt, answer) = self.tokens.split_at(self.prompt_tokens);
         let choice = self.sampler.pick(logits, prompt, answer, allowed, self.logprobs)?;
+        Ok(self.emit(choice))
+    }
+
+    /// How many of the likeliest tokens decide the next step, unless it needs all logits.
+    pub fn top(&self) -> Option<usize> {
+        self.sampler.top().filter(|_| self.logprobs.is_none())
+    }
+
+    /// Like [`accept`](Self::accept), from the `logits` of a `shortlist`: ascending tokens that include the [`top`](Self::top) ones.
+    pub fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
+        self.check_open()?;
+        let choice = self.sampler.pick_among(logits, shortlist)?;
+        Ok(self.emit(choice))
+    }
+
+    fn check_open(&self) -> Result<(), SequenceError> {
+        self.finish.map_or(Ok(()), |_| Err(SequenceError::Finished))
+    }
+
+    fn emit(&mut self, choice: Choice) -> Emitted {
         let token = choice.token;
         self.seen = self.tokens.len();
         self.tokens.push(token);
@@ -220,7 +238,7 @@ impl Sequence {
         }
         let logprobs = choice.logprobs.filter(|_| !ends || self.ignore_eos);
         let stopped_by = self.stop.which().map(str::to_owned);
-        Ok(Emitted { token, text, logprobs, finish: self.finish, stopped_by })
+        Emitted { token, text, logprobs, finish: self.finish, stopped_by }
     }
 }
 

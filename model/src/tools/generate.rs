@@ -48,10 +48,14 @@ impl LocalModel {
         let mut sequence = Sequence::new(prompt, params, context, self.text.tokenizer.clone())?;
         let mut session = self.engine.open_session(sequence.tokens_max())?;
         let (mut text, mut other_classes) = (String::new(), Vec::new());
+        let want = sequence.top().map_or(Want::Last, Want::Top);
         let finish = loop {
-            let advanced = block_on(session.advance(sequence.next_input(), Want::Last))?;
+            let advanced = block_on(session.advance(sequence.next_input(), want))?;
             other_classes.extend(advanced.classes);
-            let emitted = sequence.accept(&advanced.logits)?;
+            let emitted = match &advanced.shortlist {
+                Some(shortlist) => sequence.accept_among(&advanced.logits, shortlist)?,
+                None => sequence.accept(&advanced.logits)?,
+            };
             show(&emitted);
             text.push_str(&emitted.text);
             if let Some(finish) = emitted.finish {

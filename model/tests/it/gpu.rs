@@ -1,7 +1,10 @@
 //! The bundled model on a GPU, in hardware or software, against the reference and the CPU. The tests of the
 //! kernels themselves are in `model/gpu`.
 
-use std::fs;
+use std::{
+    fs,
+    task::{Context, Poll, Waker},
+};
 
 use coel_model::{
     kernels::routing::QueueCounts,
@@ -10,6 +13,7 @@ use coel_model::{
         device::Device,
         engine::{Engine, block_on},
     },
+    text::sampling::{Sampler, SamplingParams},
     tools::{
         eval::eval_reference,
         generate::{LocalModel, LocalOptions},
@@ -131,5 +135,69 @@ fn layers_that_stay_on_the_device_have_the_bits_and_routes_of_those_that_the_hos
         let (advanced, watched) = block_on(session.advance_watched(tokens, Want::Last)).unwrap();
         assert!(advanced.logits == logits && watched == routes);
         assert_eq!(advanced.pairs_here, routes.iter().flatten().flatten().count() as u64);
+    }
+}
+
+#[test]
+fn a_shortlist_gives_the_tokens_and_errors_that_all_logits_give() {
+    let Some(mut kernels) = gpu() else { return };
+    // Less than a shortlist, a last block of one token, and Qwen's.
+    for vocab in [7, 4097, 151_936] {
+        let noise = |token: usize| (token as f32 * 12.9898).sin();
+        let rows: [&dyn Fn(usize) -> f32; 7] = [
+            &|token| 5.0 * noise(token),
+            &|token| (3.0 * noise(token)).round() - 9.0,
+            &|token| token as f32 / 64.0,
+            &|token| -((token % 256) as f32),
+            &|token| if token < 3 { -0.0 } else { 0.0 },
+            &|token| if token == vocab - 1 { f32::NAN } else { noise(token) },
+            &|token| if token > vocab / 2 { f32::NEG_INFINITY } else { noise(token) },
+        ];
+        let all: Vec<f32> = rows.iter().flat_map(|row| (0..vocab).map(row)).collect();
+        let logits = kernels.upload(all.clone(), vocab);
+        for (temperature, top_k, top_p) in [(0.0, 0, 1.0), (0.7, 20, 0.8), (2.0, 64, 1.0)] {
+            let mut sampler = Sampler::new(SamplingParams { temperature, top_k, top_p, ..SamplingParams::default() });
+            let device = kernels.routing().unwrap();
+            let shortlists = device.shortlist(&logits, sampler.top().unwrap()).unwrap();
+            let words = device.read(&[&shortlists.words])().remove(0);
+            assert_eq!(shortlists.rows(&words).count(), rows.len());
+            for ((tokens, logits), all) in shortlists.rows(&words).zip(all.chunks(vocab)) {
+                for _ in 0..20 {
+                    let expected = sampler.clone().pick(all, &[], &[], None, None).map_err(|error| error.to_string());
+                    let found = sampler.pick_among(&logits, &tokens).map_err(|error| error.to_string());
+                    assert_eq!(found, expected, "{top_k} of {vocab}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn sessions_get_their_own_shortlists_unless_one_needs_all_logits() {
+    if gpu().is_none() {
+        return;
+    }
+    let engine = LocalModel::open(&whole::fixture(), device()).unwrap().engine;
+    let ask = async |token: u32, want| engine.open_session(2).unwrap().advance(&[5, token], want).await.unwrap();
+    let all = [0, 1, 2, 3].map(|token| block_on(ask(token, Want::Last)).logits);
+    for other in [Want::Nothing, Want::Last, Want::Top(1000)] {
+        let wants = [Want::Top(1), Want::Top(8), other, Want::Top(3)];
+        let mut asked = [0, 1, 2, 3].map(|token| Box::pin(ask(token, wants[token as usize])));
+        // The first poll sends a request, so all are under way together.
+        let polled = asked.each_mut().map(|asked| asked.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+        let answers = polled.into_iter().zip(asked).map(|(polled, asked)| match polled {
+            Poll::Ready(advanced) => advanced,
+            Poll::Pending => block_on(asked),
+        });
+        for ((advanced, want), all) in answers.zip(wants).zip(&all) {
+            match (want, advanced.shortlist) {
+                (Want::Nothing, None) => assert!(advanced.logits.is_empty()),
+                (Want::Top(count), Some(tokens)) => {
+                    assert!((count..=8).contains(&tokens.len()), "{tokens:?}");
+                    assert_eq!(advanced.logits, tokens.iter().map(|token| all[*token as usize]).collect::<Vec<_>>());
+                }
+                (_, shortlist) => assert!(other != Want::Nothing && shortlist.is_none() && advanced.logits == *all),
+            }
+        }
     }
 }

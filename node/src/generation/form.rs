@@ -56,6 +56,11 @@ impl Guide {
         Ok(Self { constraint: Some(constraint), thoughts: thinking.then(String::new), param })
     }
 
+    /// Whether the answer has no form.
+    pub fn is_free(&self) -> bool {
+        self.constraint.is_none()
+    }
+
     /// The tokens that may come next, if not all may.
     pub async fn allowed(mut self) -> Result<(Self, Option<Allowed>), ServiceError> {
         let Some(mut constraint) = self.constraint.take_if(|_| self.thoughts.is_none()) else {

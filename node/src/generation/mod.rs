@@ -301,12 +301,13 @@ impl Generation {
         if self.prompt_alone {
             return self.finish(FinishReason::Length, sequence.usage()).await;
         }
+        let want = sequence.top().filter(|_| guide.is_free() && self.scores.is_none()).map_or(Want::Last, Want::Top);
         loop {
             // What may follow is found while the model computes.
             let advance = async {
                 match scored.take() {
                     Some(advanced) => Ok(advanced),
-                    None => self.advance(&mut place.session, sequence.next_input(), Want::Last).await,
+                    None => self.advance(&mut place.session, sequence.next_input(), want).await,
                 }
             };
             let (advanced, allowed) = tokio::join!(advance, guide.allowed());
@@ -319,7 +320,10 @@ impl Generation {
             // A large vocabulary takes a while, which must not hold up the tasks that move bytes.
             let scores = self.scores;
             let choose = move || {
-                let emitted = sequence.accept_allowed(&advanced.logits, allowed.as_ref());
+                let emitted = match &advanced.shortlist {
+                    Some(shortlist) => sequence.accept_among(&advanced.logits, shortlist),
+                    None => sequence.accept_allowed(&advanced.logits, allowed.as_ref()),
+                };
                 let mut emitted = emitted.map_err(|error| internal(&error))?;
                 // Who compares texts takes one token off the end of the list, an end-of-text token too.
                 if let (Some(count), None) = (scores, &emitted.logprobs) {

@@ -24,6 +24,7 @@ pub(crate) mod numbers;
 pub(crate) mod product;
 pub(crate) mod quantize;
 pub(crate) mod route;
+pub(crate) mod shortlist;
 pub(crate) mod sliced;
 
 /// The text of every kernel. Compiled kernels are cached by it.
@@ -39,6 +40,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("product.rs"),
     include_str!("quantize.rs"),
     include_str!("route.rs"),
+    include_str!("shortlist.rs"),
     include_str!("sliced.rs"),
 ];
 

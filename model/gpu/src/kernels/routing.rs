@@ -3,7 +3,7 @@
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceVector,
-    routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing},
+    routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Shortlists},
 };
 use cubecl::CubeCount;
 
@@ -13,7 +13,7 @@ use super::{
     words,
 };
 use crate::{
-    device::{mix, norm, product::ENTRY, route},
+    device::{mix, norm, product::ENTRY, route, shortlist},
     launch::launch,
     queue::Words,
     tables,
@@ -23,6 +23,8 @@ use crate::{
 const EXPERTS_MAX: usize = 2048;
 /// The low words of so many terms add up without overflow.
 const TOP_K_MAX: usize = 64;
+/// A shortlist takes a round for each token. Longer ones are left to the host.
+const SHORTLIST_MAX: usize = 64;
 
 /// What [`Routing::mix`] needs.
 struct Outputs {
@@ -166,6 +168,26 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
             );
         }
         [sum, out].map(|words| DeviceRows::of::<Self>(self.rows(words, [n, d])))
+    }
+
+    fn shortlist(&mut self, logits: &DeviceRows, count: usize) -> Option<Shortlists> {
+        if !(1..=SHORTLIST_MAX).contains(&count) {
+            return None;
+        }
+        let [n, vocab] = logits.dims();
+        let blocks = vocab.div_ceil(shortlist::BLOCK);
+        let pairs = self.queue.empty(n * blocks * count * 2);
+        // SAFETY: every block has a token, and room for its pairs.
+        unsafe {
+            launch!(
+                shortlist::shortlist::Shortlist,
+                self.queue,
+                CubeCount::new_2d(blocks as u32, n as u32),
+                shortlist::THREADS,
+                [words(logits.as_tensor::<Self>()).arg(), pairs.arg(), vocab as u32, count as u32]
+            );
+        }
+        Some(Shortlists { words: DeviceRows::of::<Self>(self.rows(pairs, [n, blocks * count * 2])) })
     }
 
     fn read(&self, rows: &[&DeviceRows]) -> PendingRead {
