@@ -305,7 +305,8 @@ struct Candidate {
 
 /// Likeliest first, equal ones by id.
 fn by_score(a: &Candidate, b: &Candidate) -> Ordering {
-    b.score.total_cmp(&a.score).then(a.token.cmp(&b.token))
+    // Adding zero makes the two zeros equal.
+    (b.score + 0.0).total_cmp(&(a.score + 0.0)).then(a.token.cmp(&b.token))
 }
 
 /// Applies temperature, top-k, top-p and min-p. At least the likeliest token remains, with weight 1.
@@ -375,7 +376,13 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
 /// The index of the largest score, the lowest where several are equal. `scores` is not empty and holds no
 /// NaN.
 fn argmax(scores: &[f32]) -> u32 {
-    (0u32..).zip(scores.iter().copied()).min_by(|a, b| b.1.total_cmp(&a.1)).map_or(0, |(token, _)| token)
+    let mut best = 0;
+    for (index, score) in scores.iter().enumerate() {
+        if *score > scores[best] {
+            best = index;
+        }
+    }
+    best as u32
 }
 
 /// How likely `token` was by these logits, with that many of the likeliest.

@@ -12,10 +12,10 @@ pub const THREADS: usize = SIDE * SIDE;
 /// Tokens of one cube.
 pub const BLOCK: usize = 4096;
 
-/// A word that is ordered as logits are, and never zero.
+/// A word that is ordered as logits are, and never zero. Both zeros have the same.
 #[cube]
 fn key(logit: u32) -> u32 {
-    let ordered = select(logit >= 0x8000_0000u32, 0xFFFF_FFFFu32 - logit, logit | 0x8000_0000u32);
+    let ordered = select(logit > 0x8000_0000u32, 0xFFFF_FFFFu32 - logit, logit | 0x8000_0000u32);
     select((logit & 0x7FFF_FFFFu32) >= 0x7F80_0000u32, 0xFFFF_FFFFu32, ordered)
 }
 
