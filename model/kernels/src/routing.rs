@@ -47,7 +47,7 @@ impl Routes {
     }
 }
 
-/// For each row, some tokens among which are its likeliest, on the device.
+/// Candidate tokens on the device. They include each row's top k.
 pub struct Shortlists {
     /// Pairs of a token, as u32, and its logit. A pair may be repeated.
     pub words: DeviceRows,

@@ -20,7 +20,7 @@ pub enum Want {
     Nothing,
     /// The last: `[vocab]`.
     Last,
-    /// Of the last, those of so many of the likeliest tokens will do. A GPU then returns a shortlist instead of `[vocab]`.
+    /// The last, of which the caller needs only the top k logits. A GPU may return a shortlist instead of `[vocab]`.
     Top(usize),
     /// All: `[n, vocab]`. The caller bounds n; the result takes 4 * n * vocab bytes.
     All,
@@ -124,7 +124,7 @@ pub struct Batch {
     pub(super) routes: Vec<Vec<Route>>,
     /// What each row's expert outputs are rounded to.
     pub(super) steps: Vec<SumStep>,
-    /// So many of the likeliest tokens will do for every chunk.
+    /// The largest k, if every chunk needs only its top k logits.
     pub(crate) top: Option<usize>,
     /// For each chunk the tokens that its logits belong to, where the device has made shortlists.
     pub(crate) shortlists: Vec<Vec<u32>>,

@@ -218,7 +218,7 @@ impl Sampler {
         Ok(Choice { token, logprobs })
     }
 
-    /// How many of the likeliest tokens decide a choice, unless any token may.
+    /// How many of the likeliest tokens the sampler needs. `None` if it needs all logits.
     pub fn top(&self) -> Option<usize> {
         let params = &self.params;
         let penalties = (params.repetition_penalty, params.frequency_penalty, params.presence_penalty);

@@ -84,7 +84,7 @@ impl MeshView {
         self.quorum_of(voters)
     }
 
-    /// The same, or that of the old voters while a change is under way and fewer of them may be lost.
+    /// The quorum that tolerates the fewest failures. During a change of voters, that may be the old one.
     pub fn weakest_quorum(&self) -> Quorum {
         let (all, old) = (self.quorum(), self.quorum_of(self.log.settled_voters()));
         if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
