@@ -53,6 +53,13 @@ COMMON = dict(
 # normalised or not, tied heads, dense layers first, last and between; sliding windows and rotary scaling that show within
 # the 32 tokens of a reference.
 FAMILIES = {
+    # An epsilon large enough to show, because the residual multiplier changes it.
+    "granite-moe": (
+        "GraniteMoeConfig",
+        dict(intermediate_size=32, num_local_experts=8, num_experts_per_tok=3, rope_theta=1e4, rms_norm_eps=0.01,
+             tie_word_embeddings=True, attention_bias=True, embedding_multiplier=1.5, attention_multiplier=0.15,
+             residual_multiplier=0.6, logits_scaling=3.0),
+    ),
     "mixtral": ("MixtralConfig", dict(intermediate_size=32, num_local_experts=8, rope_theta=1e6)),
     "mixtral-wide-heads": (
         "MixtralConfig",

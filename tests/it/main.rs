@@ -6,6 +6,8 @@
 
 mod bad_input;
 mod browser;
+mod checkpoints;
+mod commands;
 mod copies;
 mod decoders;
 mod downloads;
@@ -14,10 +16,12 @@ mod full_disk;
 mod golden;
 mod hostile;
 mod http_client;
+mod hub;
 mod import;
 mod killed_tools;
 mod laboratory;
 mod main_job;
+mod manual;
 mod membership;
 mod moving;
 mod nat;

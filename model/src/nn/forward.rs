@@ -86,10 +86,11 @@ impl ForwardContext<'_> {
             let read = self.trunk.embed.widen_row(*token as usize, row);
             read.map_err(|why| DecodeError::Embedding { token: *token, why })?;
         }
+        rows.iter_mut().for_each(|value| *value *= self.trunk.scaling.embedding);
         let positions = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len());
         let angles = self.trunk.rope.angles(positions);
         let hidden = self.kernels.upload(rows, d);
-        let normed = self.kernels.rms_norm(&hidden, self.trunk.norm_before(0), self.trunk.config.rms_norm_eps);
+        let normed = self.kernels.rms_norm(&hidden, self.trunk.norm_before(0), self.trunk.scaling.residual_eps);
         let mut batch = Batch::new(chunks, angles, 0, [hidden, normed]);
         let step = self.compute_layers(&mut batch);
         Ok((batch, step))
@@ -171,7 +172,7 @@ impl ForwardContext<'_> {
 
     /// Layer after layer over the residual, until one needs experts or all are done.
     pub(super) fn compute_layers(&mut self, batch: &mut Batch) -> Step {
-        let (trunk, eps) = (self.trunk, self.trunk.config.rms_norm_eps);
+        let (trunk, eps) = (self.trunk, self.trunk.scaling.residual_eps);
         (batch.routes, batch.on_device, batch.normed_values) = Default::default();
         while let Some(layer) = trunk.layers.get(batch.layer) {
             let attended = self.attend(batch, layer);
@@ -252,7 +253,7 @@ impl ForwardContext<'_> {
             }
         }
         let mixed = self.kernels.upload(mixed, d);
-        self.kernels.add_norm(&batch.residual, mixed, trunk.norm_before(batch.layer + 1), trunk.config.rms_norm_eps)
+        self.kernels.add_norm(&batch.residual, mixed, trunk.norm_before(batch.layer + 1), trunk.scaling.residual_eps)
     }
 
     /// After the last layer: the wanted logits of each chunk.

@@ -24,5 +24,6 @@ pub mod outputs;
 pub mod rope;
 pub mod rounding;
 pub mod router;
+mod scaling;
 pub mod sums;
 pub mod trunk;

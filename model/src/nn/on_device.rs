@@ -116,7 +116,7 @@ impl ForwardContext<'_> {
     }
 
     fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> [DeviceRows; 2] {
-        let (norm, eps) = (self.trunk.norm_before(batch.layer + 1), self.trunk.config.rms_norm_eps);
+        let (norm, eps) = (self.trunk.norm_before(batch.layer + 1), self.trunk.scaling.residual_eps);
         self.routing().mix(&batch.residual, &launched.outputs, others, norm, eps)
     }
 }

@@ -9,6 +9,8 @@ use std::f64::consts::TAU;
 use coel_kernels::angles::Angles;
 use coel_weights::config::{ModelConfig, RopeScaling, Yarn};
 
+use super::scaling::Scaling;
+
 /// The inverse frequencies of a model, and what lengthens the vectors that are turned by them.
 #[derive(Clone, Debug)]
 pub struct Rope {
@@ -38,7 +40,7 @@ impl Rope {
                 (paces.enumerate().map(mix).collect(), yarn.attention_factor)
             }
         };
-        Self { inverse_frequencies, attention_factor }
+        Self { inverse_frequencies, attention_factor: attention_factor * Scaling::of(config).rotary }
     }
 
     /// The angles of `positions`, one row each.

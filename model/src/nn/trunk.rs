@@ -16,7 +16,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 
-use super::{embedding::Embedding, rope::Rope};
+use super::{embedding::Embedding, rope::Rope, scaling::Scaling};
 
 /// A matrix with its optional bias, and the norm of its output.
 pub(crate) struct Projection {
@@ -57,6 +57,7 @@ pub(crate) struct Layer {
 pub struct Trunk {
     pub(crate) config: Arc<ModelConfig>,
     pub(crate) rope: Rope,
+    pub(super) scaling: Scaling,
     pub(crate) embed: Embedding,
     pub(crate) layers: Vec<Layer>,
     pub(crate) norm: DeviceVector,
@@ -74,14 +75,16 @@ impl Trunk {
         let embed = tensors.weight(layout::EMBED, [config.vocab_size, d])?;
         let layers =
             (0..config.num_hidden_layers).map(|layer| loader.layer(&config, layer)).collect::<Result<_, _>>()?;
-        let norm = loader.vector(layout::NORM, d)?;
+        let scaling = Scaling::of(&config);
+        let norm =
+            kernels.vector(loader.values(layout::NORM, d)?.iter().map(|weight| weight * scaling.logits).collect());
         let head = match config.tie_word_embeddings {
             true => kernels.matrix(embed.clone()),
             false => loader.matrix(layout::HEAD, [config.vocab_size, d])?,
         };
         let rope = Rope::new(&config);
         let embed = Embedding::InMemory(embed);
-        Ok(Self { rope, embed, layers, norm, head, bytes: tensors.data_bytes(), config })
+        Ok(Self { rope, scaling, embed, layers, norm, head, bytes: tensors.data_bytes(), config })
     }
 
     /// Leaves the embedding table in its files from now on, unless the output head is the same one; whether it does.
@@ -154,10 +157,14 @@ impl TensorLoader<'_> {
     }
 
     fn vector(&self, name: &str, width: usize) -> Result<DeviceVector, LoadError> {
+        Ok(self.kernels.vector(self.values(name, width)?))
+    }
+
+    fn values(&self, name: &str, width: usize) -> Result<Vec<f32>, LoadError> {
         let packed = self.tensors.matrix(name, &[width])?;
         let mut values = vec![0.0; width];
         packed.widen_row(0, &mut values);
-        Ok(self.kernels.vector(values))
+        Ok(values)
     }
 
     fn gated(&self, specs: [TensorSpec; 3]) -> Result<DeviceExpert, LoadError> {

@@ -7,12 +7,13 @@
 //! Shards are cut, tensors ordered and headers spelt as transformers' `save_pretrained` does it. So where a checkpoint was saved by it,
 //! with shards of the same size, the files have the same bytes.
 
-use std::{cmp::Reverse, ops::Range};
+use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
 
 use serde_json::{Map, json};
 
 use crate::weights::{
-    layout::TensorSpec,
+    config::ModelConfig,
+    layout::{TensorSpec, published_fused},
     matrix::DType,
     parts::{Entry, Part, PartKind, TensorRange, frame},
 };
@@ -56,14 +57,25 @@ pub struct Assembly {
 impl Assembly {
     /// The checkpoint of these parts, in shards of at most `shard_bytes` bytes of tensors.
     pub fn of(parts: &[Part], shard_bytes: u64) -> Self {
-        let mut tensors = Vec::new();
-        for (part, Part { tensors: of_part, .. }) in parts.iter().enumerate() {
-            let mut start = parts[part].header().len() as u64;
-            for tensor in of_part {
-                tensors.push(Placed { tensor, part, start });
-                start += tensor.bytes;
-            }
+        Self::of_tensors(parts, placed(parts), shard_bytes)
+    }
+
+    /// The same, with experts fused again if the model's family is published so.
+    pub fn as_published(config: &ModelConfig, parts: &[Part], shard_bytes: u64) -> Self {
+        let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
+        let mut tensors: BTreeMap<_, _> = by_name.collect();
+        for (TensorSpec { name, shape }, pieces) in published_fused(config) {
+            let pieces: Vec<_> = pieces.filter_map(|piece| tensors.remove(&piece.name)).collect();
+            let Some(dtype) = pieces.first().map(|first| first.tensor.dtype) else { continue };
+            let bytes = pieces.iter().map(|piece| piece.tensor.bytes).sum();
+            let tensor = TensorRange { name: name.clone(), dtype, shape, file: 0, offset: 0, bytes };
+            tensors
+                .insert(name, Placed { tensor, sources: pieces.into_iter().flat_map(|piece| piece.sources).collect() });
         }
+        Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes)
+    }
+
+    fn of_tensors(parts: &[Part], mut tensors: Vec<Placed>, shard_bytes: u64) -> Self {
         tensors.sort_by_cached_key(|placed| declared(&placed.tensor.name));
         let (mut files, mut runs, mut map) = (Vec::new(), vec![Vec::new(); parts.len()], Map::new());
         let shards = shards(tensors, shard_bytes);
@@ -72,13 +84,15 @@ impl Assembly {
                 1 => "model.safetensors".to_owned(),
                 count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
             };
-            shard.sort_by_key(|placed| (Reverse(width(placed.tensor.dtype)), &placed.tensor.name));
+            shard.sort_by_cached_key(|placed| (Reverse(width(placed.tensor.dtype)), placed.tensor.name.clone()));
             let header = header(&shard);
             let mut offset = header.len() as u64;
-            for Placed { tensor, part, start } in shard {
-                runs[part].push(Run { start, bytes: tensor.bytes, file: index, offset });
-                offset += tensor.bytes;
-                map.insert(tensor.name.clone(), json!(name));
+            for Placed { tensor, sources } in shard {
+                for Source { part, start, bytes } in sources {
+                    runs[part].push(Run { start, bytes, file: index, offset });
+                    offset += bytes;
+                }
+                map.insert(tensor.name, json!(name));
             }
             files.push(WeightFile { name, header, bytes: offset });
         }
@@ -121,13 +135,32 @@ pub fn expected(kind: PartKind, specs: Vec<TensorSpec>, bytes: u64, dtype: impl 
     (offset == bytes).then_some(part)
 }
 
+/// A tensor of the checkpoint, and the ranges of exact blobs that it consists of.
+#[derive(Clone)]
+struct Placed {
+    tensor: TensorRange,
+    sources: Vec<Source>,
+}
+
 #[derive(Clone, Copy)]
-struct Placed<'a> {
-    tensor: &'a TensorRange,
+struct Source {
     /// Index of its part.
     part: usize,
     /// Where it begins in the part's exact blob.
     start: u64,
+    bytes: u64,
+}
+
+fn placed(parts: &[Part]) -> Vec<Placed> {
+    let mut tensors = Vec::new();
+    for (part, Part { tensors: of_part, .. }) in parts.iter().enumerate() {
+        let mut start = parts[part].header().len() as u64;
+        for tensor in of_part {
+            tensors.push(Placed { tensor: tensor.clone(), sources: vec![Source { part, start, bytes: tensor.bytes }] });
+            start += tensor.bytes;
+        }
+    }
+    tensors
 }
 
 /// The order in which transformers declares the modules of a model and their tensors, as a key to sort by.
@@ -167,7 +200,7 @@ fn declared(name: &str) -> Vec<usize> {
 }
 
 /// Consecutive tensors that fit a shard; one that is larger than a shard has its own, and interrupts none.
-fn shards(tensors: Vec<Placed<'_>>, shard_bytes: u64) -> Vec<Vec<Placed<'_>>> {
+fn shards(tensors: Vec<Placed>, shard_bytes: u64) -> Vec<Vec<Placed>> {
     let (mut shards, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
     for placed in tensors {
         if placed.tensor.bytes > shard_bytes {
@@ -197,8 +230,8 @@ fn width(dtype: DType) -> u8 {
 }
 
 /// The header of a weight file. It is padded to 8 bytes, where that of a blob is padded further.
-fn header(shard: &[Placed<'_>]) -> Vec<u8> {
-    let entries: Vec<_> = shard.iter().map(|placed| Entry::of(placed.tensor)).collect();
+fn header(shard: &[Placed]) -> Vec<u8> {
+    let entries: Vec<_> = shard.iter().map(|placed| Entry::of(&placed.tensor)).collect();
     let mut header = frame(Some(r#"{"format":"pt"}"#), &entries);
     header.truncate(header.trim_ascii_end().len().next_multiple_of(8));
     let json = header.len() as u64 - 8;
@@ -251,10 +284,11 @@ mod tests {
     fn a_checkpoint_of_one_file_is_put_together_to_the_byte() {
         for dir in checkpoints() {
             let source = std::fs::read(dir.join("model.safetensors")).unwrap();
-            let parts = parts(&Checkpoint::open(&dir).unwrap());
+            let checkpoint = Checkpoint::open(&dir).unwrap();
+            let parts = parts(&checkpoint);
             let files = [source];
             let blobs: Vec<_> = parts.iter().map(|part| blob(part, &files)).collect();
-            let assembly = Assembly::of(&parts, SHARD_BYTES);
+            let assembly = Assembly::as_published(checkpoint.config(), &parts, SHARD_BYTES);
             assert_eq!(assembly.index, None);
             assert!(written(&assembly, &blobs) == files, "{}", dir.display());
         }

@@ -35,7 +35,8 @@ use crate::{
     whole::Whole,
 };
 
-const FAMILIES: [&str; 13] = [
+const FAMILIES: [&str; 14] = [
+    "granite-moe",
     "mixtral",
     "mixtral-wide-heads",
     "mixtral-window",
@@ -104,6 +105,11 @@ fn a_field_read_wrongly_shows() {
     };
     for (name, key, value) in [
         ("mixtral", "rope_parameters", json!({"rope_type": "default", "rope_theta": 1e4})),
+        ("granite-moe", "embedding_multiplier", json!(1.6)),
+        ("granite-moe", "attention_multiplier", json!(0.25)),
+        ("granite-moe", "residual_multiplier", json!(0.65)),
+        ("granite-moe", "logits_scaling", json!(1.0)),
+        ("granite-moe", "rms_norm_eps", json!(0.0036)),
         ("olmoe", "clip_qkv", json!(0.8)),
         ("olmoe-clipped", "clip_qkv", Value::Null),
         ("olmoe-clipped", "norm_topk_prob", json!(false)),
@@ -377,4 +383,12 @@ fn experts_in_one_tensor_are_cut_in_place() {
     assert!(message.contains("layers.0.block_sparse_moe.experts.2.w2.weight appears twice"), "{message}");
     let message = refused(&|tensors| tensors.retain(|tensor| !tensor.name.ends_with("1.mlp.experts.down_proj")));
     assert!(message.contains("layers.1.block_sparse_moe.experts.0.w2.weight is missing"), "{message}");
+}
+
+#[test]
+fn a_missing_fused_tensor_is_named_as_granite_publishes_it() {
+    let granite = json!({"architectures": ["GraniteMoeForCausalLM"], "intermediate_size": 32});
+    let error = open_changed(&granite, |tensors| tensors.retain(|tensor| !tensor.name.ends_with("w2.weight")));
+    let message = error.unwrap_err().to_string();
+    assert!(message.contains("layers.0.block_sparse_moe.output_linear.weight is missing"), "{message}");
 }

@@ -61,11 +61,11 @@ fn the_bundled_model_answers_as_the_reference() {
 }
 
 #[test]
-fn windows_and_yarn_are_those_of_the_reference() {
+fn windows_yarn_and_multipliers_are_those_of_the_reference() {
     if gpu().is_none() {
         return;
     }
-    for name in ["mixtral-window", "qwen2-moe-windows"] {
+    for name in ["mixtral-window", "qwen2-moe-windows", "granite-moe"] {
         let dir = families::family(name);
         let model = LocalModel::open(&dir, device()).unwrap();
         let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();

@@ -16,6 +16,7 @@ use std::{
 
 use serde_json::Value;
 
+pub use crate::model_files::{FILES, files_beside};
 use crate::{
     config::ModelConfig,
     error::LoadError,
@@ -32,10 +33,6 @@ pub const INDEX: &str = "model.safetensors.index.json";
 
 /// What weights are in that PyTorch wrote in its old format.
 const PICKLED: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
-
-/// The files beside the weights that belong to a model, if present, in this order.
-pub const FILES: [&str; 5] =
-    ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
 
 /// How the file begins that Git leaves in place of a large one, until that is asked for.
 const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
@@ -140,6 +137,11 @@ impl Checkpoint {
 
     /// Checks that the tensors are those the configuration implies, each in its shape.
     fn check_complete(&self) -> Result<(), LoadError> {
+        for (whole, mut pieces) in layout::published_fused(&self.config) {
+            if pieces.next().is_some_and(|first| self.tensors.get(&first.name).is_none()) {
+                return Err(self.tensors.missing(&whole.name));
+            }
+        }
         let mut expected = BTreeSet::new();
         let experts = layout::experts(&self.config).flat_map(|id| layout::expert(&self.config, id));
         for spec in layout::trunk(&self.config).into_iter().chain(experts) {
@@ -153,12 +155,6 @@ impl Checkpoint {
         }
         Ok(())
     }
-}
-
-/// The files of `dir` that belong to a model beside its weights, as (name, path).
-pub fn files_beside(dir: &Path) -> Vec<(String, PathBuf)> {
-    let present = FILES.iter().map(|name| (name.to_string(), dir.join(name)));
-    present.filter(|(_, path)| path.is_file()).collect()
 }
 
 /// Reads and validates `config.json` of a folder.

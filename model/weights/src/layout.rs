@@ -65,7 +65,7 @@ impl LayerNames {
 
     fn sparse_block(&self) -> &'static str {
         match self.architecture {
-            Architecture::Mixtral => "block_sparse_moe",
+            Architecture::Mixtral | Architecture::GraniteMoe => "block_sparse_moe",
             Architecture::Qwen2Moe | Architecture::Qwen3Moe | Architecture::Olmoe => "mlp",
         }
     }
@@ -74,7 +74,7 @@ impl LayerNames {
     pub fn expert(&self, config: &ModelConfig, index: u16) -> [TensorSpec; 3] {
         let block = format!("{}.experts.{index}", self.sparse_block());
         let words = match self.architecture {
-            Architecture::Mixtral => ["w1", "w3", "w2"],
+            Architecture::Mixtral | Architecture::GraniteMoe => ["w1", "w3", "w2"],
             Architecture::Qwen2Moe | Architecture::Qwen3Moe | Architecture::Olmoe => PROJECTIONS,
         };
         self.gated(&block, words, config.hidden_size, config.moe_intermediate_size)
@@ -129,20 +129,49 @@ pub fn head(config: &ModelConfig) -> Vec<TensorSpec> {
 /// The tensors that another tensor consists of, in order; generated lazily.
 pub(crate) type Pieces<'a> = Box<dyn Iterator<Item = TensorSpec> + 'a>;
 
-/// The other way in which transformers stores a layer's experts and router: all gates and ups in one tensor, all downs in
-/// another, and the router under the same name in every family.
-pub(crate) fn fused(config: &ModelConfig, layer: usize) -> [(TensorSpec, Pieces<'_>); 3] {
+/// Names of a layer's fused tensors: all gate and up projections, all down projections, and the router.
+type FusedNames = [&'static str; 3];
+
+/// How transformers holds most families in memory, and saves them on request.
+const FUSED: FusedNames = ["mlp.experts.gate_up_proj", "mlp.experts.down_proj", "mlp.gate.weight"];
+/// The same for Granite.
+const GRANITE_FUSED: FusedNames =
+    ["block_sparse_moe.experts.gate_up_proj", "block_sparse_moe.experts.down_proj", "block_sparse_moe.router.weight"];
+/// Granite as it is published. It has no names for single experts, so its pieces take Mixtral's.
+const GRANITE_PUBLISHED: FusedNames = [
+    "block_sparse_moe.input_linear.weight",
+    "block_sparse_moe.output_linear.weight",
+    "block_sparse_moe.router.layer.weight",
+];
+
+/// Every fused tensor in which a checkpoint may store a layer's experts and router.
+pub(crate) fn fused(config: &ModelConfig, layer: usize) -> impl Iterator<Item = (TensorSpec, Pieces<'_>)> {
+    let spellings: &[FusedNames] = match config.architecture {
+        Architecture::GraniteMoe => &[GRANITE_PUBLISHED, GRANITE_FUSED, FUSED],
+        _ => &[FUSED],
+    };
+    spellings.iter().flat_map(move |spelling| fused_as(config, layer, *spelling))
+}
+
+/// The fused tensors of a family that is published with them, each with its pieces in order; none for other families.
+pub fn published_fused(config: &ModelConfig) -> impl Iterator<Item = (TensorSpec, impl Iterator<Item = TensorSpec>)> {
+    let layers = config.sparse_layers().filter(|_| config.architecture == Architecture::GraniteMoe);
+    layers.flat_map(|layer| fused_as(config, layer, GRANITE_PUBLISHED))
+}
+
+fn fused_as(config: &ModelConfig, layer: usize, spelling: FusedNames) -> [(TensorSpec, Pieces<'_>); 3] {
     let names = LayerNames::new(config, layer);
     let (n, d, width) = (config.num_experts, config.hidden_size, config.moe_intermediate_size);
     let router = TensorSpec::new(names.router(), &[n, d]);
-    let gates_and_ups = TensorSpec::new(names.of("mlp.experts.gate_up_proj"), &[n, 2 * width, d]);
-    let downs = TensorSpec::new(names.of("mlp.experts.down_proj"), &[n, d, width]);
-    let routers = TensorSpec::new(names.of("mlp.gate.weight"), &[n, d]);
+    let [gates_and_ups, downs, routers] = spelling.map(|name| names.of(name));
     let experts = (0..n as u16).map(move |index| names.expert(config, index));
     [
-        (gates_and_ups, Box::new(experts.clone().flat_map(|[gate, up, _]| [gate, up]))),
-        (downs, Box::new(experts.map(|[_, _, down]| down))),
-        (routers, Box::new(std::iter::once(router))),
+        (
+            TensorSpec::new(gates_and_ups, &[n, 2 * width, d]),
+            Box::new(experts.clone().flat_map(|[gate, up, _]| [gate, up])),
+        ),
+        (TensorSpec::new(downs, &[n, d, width]), Box::new(experts.map(|[_, _, down]| down))),
+        (TensorSpec::new(routers, &[n, d]), Box::new(std::iter::once(router))),
     ]
 }
 

@@ -26,6 +26,7 @@ pub mod isa;
 pub mod layout;
 pub mod matrix;
 pub mod memory;
+pub mod model_files;
 pub mod parts;
 pub mod slices;
 pub mod slicing;

@@ -6,6 +6,7 @@
 //! not overflow, and at least one layer has experts. Where weights lie is not known here; `raw` knows how checkpoints of
 //! each family and age spell their fields.
 
+mod defaults;
 mod raw;
 mod rope;
 #[cfg(test)]
@@ -32,13 +33,16 @@ pub enum Architecture {
     Mixtral,
     /// OLMoE: queries and keys normed over all heads together, perhaps clipped.
     Olmoe,
+    /// Granite MoE: Mixtral's layers with [`Multipliers`], experts stored fused.
+    GraniteMoe,
 }
 
 impl Architecture {
-    const ALL: [Self; 4] = [Self::Qwen2Moe, Self::Qwen3Moe, Self::Mixtral, Self::Olmoe];
+    const ALL: [Self; 5] = [Self::Qwen2Moe, Self::Qwen3Moe, Self::Mixtral, Self::Olmoe, Self::GraniteMoe];
 
     /// The names in `config.json` of the families that the decoder runs.
-    pub const NAMES: [&str; 4] = [Self::ALL[0].name(), Self::ALL[1].name(), Self::ALL[2].name(), Self::ALL[3].name()];
+    pub const NAMES: [&str; 5] =
+        [Self::ALL[0].name(), Self::ALL[1].name(), Self::ALL[2].name(), Self::ALL[3].name(), Self::ALL[4].name()];
 
     fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|architecture| architecture.name() == name)
@@ -54,6 +58,7 @@ impl Architecture {
             Architecture::Qwen3Moe => "Qwen3MoeForCausalLM",
             Architecture::Mixtral => "MixtralForCausalLM",
             Architecture::Olmoe => "OlmoeForCausalLM",
+            Architecture::GraniteMoe => "GraniteMoeForCausalLM",
         }
     }
 
@@ -64,6 +69,7 @@ impl Architecture {
             Architecture::Qwen3Moe => "qwen3_moe",
             Architecture::Mixtral => "mixtral",
             Architecture::Olmoe => "olmoe",
+            Architecture::GraniteMoe => "granitemoe",
         }
     }
 }
@@ -77,6 +83,20 @@ pub enum QkNorm {
     Projection,
 }
 
+/// Granite's scalar multipliers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Multipliers {
+    /// Multiplies token embeddings.
+    pub embedding_multiplier: f32,
+    /// Multiplies attention scores, in place of `1 / sqrt(head_dim)`.
+    pub attention_multiplier: f32,
+    /// Multiplies the output of each block before it is added to the residual.
+    pub residual_multiplier: f32,
+    /// Divides logits.
+    pub logits_scaling: f32,
+}
+
 /// Why a `config.json` is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -84,7 +104,7 @@ pub enum ConfigError {
     Malformed(#[from] serde_json::Error),
     #[error("config.json lacks `{0}`")]
     Missing(&'static str),
-    #[error("architecture {found} is not run here; coel runs {runs}", runs = Architecture::NAMES.join(", "))]
+    #[error("unsupported architecture {found}; coel runs {runs}", runs = Architecture::NAMES.join(", "))]
     Architecture { found: String },
     #[error("config.json sets {field} = {value}, which coel does not compute ({supported})")]
     Unsupported { field: &'static str, value: String, supported: &'static str },
@@ -135,6 +155,8 @@ pub struct ModelConfig {
     pub eos_token_id: Vec<u32>,
     /// The element type according to the checkpoint.
     pub dtype: DType,
+    /// `None` for families without them.
+    pub multipliers: Option<Multipliers>,
 }
 
 impl ModelConfig {
@@ -230,6 +252,10 @@ impl ModelConfig {
             ("rms_norm_eps", Some(self.rms_norm_eps), 0.0, "it must be positive"),
             ("rope_theta", Some(self.rope_theta), 1.0, "it must be above 1"),
             ("clip_qkv", self.clip_qkv, 0.0, "it must be positive"),
+            ("embedding_multiplier", self.multipliers.map(|m| m.embedding_multiplier), 0.0, "it must be positive"),
+            ("attention_multiplier", self.multipliers.map(|m| m.attention_multiplier), 0.0, "it must be positive"),
+            ("residual_multiplier", self.multipliers.map(|m| m.residual_multiplier), 0.0, "it must be positive"),
+            ("logits_scaling", self.multipliers.map(|m| m.logits_scaling), 0.0, "it must be positive"),
         ];
         for (field, value, above, why) in positive {
             if let Some(value) = value.filter(|value| !(*value > above && value.is_finite())) {

@@ -2,14 +2,16 @@
 //!
 //! Owns the translation of the text into a [`ModelConfig`] and refuses what the decoder does not compute. It follows the
 //! reference implementation: a family reads its own fields and ignores those of other families, and a missing field has
-//! the family's own default, if there is one. The caller checks whether the sizes make sense.
+//! the family's own [default](Defaults). The caller checks whether the sizes make sense.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::{Architecture, ConfigError, ModelConfig, QkNorm, RopeScaling, invalid, rope};
+use super::{
+    Architecture, ConfigError, ModelConfig, Multipliers, QkNorm, RopeScaling, defaults::Defaults, invalid, rope,
+};
 use crate::matrix::DType;
 
 /// What `layer_types` calls a layer in which tokens attend to a window.
@@ -21,7 +23,7 @@ const QWEN_WINDOW: usize = 4096;
 /// What `architecture` calls the number of experts of a layer.
 pub(super) const fn num_experts(architecture: Architecture) -> &'static str {
     match architecture {
-        Architecture::Mixtral => "num_local_experts",
+        Architecture::Mixtral | Architecture::GraniteMoe => "num_local_experts",
         _ => "num_experts",
     }
 }
@@ -30,7 +32,7 @@ pub(super) const fn num_experts(architecture: Architecture) -> &'static str {
 pub(super) const fn expert_width(architecture: Architecture) -> &'static str {
     match architecture {
         Architecture::Qwen2Moe | Architecture::Qwen3Moe => "moe_intermediate_size",
-        Architecture::Mixtral | Architecture::Olmoe => "intermediate_size",
+        Architecture::Mixtral | Architecture::Olmoe | Architecture::GraniteMoe => "intermediate_size",
     }
 }
 
@@ -51,7 +53,7 @@ pub(super) fn parse(json: &str) -> Result<ModelConfig, ConfigError> {
     raw.resolve(architecture)
 }
 
-/// Every field of every family; `null` counts as missing.
+/// Every field of every family; `null` counts as missing, except where a field is a nested option.
 #[derive(Debug, Deserialize)]
 struct Raw {
     architectures: Option<Vec<String>>,
@@ -60,7 +62,8 @@ struct Raw {
     hidden_size: Option<usize>,
     num_hidden_layers: Option<usize>,
     num_attention_heads: Option<usize>,
-    num_key_value_heads: Option<usize>,
+    #[serde(default, deserialize_with = "given")]
+    num_key_value_heads: Option<Option<usize>>,
     head_dim: Option<usize>,
     max_position_embeddings: Option<usize>,
     rms_norm_eps: Option<f32>,
@@ -80,7 +83,8 @@ struct Raw {
     moe_intermediate_size: Option<usize>,
     shared_expert_intermediate_size: Option<usize>,
     norm_topk_prob: Option<bool>,
-    eos_token_id: Option<Value>,
+    #[serde(default, deserialize_with = "given")]
+    eos_token_id: Option<Option<Value>>,
     dtype: Option<String>,
     torch_dtype: Option<String>,
     hidden_act: Option<String>,
@@ -93,15 +97,15 @@ struct Raw {
     mlp_only_layers: Option<Vec<usize>>,
     decoder_sparse_step: Option<usize>,
     quantization_config: Option<Value>,
+    embedding_multiplier: Option<f32>,
+    attention_multiplier: Option<f32>,
+    residual_multiplier: Option<f32>,
+    logits_scaling: Option<f32>,
 }
 
 /// Reads a field that is there, be it `null`.
-fn given<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<usize>>, D::Error> {
+fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(field: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(field).map(Some)
-}
-
-fn need<T>(value: Option<T>, field: &'static str) -> Result<T, ConfigError> {
-    value.ok_or(ConfigError::Missing(field))
 }
 
 impl Raw {
@@ -118,74 +122,81 @@ impl Raw {
     }
 
     fn resolve(self, architecture: Architecture) -> Result<ModelConfig, ConfigError> {
-        use Architecture::{Mixtral, Olmoe, Qwen2Moe, Qwen3Moe};
-        let hidden_size = need(self.hidden_size, "hidden_size")?;
-        let num_hidden_layers = need(self.num_hidden_layers, "num_hidden_layers")?;
-        let num_attention_heads = need(self.num_attention_heads, "num_attention_heads")?;
+        use Architecture::{GraniteMoe, Mixtral, Olmoe, Qwen2Moe, Qwen3Moe};
+        let default = Defaults::of(architecture);
+        let vocab_size = self.vocab_size.unwrap_or(default.vocab_size);
+        let hidden_size = self.hidden_size.unwrap_or(default.hidden_size);
+        let num_hidden_layers = self.num_hidden_layers.unwrap_or(default.num_hidden_layers);
+        let num_attention_heads = self.num_attention_heads.unwrap_or(default.num_attention_heads);
+        // transformers cannot load a model whose default does not divide its heads; such a model has one per query head.
+        let usual_kv_heads = default.num_key_value_heads.filter(|heads| num_attention_heads.is_multiple_of(*heads));
         let attention_bias = self.attention_bias.unwrap_or(false);
-        let expert_width_given = match architecture {
-            Qwen2Moe | Qwen3Moe => self.moe_intermediate_size,
-            Mixtral | Olmoe => self.intermediate_size,
-        };
+        let intermediate_size = self.intermediate_size.unwrap_or(default.intermediate_size);
+        let moe_intermediate_size = default
+            .moe_intermediate_size
+            .map_or(intermediate_size, |usual| self.moe_intermediate_size.unwrap_or(usual));
         // Only Qwen's families may have layers without experts.
         let (mlp_only_layers, decoder_sparse_step) = match architecture {
             Qwen2Moe | Qwen3Moe => (self.mlp_only_layers.clone(), self.decoder_sparse_step),
-            Mixtral | Olmoe => (None, None),
+            Mixtral | Olmoe | GraniteMoe => (None, None),
         };
         let mut mlp_only_layers = mlp_only_layers.unwrap_or_default();
         mlp_only_layers.retain(|layer| *layer < num_hidden_layers);
         let decoder_sparse_step = decoder_sparse_step.unwrap_or(1);
-        let intermediate_size = match mlp_only_layers.is_empty() && decoder_sparse_step == 1 {
-            true => None,
-            false => Some(need(self.intermediate_size, "intermediate_size")?),
-        };
-        let rope_scaling = self.rope_scaling()?;
-        let max_position_embeddings = need(self.max_position_embeddings, "max_position_embeddings")?;
+        let has_dense_layers = !mlp_only_layers.is_empty() || decoder_sparse_step != 1;
+        let max_position_embeddings = self.max_position_embeddings.unwrap_or(default.max_position_embeddings);
+        let rope_scaling = self.rope_scaling(max_position_embeddings)?;
         let max_position_embeddings = rope_scaling.context(max_position_embeddings);
-        let (sliding_window, sliding_layers) = self.sliding(architecture, max_position_embeddings)?;
+        let (sliding_window, sliding_layers) =
+            self.sliding(architecture, num_hidden_layers, max_position_embeddings)?;
         Ok(ModelConfig {
             architecture,
-            vocab_size: need(self.vocab_size, "vocab_size")?,
+            vocab_size,
             hidden_size,
             num_hidden_layers,
             num_attention_heads,
-            num_key_value_heads: self.num_key_value_heads.unwrap_or(num_attention_heads),
+            num_key_value_heads: self.num_key_value_heads.unwrap_or(usual_kv_heads).unwrap_or(num_attention_heads),
             head_dim: self.head_dim(hidden_size, num_attention_heads)?,
             max_position_embeddings,
-            rms_norm_eps: need(self.rms_norm_eps, "rms_norm_eps")?,
-            rope_theta: self.rope_theta(architecture),
+            rms_norm_eps: self.rms_norm_eps.unwrap_or(default.rms_norm_eps),
+            rope_theta: self.rope_theta().unwrap_or(default.rope_theta),
             rope_scaling,
             sliding_window,
             sliding_layers,
             qkv_bias: match architecture {
                 Qwen2Moe => self.qkv_bias.unwrap_or(true),
-                Qwen3Moe | Olmoe => attention_bias,
+                Qwen3Moe | Olmoe | GraniteMoe => attention_bias,
                 Mixtral => false,
             },
-            o_bias: matches!(architecture, Qwen3Moe | Olmoe) && attention_bias,
+            o_bias: matches!(architecture, Qwen3Moe | Olmoe | GraniteMoe) && attention_bias,
             qk_norm: match architecture {
-                Qwen2Moe | Mixtral => None,
+                Qwen2Moe | Mixtral | GraniteMoe => None,
                 Qwen3Moe => Some(QkNorm::Head),
                 Olmoe => Some(QkNorm::Projection),
             },
             clip_qkv: self.clip_qkv.filter(|_| architecture == Olmoe),
             tie_word_embeddings: self.tie_word_embeddings.unwrap_or(false),
-            num_experts: need(self.num_experts.or(self.num_local_experts), num_experts(architecture))?,
-            num_experts_per_tok: need(self.num_experts_per_tok, "num_experts_per_tok")?,
-            moe_intermediate_size: need(expert_width_given, expert_width(architecture))?,
-            shared_expert_intermediate_size: match architecture {
-                Qwen2Moe => Some(need(self.shared_expert_intermediate_size, "shared_expert_intermediate_size")?),
-                Qwen3Moe | Mixtral | Olmoe => None,
-            },
+            num_experts: self.num_experts.or(self.num_local_experts).unwrap_or(default.num_experts),
+            num_experts_per_tok: self.num_experts_per_tok.unwrap_or(default.num_experts_per_tok),
+            moe_intermediate_size,
+            shared_expert_intermediate_size: default
+                .shared_expert_intermediate_size
+                .map(|usual| self.shared_expert_intermediate_size.unwrap_or(usual)),
             norm_topk_prob: match architecture {
                 Qwen2Moe | Qwen3Moe | Olmoe => self.norm_topk_prob.unwrap_or(false),
-                Mixtral => true,
+                Mixtral | GraniteMoe => true,
             },
-            intermediate_size,
+            intermediate_size: has_dense_layers.then_some(intermediate_size),
             mlp_only_layers: mlp_only_layers.into_iter().collect(),
             decoder_sparse_step,
-            eos_token_id: self.eos_token_ids()?,
+            eos_token_id: self.eos_token_ids(default.eos_token_id.filter(|id| (*id as usize) < vocab_size))?,
             dtype: self.dtype()?,
+            multipliers: (architecture == GraniteMoe).then(|| Multipliers {
+                embedding_multiplier: self.embedding_multiplier.unwrap_or(1.0),
+                attention_multiplier: self.attention_multiplier.unwrap_or(1.0),
+                residual_multiplier: self.residual_multiplier.unwrap_or(1.0),
+                logits_scaling: self.logits_scaling.unwrap_or(1.0),
+            }),
         })
     }
 
@@ -206,15 +217,14 @@ impl Raw {
         both.into_iter().filter_map(|(name, fields)| Some((name, fields.as_ref().filter(|fields| !fields.is_empty())?)))
     }
 
-    fn rope_theta(&self, architecture: Architecture) -> f32 {
+    fn rope_theta(&self) -> Option<f32> {
         let nested = self.rope_fields().find_map(|(_, fields)| fields.get("rope_theta")?.as_f64());
-        let default = if architecture == Architecture::Mixtral { 1e6 } else { 1e4 };
-        nested.map(|theta| theta as f32).or(self.rope_theta).unwrap_or(default)
+        nested.map(|theta| theta as f32).or(self.rope_theta)
     }
 
-    fn rope_scaling(&self) -> Result<RopeScaling, ConfigError> {
+    fn rope_scaling(&self, max_position_embeddings: usize) -> Result<RopeScaling, ConfigError> {
         let context = rope::Context {
-            max_position_embeddings: need(self.max_position_embeddings, "max_position_embeddings")?,
+            max_position_embeddings,
             original_max_position_embeddings: self.original_max_position_embeddings,
         };
         let parsed = self.rope_fields().next().map(|(name, fields)| RopeScaling::parse(name, fields, &context));
@@ -232,12 +242,17 @@ impl Raw {
 
     /// How wide the window is that tokens attend to, and in which layers; the family chooses them. One as wide as `context`
     /// hides nothing.
-    fn sliding(&self, family: Architecture, context: usize) -> Result<(Option<usize>, BTreeSet<usize>), ConfigError> {
+    fn sliding(
+        &self,
+        family: Architecture,
+        layers: usize,
+        context: usize,
+    ) -> Result<(Option<usize>, BTreeSet<usize>), ConfigError> {
         let refuse = |value: &str, supported| {
             Err(ConfigError::Unsupported { field: "layer_types", value: value.to_owned(), supported })
         };
         // More are refused later, by their number.
-        let layers = need(self.num_hidden_layers, "num_hidden_layers")?.min(usize::from(u16::MAX));
+        let layers = layers.min(usize::from(u16::MAX));
         let mut named = None;
         if let Some(types) = &self.layer_types {
             if let Some(other) = types.iter().find(|kind| !["full_attention", SLIDING].contains(&kind.as_str())) {
@@ -252,6 +267,7 @@ impl Raw {
         }
         let window = match family {
             Architecture::Mixtral | Architecture::Olmoe => self.sliding_window.flatten(),
+            Architecture::GraniteMoe => None,
             _ if self.use_sliding_window != Some(true) => None,
             Architecture::Qwen2Moe | Architecture::Qwen3Moe => self.sliding_window.unwrap_or(Some(QWEN_WINDOW)),
         };
@@ -271,7 +287,7 @@ impl Raw {
             // Every other one, from the first on.
             Architecture::Qwen2Moe => (0..layers.min(self.max_window_layers.unwrap_or(28))).step_by(2).collect(),
             Architecture::Qwen3Moe | Architecture::Mixtral => (0..layers).collect(),
-            Architecture::Olmoe => {
+            Architecture::Olmoe | Architecture::GraniteMoe => {
                 let (value, supported) = (window.to_string(), "it computes full attention in this family");
                 return Err(ConfigError::Unsupported { field: "sliding_window", value, supported });
             }
@@ -295,11 +311,12 @@ impl Raw {
         }
     }
 
-    fn eos_token_ids(&self) -> Result<Vec<u32>, ConfigError> {
+    fn eos_token_ids(&self, default: Option<u32>) -> Result<Vec<u32>, ConfigError> {
         match &self.eos_token_id {
-            None | Some(Value::Null) => Ok(Vec::new()),
-            Some(Value::Array(ids)) => ids.iter().map(token_id).collect(),
-            Some(id) => Ok(vec![token_id(id)?]),
+            None => Ok(default.into_iter().collect()),
+            Some(None) => Ok(Vec::new()),
+            Some(Some(Value::Array(ids))) => ids.iter().map(token_id).collect(),
+            Some(Some(id)) => Ok(vec![token_id(id)?]),
         }
     }
 }

@@ -63,14 +63,12 @@ fn what_is_not_computed_is_refused_by_name() {
 
 #[test]
 fn what_cannot_be_is_refused_by_name() {
-    check_refused(json!({"mlp_only_layers": [0]}), &["lacks", "intermediate_size"]);
     check_refused(json!({"mlp_only_layers": [0, 1], "intermediate_size": 8}), &["mlp_only_layers", "no layer"]);
     check_refused(json!({"decoder_sparse_step": 3, "intermediate_size": 8}), &["decoder_sparse_step", "no layer"]);
     check_refused(json!({"decoder_sparse_step": 0, "intermediate_size": 8}), &["decoder_sparse_step"]);
     check_refused(json!({"decoder_sparse_step": 2, "intermediate_size": 0}), &["intermediate_size"]);
     check_refused(json!({"num_key_value_heads": 3}), &["num_attention_heads", "num_key_value_heads"]);
     check_refused(json!({"num_experts_per_tok": 5}), &["num_experts_per_tok"]);
-    check_refused(json!({"hidden_size": null}), &["lacks", "hidden_size"]);
     check_refused(json!({"vocab_size": 0}), &["vocab_size"]);
     check_refused(json!({"head_dim": 7}), &["head_dim", "even"]);
     check_refused(json!({"num_hidden_layers": 1_000_000}), &["num_hidden_layers"]);
@@ -234,14 +232,12 @@ fn what_a_family_lacks_or_uses_is_named_in_its_words() {
             assert!(message.contains(word), "{message:?} does not name {word:?}");
         }
     }
-    check("MixtralForCausalLM", json!({}), &["lacks `intermediate_size`"]);
-    let words = json!({"intermediate_size": 8, "num_experts": null});
-    check("MixtralForCausalLM", words, &["lacks `num_local_experts`"]);
-    check("OlmoeForCausalLM", json!({"intermediate_size": 8, "num_experts": null}), &["lacks `num_experts`"]);
+    check("MixtralForCausalLM", json!({"num_experts": 0}), &["num_local_experts = 0"]);
+    check("GraniteMoeForCausalLM", json!({"residual_multiplier": 0}), &["residual_multiplier = 0", "positive"]);
     check("OlmoeForCausalLM", json!({"intermediate_size": 8, "num_experts": 70000}), &["num_experts = 70000"]);
     check("OlmoeForCausalLM", json!({"intermediate_size": 0}), &["intermediate_size = 0"]);
     check("OlmoeForCausalLM", json!({"intermediate_size": 8, "clip_qkv": 0.0}), &["clip_qkv", "positive"]);
-    check("Qwen3MoeForCausalLM", json!({"moe_intermediate_size": null}), &["lacks `moe_intermediate_size`"]);
+    check("Qwen3MoeForCausalLM", json!({"moe_intermediate_size": 0}), &["moe_intermediate_size = 0"]);
     // The sample's context is 128 tokens.
     let windowed = |window| json!({"intermediate_size": 8, "sliding_window": window});
     check("OlmoeForCausalLM", windowed(127), &["sliding_window = 127", "full attention"]);
@@ -268,4 +264,40 @@ fn layers_without_experts_are_where_the_reference_puts_them() {
     assert_eq!(sparse(json!({"decoder_sparse_step": 2})), (vec![1, 3, 5], Some(8)));
     assert_eq!(sparse(json!({"decoder_sparse_step": 2, "mlp_only_layers": [3]})), (vec![1, 5], Some(8)));
     assert_eq!(sparse(json!({"decoder_sparse_step": 4})), (vec![3], Some(8)));
+}
+
+/// The expected values are those of transformers 5.27's configuration classes, constructed without arguments.
+#[test]
+fn absent_keys_take_the_familys_default() {
+    for (family, sizes, experts, eps, theta, eos) in [
+        ("qwen2_moe", [151_936, 2048, 24, 16, 16, 32_768], [60, 4, 1408, 5632], 1e-6, 1e4, &[][..]),
+        ("qwen3_moe", [151_936, 2048, 24, 32, 4, 32_768], [128, 8, 768, 0], 1e-6, 1e4, &[]),
+        ("mixtral", [32_000, 4096, 32, 32, 8, 131_072], [8, 2, 14_336, 0], 1e-5, 1e6, &[2]),
+        ("olmoe", [50_304, 2048, 16, 16, 16, 4096], [64, 8, 2048, 0], 1e-5, 1e4, &[50_279]),
+        ("granitemoe", [32_000, 4096, 32, 32, 32, 2048], [8, 2, 11_008, 0], 1e-6, 1e4, &[2]),
+    ] {
+        let c = ModelConfig::parse(&json!({"model_type": family}).to_string()).unwrap();
+        let found = [
+            c.vocab_size,
+            c.hidden_size,
+            c.num_hidden_layers,
+            c.num_attention_heads,
+            c.num_key_value_heads,
+            c.max_position_embeddings,
+        ];
+        assert_eq!(found, sizes, "{family}");
+        let shared = c.shared_expert_intermediate_size.unwrap_or(0);
+        assert_eq!([c.num_experts, c.num_experts_per_tok, c.moe_intermediate_size, shared], experts, "{family}");
+        assert_eq!((c.rms_norm_eps, c.rope_theta, c.eos_token_id.as_slice()), (eps, theta, eos), "{family}");
+        assert_eq!(c.multipliers.map(|m| m.attention_multiplier), (family == "granitemoe").then_some(1.0));
+    }
+    assert_eq!(with(json!({"mlp_only_layers": [0]})).unwrap().intermediate_size, Some(5632));
+}
+
+#[test]
+fn null_differs_from_an_absent_key_where_transformers_says_so() {
+    let nulls = json!({"model_type": "mixtral", "num_key_value_heads": null, "eos_token_id": null});
+    let config = ModelConfig::parse(&nulls.to_string()).unwrap();
+    assert_eq!((config.num_key_value_heads, config.eos_token_id.len()), (32, 0));
+    assert_eq!(with(json!({"num_key_value_heads": null})).unwrap().num_key_value_heads, 4, "16 does not divide 4");
 }

@@ -51,7 +51,8 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let target = loop {
         let parts = headers(stock, &config, &weights, &mut types).await?;
         let (folder, files) = (dir.to_owned(), files.clone());
-        let opened = run_blocking(move || Target::open(&folder, parts, shard_bytes, &files)).await?;
+        let assembly = Assembly::as_published(&config, &parts, shard_bytes);
+        let opened = run_blocking(move || Target::open(&folder, parts, assembly, &files)).await?;
         if write_weights(stock, &weights, &opened, talk).await? {
             break opened;
         }
@@ -259,7 +260,7 @@ impl Target {
     fn open(
         dir: &Path,
         parts: Vec<Part>,
-        shard_bytes: u64,
+        assembly: Assembly,
         describing: &[(String, Vec<u8>)],
     ) -> Result<Arc<Self>, String> {
         let fault = |path: &Path| {
@@ -268,7 +269,6 @@ impl Target {
         };
         fs::create_dir_all(dir).map_err(fault(dir))?;
         let turn = take_turn(dir)?;
-        let assembly = Assembly::of(&parts, shard_bytes);
         let index = assembly.index.iter().map(|index| (INDEX, index));
         let small = describing.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
         let small: BTreeMap<&str, &Vec<u8>> = small.collect();

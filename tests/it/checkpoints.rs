@@ -1,0 +1,1 @@
+//! Checkpoints load and render as they do in transformers.

@@ -1,0 +1,1 @@
+//! Models by Hub name, against local mocks.

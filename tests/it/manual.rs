@@ -1,0 +1,13 @@
+//! The manual agrees with the code: links resolve, the README's commands run, and the reference matches the binaries.
+
+mod help;
+mod links;
+mod readme;
+mod reference;
+
+use std::path::Path;
+
+/// The root of the repository.
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
