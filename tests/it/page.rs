@@ -21,7 +21,7 @@ async fn a_mesh_is_seen_and_asked_in_a_browser() {
     browser.resize(1280, 900, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
     browser
-        .until("document.querySelector('#health')?.textContent === 'Ready. Every expert is on 2 machines or more.'")
+        .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 2 replicas.'")
         .await;
     browser.until("document.querySelectorAll('#each tbody tr').length === 3").await;
     // Three machines, and the round trips between them.
@@ -42,7 +42,7 @@ async fn a_mesh_is_seen_and_asked_in_a_browser() {
         .until("document.querySelector('#chat .assistant')?.textContent === 'The capital of France is Paris.'")
         .await;
     browser
-        .until("/^[0-9]+ tokens, .* a second, exact$/.test(document.querySelector('#chat .note').textContent)")
+        .until("/^[0-9]+ tokens, .* tokens.s, exact$/.test(document.querySelector('#chat .note').textContent)")
         .await;
     browser.until("Number(document.querySelector('#speed output').textContent) > 0").await;
     while browser.value("document.activeElement.tagName").await != "CANVAS" {
@@ -51,7 +51,7 @@ async fn a_mesh_is_seen_and_asked_in_a_browser() {
     for key in ["ArrowRight", "ArrowRight", "ArrowDown"] {
         browser.press(key).await;
     }
-    browser.until("/^Layer 1, expert 1: on node-. .exact..* and node-. .exact.; chosen/.test(document.querySelector('#expert').textContent)").await;
+    browser.until("/^Layer 1, expert 1: on node-. .exact..* and node-. .exact.; usage/.test(document.querySelector('#expert').textContent)").await;
     browser.screenshot(&picture("wide.png")).await;
 
     browser.resize(375, 700, "dark").await;
@@ -73,7 +73,7 @@ async fn names_and_chat_are_for_who_has_the_key() {
     mesh.create(coel_testnet::node::NodeSpec { flags, ..spec("anna") }).await.unwrap();
     browser.resize(1280, 700, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
-    browser.until("document.querySelector('#each tbody')?.innerText.includes('machine 1')").await;
+    browser.until("document.querySelector('#each tbody')?.innerText.includes('node 1')").await;
     browser.until("document.querySelector('#chat').hidden && !document.querySelector('#key').hidden").await;
     assert_eq!(browser.value("document.documentElement.outerHTML.includes('anna')").await, false);
     browser.screenshot(&picture("without-key.png")).await;

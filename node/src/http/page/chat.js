@@ -46,7 +46,7 @@ async function answer(text) {
     const response = await ask("/v1/chat/completions", { method: "POST", headers: { "content-type": "application/json" }, body, signal });
     if (!response.ok) {
       const said = await response.json().catch(() => undefined);
-      throw new Error(said?.error?.message ?? `The answer was status ${response.status}.`);
+      throw new Error(said?.error?.message ?? `Request failed with status ${response.status}.`);
     }
     let thoughts, usage, began, finish;
     for await (const data of events(response)) {
@@ -61,7 +61,7 @@ async function answer(text) {
       began ??= performance.now();
       const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
       if (thought) {
-        if (!thoughts) said.before((thoughts = element("details", {}, element("summary", {}, "Thoughts"))));
+        if (!thoughts) said.before((thoughts = element("details", {}, element("summary", {}, "Reasoning"))));
         thoughts.append(thought);
       }
       if (content) said.append(content);
@@ -73,7 +73,7 @@ async function answer(text) {
     note.textContent = summary(usage, performance.now() - began, finish);
   } catch (error) {
     const stopped = signal.aborted;
-    note.textContent = stopped ? "Stopped." : error instanceof TypeError ? "The connection to this node broke off. Is it still running?" : error.message;
+    note.textContent = stopped ? "Stopped." : error instanceof TypeError ? "Lost the connection to this node. Is it still running?" : error.message;
     if (!stopped) note.className = "note error";
     if (written) turns.push({ role: "user", content: text }, { role: "assistant", content: written });
     else if (!stopped && !question.value) question.value = text;
@@ -83,12 +83,12 @@ async function answer(text) {
   [send.textContent, running] = ["Send", undefined];
 }
 
-/** "31 tokens, 84.2 a second, exact" */
+/** "31 tokens, 84.2 tokens/s, exact" */
 function summary(usage, ms, finish) {
   if (!usage) return "";
   const tokens = usage.completion_tokens, said = [`${tokens} tokens`];
-  if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} a second`);
+  if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} tokens/s`);
   if (usage.coel?.precisions) said.push(usage.coel.precisions.join(" and "));
-  if (finish === "length") said.push("cut off at the limit");
+  if (finish === "length") said.push("token limit reached");
   return said.join(", ");
 }

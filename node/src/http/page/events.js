@@ -7,8 +7,8 @@ const SENTENCES = {
   left: (event, name) => `${name} left the mesh`,
   down: (event, name) => `${name} is down`,
   back: (event, name) => `${name} is back`,
-  leads: (event, name) => `${name} leads`,
-  placed: ({ added, removed }) => `Experts placed: ${list([added && `${added} copies more`, removed && `${removed} fewer`].filter(Boolean)) || "as before"}`,
+  leads: (event, name) => `${name} became leader`,
+  placed: ({ added, removed }) => `Placement updated: ${list([added && `${count(added, "replica")} added`, removed && `${count(removed, "replica")} removed`].filter(Boolean)) || "no replicas moved"}`,
   loaded: ({ experts }, name) => `${name} loaded ${count(experts, "expert")}`,
   fetched: ({ bytes: fetched }, name) => `${name} fetched ${bytes(fetched)}`,
 };

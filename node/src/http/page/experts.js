@@ -7,9 +7,9 @@ const SPEED = { disk: 0.25, memory: 0.6, gpu: 1 };
 const PLACE = { disk: ", on disk", memory: "", gpu: ", on the GPU" };
 /** The strength of a colour for what is known of an expert, from 0 to 1, and what the colours mean. */
 const BY = {
-  use: { strength: ({ use }) => (use === undefined ? 0 : 0.08 + 0.92 * Math.min(1, use / 40)), steps: [["never chosen", 0.08], ["as the average", 0.31], ["four times as often", 1]] },
-  copies: { strength: ({ replicas }) => Math.min(1, replicas.length / 3), steps: [["none", 0], ["1 copy", 1 / 3], ["2", 2 / 3], ["3 or more", 1]] },
-  bits: { strength: ({ replicas }) => Math.max(0, ...replicas.map(({ precision }) => BITS[precision])) / 16, steps: [["4 bits", 0.25], ["8 bits", 0.5], ["exact", 1]] },
+  use: { strength: ({ use }) => (use === undefined ? 0 : 0.08 + 0.92 * Math.min(1, use / 40)), steps: [["unused", 0.08], ["average", 0.31], ["4× average", 1]] },
+  copies: { strength: ({ replicas }) => Math.min(1, replicas.length / 3), steps: [["none", 0], ["1 replica", 1 / 3], ["2", 2 / 3], ["3 or more", 1]] },
+  bits: { strength: ({ replicas }) => Math.max(0, ...replicas.map(({ precision }) => BITS[precision])) / 16, steps: [["Q4", 0.25], ["Q8", 0.5], ["exact", 1]] },
   tier: { strength: ({ replicas }) => Math.max(0, ...replicas.map(({ tier }) => SPEED[tier])), steps: [["on disk", 0.25], ["in memory", 0.6], ["on a GPU", 1]] },
 };
 
@@ -55,7 +55,7 @@ function draw() {
     colour.style.background = `color-mix(in srgb, var(--accent) ${100 * alpha}%, transparent)`;
     return element("span", {}, colour, text);
   };
-  const gone = mesh.copies ? [] : [element("span", {}, element("i", { class: "missing" }), "on no machine")];
+  const gone = mesh.copies ? [] : [element("span", {}, element("i", { class: "missing" }), "no replica")];
   renew(document.querySelector("#experts .legend"), ...steps.filter(([, alpha]) => alpha).map(swatch), ...gone);
   tell();
 }
@@ -63,14 +63,14 @@ function draw() {
 /** What is known of the expert under the cursor; without one, what the map shows. */
 function tell() {
   const expert = cursor && mesh.layers[cursor.row]?.experts[cursor.column];
-  const whole = `${count(mesh.layers.length, "layer")} of ${count(columns, "expert")}${selected === undefined ? "" : `; those on ${mesh.name(selected)} are coloured`}`;
+  const whole = `${count(mesh.layers.length, "layer")} of ${count(columns, "expert")}${selected === undefined ? "" : `; highlighting those on ${mesh.name(selected)}`}`;
   document.querySelector("#expert").textContent = expert ? describe(expert) : whole;
 }
 
 function describe({ layer, index, use, replicas }) {
   const places = replicas.map(({ machine, precision, tier }) => `${machine.name} (${precision}${PLACE[tier]})`);
-  const often = use === undefined ? "" : `; chosen ${(use / 10).toFixed(1)} times as often as the average`;
-  return `Layer ${layer}, expert ${index}: on ${list(places) || "no machine"}${often}`;
+  const often = use === undefined ? "" : `; usage ${(use / 10).toFixed(1)}× average`;
+  return `Layer ${layer}, expert ${index}: on ${list(places) || "no node"}${often}`;
 }
 
 function point(row, column) {

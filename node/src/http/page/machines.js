@@ -3,8 +3,8 @@
 import { precisions } from "./mesh.js";
 import { bytes, element, milliseconds, renew, shape } from "./text.js";
 
-const KINDS = { trunk: "trunk", experts: "experts", cache: "experts from disk", kv: "KV cache", buffers: "buffers", loading: "loading" };
-const PRESENCE = { own: "this node", suspect: "slow to answer", down: "down", unheard: "not heard of yet" };
+const KINDS = { trunk: "trunk", experts: "experts", cache: "expert cache", kv: "KV cache", buffers: "buffers", loading: "loading" };
+const PRESENCE = { own: "this node", suspect: "not responding", down: "down", unheard: "not seen yet" };
 
 const rows = new Map();
 
@@ -32,7 +32,7 @@ function fillRow(row, machine, mesh, isSelected) {
   const [button, notes] = who.children;
   button.textContent = machine.name;
   button.setAttribute("aria-pressed", isSelected);
-  const said = [PRESENCE[machine.presence], machine.id === mesh.leader && "leads", machine.stores_only && "stores only", machine.leaving && "leaving"];
+  const said = [PRESENCE[machine.presence], machine.id === mesh.leader && "leader", machine.stores_only && "storage only", machine.leaving && "leaving"];
   notes.textContent = said.filter(Boolean).join(", ");
   row.className = machine.presence;
   const [bar, text] = memory.children;
@@ -53,9 +53,9 @@ function showMemory(mesh, selected) {
   const used = Object.entries(KINDS).map(([kind, label]) => [kind, label, sum(({ memory }) => memory[kind] ?? 0)]).filter(([, , size]) => size);
   const free = sum(({ memory_budget: budget }) => budget) - used.reduce((sum, [, , size]) => sum + size, 0);
   const rows = [...used, ["free", "free", Math.max(0, free)]].map(([kind, label, size]) => row(kind, label, bytes(size)));
-  if (selected !== undefined && machines.length) rows.push(row("none", "held at", precisions(machines[0].held)));
+  if (selected !== undefined && machines.length) rows.push(row("none", "precision", precisions(machines[0].held)));
   const [caption, body] = document.querySelector("#memory").children;
-  caption.textContent = `Memory of ${selected === undefined ? "all machines" : mesh.name(selected)}`;
+  caption.textContent = `Memory of ${selected === undefined ? "all nodes" : mesh.name(selected)}`;
   renew(body, ...rows);
 }
 

@@ -12,7 +12,7 @@ export function read(parts) {
     return found.map(([name, value]) => [Number(name.slice(kind.length + 1)), value]).sort(([a], [b]) => a - b);
   };
   const words = parts.words ?? { names: {}, warnings: [] };
-  const name = (id) => words.names[id] ?? `machine ${id}`;
+  const name = (id) => words.names[id] ?? `node ${id}`;
   const machines = new Map(numbered("node").map(([id, node]) => [id, { id, name: name(id), held: {}, placed: 0, ready: 0, ...node }]));
   const layers = numbered("layer").map(([number, holders]) => {
     const uses = parts[`use/${number}`] ?? [];

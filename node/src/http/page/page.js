@@ -38,8 +38,8 @@ function health() {
   const away = down.length ? `${list(down)} ${down.length === 1 ? "is" : "are"} down. ` : "";
   if (!mesh.ready) return [away, "Not serving", ...(mesh.words.waiting_for ? [": ", ...prose(mesh.words.waiting_for)] : ["."])];
   const alone = mesh.experts.filter(({ replicas }) => replicas.length === 1).length, all = mesh.experts.length;
-  const copies = alone ? `${alone === all ? "Every expert is" : `${alone} of ${all} experts are`} on one machine only.` : `Every expert is on ${mesh.copies} machines or more.`;
-  return [`Ready. ${away}${mesh.machines.length === 1 ? "Every expert is here." : copies}`];
+  const copies = alone ? `${alone === all ? "Every expert has" : `${alone} of ${all} experts have`} only one replica.` : `Every expert has at least ${mesh.copies} replicas.`;
+  return [`Ready. ${away}${mesh.machines.length === 1 ? "All experts are on this node." : copies}`];
 }
 
 function say(how, words) {
@@ -83,7 +83,7 @@ async function follow() {
   }
   if (document.hidden) return;
   document.body.classList.add("stale");
-  say("bad", ["This node does not answer. Trying again …"]);
+  say("bad", ["This node is not responding. Reconnecting …"]);
 }
 
 /** Tokens a second over the last two minutes. */
