@@ -3,9 +3,12 @@
 //! **Invariant.** Values leave this module only towards the place that they are meant for, and are never shown. The
 //! process's own environment is read once, by [`Environment::of_process`], so tests need no global state.
 
+mod overlay;
+
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A text that is not shown.
 #[derive(Clone, PartialEq, Eq)]
@@ -23,16 +26,21 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The variables that say how to reach the cloud. Its `Debug` form names them without their values.
-#[derive(Clone, Default)]
+/// The variables that say how to reach the cloud. Its `Debug` form names them without their values. Its serialized form has
+/// the values, and is only for passing a command's variables to the node on the same machine.
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Environment(BTreeMap<String, String>);
 
 /// How the names of the variables begin that are of interest here.
-const PREFIXES: [&str; 5] = ["HF_", "HUGGING_FACE_", "AWS_", "GOOGLE_", "AZURE_"];
-const NAMES: [&str; 3] = ["SERVICE_ACCOUNT", "XDG_CACHE_HOME", "HOME"];
+const PREFIXES: [&str; 7] = ["HF_", "HUGGING_FACE_", "HUGGINGFACE_", "AWS_", "GOOGLE_", "GCE_METADATA_", "AZURE_"];
+const NAMES: [&str; 5] = ["SERVICE_ACCOUNT", "IDENTITY_ENDPOINT", "TRANSFORMERS_OFFLINE", "XDG_CACHE_HOME", "HOME"];
+/// Suffixes of the variables that hold paths.
+const PATH_SUFFIXES: [&str; 6] = ["HOME", "_CACHE", "_PATH", "_FILE", "_CREDENTIALS", "SERVICE_ACCOUNT"];
+/// The node's home folder, where `HOME` is a command's.
+const FALLBACK_HOME: &str = "(fallback home)";
 
 impl Environment {
-    /// That of this process.
+    /// That of this process. Relative paths are made absolute, so that they mean the same to another process.
     pub fn of_process() -> Self {
         let of_interest = |name: &str| {
             let upper = name.to_ascii_uppercase();
@@ -42,7 +50,18 @@ impl Environment {
             let name = name.into_string().ok().filter(|name| of_interest(name))?;
             Some((name, value.into_string().ok()?))
         });
-        Self(variables.collect())
+        Self(variables.collect()).with_absolute_paths()
+    }
+
+    fn with_absolute_paths(mut self) -> Self {
+        let paths = self.0.keys().filter(|name| PATH_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)));
+        let absolute = |name: &String| {
+            let path = std::path::absolute(self.path(name)?).ok()?;
+            Some((name.clone(), path.into_os_string().into_string().ok()?))
+        };
+        let paths: Vec<_> = paths.filter_map(absolute).collect();
+        self.0.extend(paths);
+        self
     }
 
     /// One of these variables alone.
@@ -53,6 +72,32 @@ impl Environment {
     /// A variable's value; an empty one counts as none.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
+    }
+
+    /// The value of the first of these variables that is set.
+    pub(crate) fn first_of(&self, names: &[&str]) -> Option<&str> {
+        names.iter().find_map(|name| self.get(name))
+    }
+
+    /// Whether a switch is on.
+    pub(crate) fn is_true(&self, name: &str) -> bool {
+        let is_on = |value: &str| ["1", "true", "yes", "y", "on"].iter().any(|on| value.eq_ignore_ascii_case(on));
+        self.get(name).is_some_and(is_on)
+    }
+
+    /// A variable that holds a path, with a leading `~` expanded.
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
+        let path = Path::new(self.get(name)?);
+        Some(match (path.strip_prefix("~"), self.get("HOME")) {
+            (Ok(rest), Some(home)) => Path::new(home).join(rest),
+            _ => path.to_owned(),
+        })
+    }
+
+    /// A path below the home folder. Of a command's and the node's, the first in which it exists counts.
+    pub(crate) fn in_home(&self, relative: &str) -> Option<PathBuf> {
+        let mut paths = ["HOME", FALLBACK_HOME].into_iter().filter_map(|name| Some(self.path(name)?.join(relative)));
+        paths.clone().find(|path| path.exists()).or_else(|| paths.next())
     }
 
     /// All variables whose names begin so, in lower case as `object_store` wants them.
@@ -75,8 +120,7 @@ impl Environment {
     /// The token for Hugging Face: from a variable, or from the file in which its own tools keep it. The file is read
     /// each time, so a login counts without a restart.
     pub(crate) fn hugging_face_token(&self) -> Option<Secret> {
-        let of_variable = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| self.get(name));
-        let token = match of_variable {
+        let token = match self.first_of(&["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"]) {
             Some(token) => token.to_owned(),
             None => std::fs::read_to_string(self.hugging_face_token_file()?).ok()?.trim().to_owned(),
         };
@@ -84,13 +128,23 @@ impl Environment {
     }
 
     fn hugging_face_token_file(&self) -> Option<PathBuf> {
-        let path = |name: &str| self.get(name).map(PathBuf::from);
-        path("HF_TOKEN_PATH").or_else(|| {
-            let home = path("HF_HOME")
-                .or_else(|| Some(path("XDG_CACHE_HOME")?.join("huggingface")))
-                .or_else(|| Some(path("HOME")?.join(".cache/huggingface")))?;
-            Some(home.join("token"))
-        })
+        self.path("HF_TOKEN_PATH").or_else(|| self.in_hugging_face_home("token"))
+    }
+
+    /// A folder in the Hugging Face cache.
+    pub(crate) fn hugging_face_cache(&self, folder: &str) -> Option<PathBuf> {
+        let cache = self.path("HF_HUB_CACHE").or_else(|| self.path("HUGGINGFACE_HUB_CACHE"));
+        cache.map(|cache| cache.join(folder)).or_else(|| self.in_hugging_face_home(&format!("hub/{folder}")))
+    }
+
+    fn in_hugging_face_home(&self, relative: &str) -> Option<PathBuf> {
+        let home = self.path("HF_HOME").or_else(|| Some(self.path("XDG_CACHE_HOME")?.join("huggingface")));
+        home.map(|home| home.join(relative)).or_else(|| self.in_home(&format!(".cache/huggingface/{relative}")))
+    }
+
+    /// Whether requests to the Hugging Face Hub are forbidden.
+    pub(crate) fn is_offline(&self) -> bool {
+        self.is_true(if self.get("HF_HUB_OFFLINE").is_some() { "HF_HUB_OFFLINE" } else { "TRANSFORMERS_OFFLINE" })
     }
 }
 
@@ -115,6 +169,30 @@ mod tests {
         let both = Environment::new([("HOME", home.path().to_str().unwrap()), ("HF_TOKEN", "hf_variable")]);
         assert_eq!(both.hugging_face_token().unwrap().reveal(), "hf_variable");
         assert_eq!(Environment::default().hugging_face_token(), None);
+    }
+
+    #[test]
+    fn the_cache_is_where_huggingface_hub_keeps_it() {
+        let variables = [
+            ("HOME", "/home/me", "/home/me/.cache/huggingface/hub/m"),
+            ("XDG_CACHE_HOME", "/xdg", "/xdg/huggingface/hub/m"),
+            ("HF_HOME", "~/hf", "/home/me/hf/hub/m"),
+            ("HUGGINGFACE_HUB_CACHE", "/old", "/old/m"),
+            ("HF_HUB_CACHE", "/new", "/new/m"),
+        ];
+        for (last, (.., expected)) in variables.iter().enumerate() {
+            let environment = Environment::new(variables[..=last].iter().map(|(name, value, _)| (*name, *value)));
+            assert_eq!(environment.hugging_face_cache("m").unwrap(), Path::new(expected));
+        }
+        assert_eq!(Environment::default().hugging_face_cache("m"), None);
+    }
+
+    #[test]
+    fn relative_paths_are_relative_to_this_process() {
+        let environment = Environment::new([("HF_HOME", "hf"), ("HF_TOKEN", "hf"), ("HF_TOKEN_PATH", "")]);
+        let environment = environment.with_absolute_paths();
+        assert_eq!(environment.path("HF_HOME").unwrap(), std::env::current_dir().unwrap().join("hf"));
+        assert_eq!((environment.get("HF_TOKEN"), environment.get("HF_TOKEN_PATH")), (Some("hf"), None));
     }
 
     #[test]

@@ -189,11 +189,12 @@ fn advice(location: &Location, problem: &Problem) -> String {
             );
         }
         (Problem::Denied { .. }, Place::HuggingFace { .. }) => {
-            "check the name, and set HF_TOKEN to a token that may read it: a repository that is private or does not \
-             exist answers so"
+            "the repository is private or does not exist, and there is no folder of this name. Check the name, or set \
+             HF_TOKEN to a token that may read it"
         }
         (Problem::Denied { .. }, Place::Bucket { scheme: Scheme::S3, .. }) => {
-            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_SKIP_SIGNATURE=true for a public bucket"
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE to a profile with keys in \
+             ~/.aws/credentials; AWS_SKIP_SIGNATURE=true reads a public bucket without them"
         }
         (Problem::Denied { .. }, Place::Bucket { scheme: Scheme::Gs, .. }) => {
             "set GOOGLE_APPLICATION_CREDENTIALS, or GOOGLE_SKIP_SIGNATURE=true for a public bucket"
@@ -203,8 +204,9 @@ fn advice(location: &Location, problem: &Problem) -> String {
              container"
         }
         (Problem::Denied { .. }, Place::Web(_)) => "plain web servers are read without a login",
-        (Problem::Missing, Place::HuggingFace { .. }) => {
-            "check the name and the revision; write ./ORG/NAME for a folder"
+        (Problem::Missing, Place::HuggingFace { .. }) => "check the name and the revision",
+        (Problem::Missing, Place::Bucket { scheme: Scheme::Az, .. }) => {
+            "check the name; a private container also needs AZURE_STORAGE_ACCOUNT_KEY or AZURE_STORAGE_SAS_TOKEN"
         }
         (Problem::Missing, _) => "check the name",
         (Problem::Elsewhere { .. }, Place::Bucket { .. }) => "set AWS_REGION to the bucket's region",

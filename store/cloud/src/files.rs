@@ -2,6 +2,13 @@
 
 use crate::error::Problem;
 use crate::location::is_inside;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+pub(crate) const CONFIG: &str = "config.json";
+pub(crate) const INDEX: &str = "model.safetensors.index.json";
+pub(crate) const SINGLE: &str = "model.safetensors";
 
 /// How many files a repository may have.
 pub(crate) const FILES_MAX: usize = 20_000;
@@ -26,6 +33,38 @@ pub(crate) fn checked(mut files: Vec<File>) -> Result<Vec<File>, Problem> {
     files.sort();
     files.dedup_by(|one, other| one.name == other.name);
     Ok(files)
+}
+
+/// The weight files that a checkpoint's index names.
+pub(crate) fn shards(index: &[u8]) -> Result<BTreeSet<String>, Problem> {
+    #[derive(Deserialize)]
+    struct Index {
+        weight_map: BTreeMap<String, String>,
+    }
+    let index: Index = serde_json::from_slice(index)
+        .map_err(|error| Problem::Malformed(format!("{INDEX} cannot be read: {error}")))?;
+    Ok(index.weight_map.into_values().collect())
+}
+
+/// The files of a folder and below, by name.
+pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
+    let mut found = BTreeMap::new();
+    let mut folders = vec![folder.to_owned()];
+    while let Some(one) = folders.pop() {
+        for entry in std::fs::read_dir(one).into_iter().flatten().flatten() {
+            let path = entry.path();
+            // Follows links, of which a downloaded snapshot consists.
+            match std::fs::metadata(&path) {
+                Ok(data) if data.is_dir() => folders.push(path),
+                Ok(data) => {
+                    let name = path.strip_prefix(folder).ok().and_then(Path::to_str);
+                    found.extend(name.map(|name| (name.to_owned(), data.len())));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+    found
 }
 
 #[cfg(test)]

@@ -4,26 +4,26 @@
 //! exact range answers a request for a range. It knows nothing of repositories, and does not repeat requests;
 //! `object_store` sends its own through here too, so the same rules hold for buckets.
 
+mod connector;
+mod resolve;
+
+pub(crate) use connector::Connector;
+pub(crate) use resolve::Target;
+
 use crate::environment::{Environment, Secret};
-use crate::error::{Kind, Problem};
+use crate::error::Problem;
 use crate::retry::{Limits, rate_limit_reset, retry_after};
-use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt, stream::BoxStream};
-use http_body_util::BodyExt;
-use object_store::ClientOptions;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
-};
 use reqwest::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_RANGE, DATE, ETAG, HeaderMap, LAST_MODIFIED, LOCATION, RANGE, RETRY_AFTER,
+    ACCEPT_ENCODING, CONTENT_RANGE, DATE, ETAG, HeaderMap, LAST_MODIFIED, LOCATION, RANGE, RETRY_AFTER,
 };
-use reqwest::{NoProxy, Proxy, Response, StatusCode, Url};
+use reqwest::{Method, NoProxy, Proxy, Response, StatusCode, Url};
+use resolve::Targets;
 use rustls::{ClientConfig, RootCertStore};
-use std::collections::HashMap;
 use std::error::Error;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 /// The bytes of a file, or of a part of it, as they come.
@@ -37,17 +37,33 @@ pub(crate) struct Part {
 
 /// How many redirects are followed.
 const REDIRECTS_MAX: usize = 5;
-/// How many targets of redirects are kept.
-const TARGETS_MAX: usize = 4096;
 /// Where clouds tell their machines who they are; never behind a proxy.
-const METADATA_HOSTS: &str = "169.254.169.254,metadata.google.internal";
+const METADATA_HOSTS: &str = "169.254.169.254,169.254.170.2,169.254.170.23,metadata.google.internal";
 
 /// The client behind every request.
 pub(crate) struct Http {
     client: reqwest::Client,
-    /// Where files were found that another host serves. Hugging Face counts the requests that it answers with such a
-    /// redirect, so a file is asked for there once and not for each of its ranges. The targets are signed, thus secret.
-    targets: Mutex<HashMap<Url, Url>>,
+    settings: Settings,
+    targets: Targets,
+}
+
+/// What clients with different connect timeouts share.
+struct Settings {
+    tls: ClientConfig,
+    proxies: Vec<Proxy>,
+}
+
+impl Settings {
+    fn client(&self, connect: Duration) -> Result<reqwest::Client, Problem> {
+        let builder = reqwest::Client::builder()
+            .user_agent(concat!("coel/", env!("CARGO_PKG_VERSION")))
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(connect)
+            .use_preconfigured_tls(self.tls.clone())
+            .no_proxy();
+        let builder = self.proxies.iter().cloned().fold(builder, reqwest::ClientBuilder::proxy);
+        builder.build().map_err(|error| Problem::Environment(innermost(&error)))
+    }
 }
 
 impl fmt::Debug for Http {
@@ -60,26 +76,21 @@ impl Http {
     pub(crate) fn new(environment: &Environment, limits: &Limits) -> Result<Self, Problem> {
         let unusable =
             |name: &str| Problem::Environment(format!("the environment's {name} is no address of an HTTP proxy"));
-        let mut builder = reqwest::Client::builder()
-            .user_agent(concat!("coel/", env!("CARGO_PKG_VERSION")))
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(limits.connect)
-            .use_preconfigured_tls(tls()?)
-            .no_proxy();
+        let mut proxies = Vec::new();
         let excluded = format!("{METADATA_HOSTS},{}", environment.proxy("no").unwrap_or_default());
         for (scheme, proxy) in [("http", Proxy::http as fn(String) -> _), ("https", Proxy::https), ("all", Proxy::all)]
         {
             if let Some(address) = environment.proxy(scheme) {
                 let proxy =
                     proxy(address.to_owned()).map_err(|_| unusable(&format!("{}_PROXY", scheme.to_uppercase())))?;
-                builder = builder.proxy(proxy.no_proxy(NoProxy::from_string(&excluded)));
+                proxies.push(proxy.no_proxy(NoProxy::from_string(&excluded)));
             }
         }
-        let client = builder.build().map_err(|error| Problem::Environment(innermost(&error)))?;
-        Ok(Self { client, targets: Mutex::default() })
+        let settings = Settings { tls: tls()?, proxies };
+        Ok(Self { client: settings.client(limits.connect)?, settings, targets: Targets::default() })
     }
 
-    /// Asks for a file, or for a range of it. A repeat asks for the way there anew.
+    /// Asks for a file, or for a range of it.
     pub(crate) async fn get(
         &self,
         url: &Url,
@@ -87,27 +98,29 @@ impl Http {
         range: Option<Range<u64>>,
         is_repeat: bool,
     ) -> Result<Part, Problem> {
-        let known = self.targets().get(url).filter(|_| !is_repeat).cloned();
-        if let Some(target) = known {
-            match self.follow(&target, None, range.as_ref()).await {
-                // Signed addresses run out.
-                Err(problem) if problem.kind() == Kind::Refused => {}
-                answer => return answer.map(|(_, part)| part),
-            }
+        match range {
+            Some(range) => self.get_range(url, token, &range, is_repeat).await,
+            None => self.follow(url, token, None).await.map(|(_, part)| part),
         }
-        let (target, part) = self.follow(url, token, range.as_ref()).await?;
-        if target.origin() != url.origin() {
-            let mut targets = self.targets();
-            if targets.len() >= TARGETS_MAX {
-                targets.clear();
-            }
-            targets.insert(url.clone(), target);
-        }
-        Ok(part)
     }
 
-    fn targets(&self) -> MutexGuard<'_, HashMap<Url, Url>> {
-        self.targets.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Sends one request.
+    async fn send(
+        &self,
+        method: Method,
+        url: &Url,
+        token: Option<&Secret>,
+        range: Option<&Range<u64>>,
+    ) -> Result<Response, Problem> {
+        let mut request = self.client.request(method, url.clone()).header(ACCEPT_ENCODING, "identity");
+        if let Some(token) = token {
+            // The client marks this header, so that no log of the libraries below shows it.
+            request = request.bearer_auth(token.reveal());
+        }
+        if let Some(range) = range {
+            request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
+        }
+        request.send().await.map_err(unreachable)
     }
 
     /// Follows redirects; also returns where the answer is from.
@@ -120,15 +133,7 @@ impl Http {
         let mut at = url.clone();
         let mut token = token;
         for _ in 0..=REDIRECTS_MAX {
-            let mut request = self.client.get(at.clone()).header(ACCEPT_ENCODING, "identity");
-            if let Some(token) = token {
-                // The client marks this header, so that no log of the libraries below shows it.
-                request = request.bearer_auth(token.reveal());
-            }
-            if let Some(range) = range {
-                request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
-            }
-            let response = request.send().await.map_err(unreachable)?;
+            let response = self.send(Method::GET, &at, token, range).await?;
             let Some(next) = redirect(&at, &response)? else {
                 let of_range = judge(response.status(), response.headers(), range)?;
                 let total = if range.is_some() { of_range } else { response.content_length() };
@@ -140,8 +145,12 @@ impl Http {
             }
             at = next;
         }
-        Err(Problem::Malformed(format!("the server redirects more than {REDIRECTS_MAX} times")))
+        Err(too_many_redirects())
     }
+}
+
+fn too_many_redirects() -> Problem {
+    Problem::Malformed(format!("the server redirects more than {REDIRECTS_MAX} times"))
 }
 
 /// Trusts whom this machine trusts, and the usual authorities where it has no list of its own. Only this client reads
@@ -244,39 +253,6 @@ pub(crate) fn innermost(error: &dyn Error) -> String {
         error = source;
     }
     error.to_string()
-}
-
-/// Lets `object_store` send its requests through here. They are signed by it and follow no redirect.
-#[derive(Debug, Clone)]
-pub(crate) struct Connector(pub Arc<Http>);
-
-impl HttpConnector for Connector {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait]
-impl HttpService for Connector {
-    /// A [`Problem`] is returned as the source of the error, in which the caller finds it again. `object_store` has the
-    /// statuses of its own protocol for refusals alone, and none of them matter to a reader.
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let failed = |problem| HttpError::new(HttpErrorKind::Unknown, problem);
-        let (parts, body) = request.into_parts();
-        let url = Url::parse(&parts.uri.to_string()).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
-        let asked = parts.headers.get(RANGE).and_then(|value| value.to_str().ok()).and_then(asked_range);
-        let mut outgoing = reqwest::Request::new(parts.method, url);
-        *outgoing.headers_mut() = parts.headers;
-        if let Some(value) = outgoing.headers_mut().get_mut(AUTHORIZATION) {
-            value.set_sensitive(true);
-        }
-        *outgoing.body_mut() = body.as_bytes().filter(|body| !body.is_empty()).cloned().map(Into::into);
-        let response = self.0.client.execute(outgoing).await.map_err(|error| failed(unreachable(error)))?;
-        judge(response.status(), response.headers(), asked.as_ref()).map_err(failed)?;
-        let (parts, body) = http::Response::<reqwest::Body>::from(response).into_parts();
-        let body = body.map_err(move |error| HttpError::new(HttpErrorKind::Interrupted, unreachable(error)));
-        Ok(HttpResponse::from_parts(parts, HttpResponseBody::new(body)))
-    }
 }
 
 /// `bytes=FIRST-LAST`, the one form in which ranges are asked for here.

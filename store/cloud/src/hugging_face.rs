@@ -1,9 +1,11 @@
 //! What Hugging Face's API says of a repository: its commit and its files.
 
+use crate::cache::is_hash;
 use crate::error::Problem;
 use crate::http::below;
 use crate::location::is_commit;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use url::Url;
 
 /// How long the description of a repository may be.
@@ -23,9 +25,30 @@ pub(crate) struct Sibling {
     pub rfilename: String,
     /// Mirrors leave it out.
     pub size: Option<u64>,
+    #[serde(rename = "blobId")]
+    blob_id: Option<String>,
+    lfs: Option<Lfs>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Lfs {
+    sha256: Option<String>,
+}
+
+impl Sibling {
+    /// The name of its content in the cache. For an LFS file the blob id is that of the pointer.
+    pub(crate) fn hash(&self) -> Option<&str> {
+        self.lfs.as_ref().map_or(&self.blob_id, |lfs| &lfs.sha256).as_deref().filter(|hash| is_hash(hash))
+    }
 }
 
 impl Description {
+    /// Describes a commit by the names and sizes of its files.
+    pub(crate) fn of(files: BTreeMap<String, u64>, commit: String) -> Self {
+        let sibling = |(rfilename, bytes)| Sibling { rfilename, size: Some(bytes), blob_id: None, lfs: None };
+        Self { sha: commit, siblings: files.into_iter().map(sibling).collect() }
+    }
+
     pub(crate) fn read(json: &[u8]) -> Result<Self, Problem> {
         let malformed =
             |what: &str| Problem::Malformed(format!("the description of the repository {what}; check HF_ENDPOINT"));
@@ -70,6 +93,18 @@ mod tests {
             below(&files, "a b/c?d#e%.json".split('/')).as_str(),
             "https://hub.example/mirror/org/name/resolve/abc/a%20b/c%3Fd%23e%25.json"
         );
+    }
+
+    #[test]
+    fn a_file_is_named_by_the_hash_of_its_content() {
+        let hash = |json: &str| serde_json::from_str::<Sibling>(json).unwrap().hash().map(str::to_owned);
+        let (git, sha256) = ("a".repeat(40), "b".repeat(64));
+        assert_eq!(hash(&format!(r#"{{"rfilename":"x","blobId":"{git}"}}"#)), Some(git.clone()));
+        assert_eq!(
+            hash(&format!(r#"{{"rfilename":"x","blobId":"{git}","lfs":{{"sha256":"{sha256}"}}}}"#)),
+            Some(sha256)
+        );
+        assert_eq!(hash(r#"{"rfilename":"x","blobId":"../../token"}"#), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | `repository` | the client, a repository, its files and their bytes | all below |
 //! | `hugging_face` | what Hugging Face's API says of a repository | http, location |
+//! | `cache` | a repository in the local Hugging Face cache | environment, files |
 //! | `stores` | buckets and local folders, through `object_store` | http, location, environment |
 //! | `line` | requests in the plural: how many, how long, how often | http, retry |
 //! | `http` | one request: proxies, tokens, redirects, ranges | retry, environment |
@@ -15,6 +16,7 @@
 //! | `environment`, `location`, `files` | what a node was told; where a checkpoint lies; its files | |
 //! | [`testing`] | an endpoint on this machine, for tests and demonstrations | |
 
+mod cache;
 mod environment;
 mod error;
 mod files;

@@ -39,7 +39,14 @@ impl Line {
     ) -> Result<Body, Problem> {
         let permit = self.turn().await;
         let part = self.in_time(request).await?;
-        Ok(Body { part, patience: self.limits.silence, came: 0, line: Arc::clone(self), _permit: permit })
+        Ok(Body {
+            part,
+            patience: self.limits.silence,
+            came: 0,
+            is_local: false,
+            line: Arc::clone(self),
+            _permit: permit,
+        })
     }
 
     pub(crate) async fn turn(&self) -> OwnedSemaphorePermit {
@@ -77,6 +84,8 @@ impl Line {
 /// The answer to one request.
 pub(crate) struct Body {
     pub part: Part,
+    /// It is read from the cache, and does not count as received.
+    pub is_local: bool,
     /// How much longer the other side may let its reader wait. Time in which nobody reads does not count.
     patience: Duration,
     came: usize,
@@ -93,7 +102,9 @@ impl Body {
         self.patience = self.patience.saturating_sub(since.elapsed());
         let bytes = next.transpose()?;
         let came = bytes.as_ref().map_or(0, Bytes::len);
-        self.line.bytes.fetch_add(came as u64, Ordering::Relaxed);
+        if !self.is_local {
+            self.line.bytes.fetch_add(came as u64, Ordering::Relaxed);
+        }
         self.came += came;
         if self.came >= PACE_BYTES {
             self.came = 0;

@@ -66,6 +66,25 @@ pub enum LocationError {
 }
 
 impl Location {
+    /// Parses a command-line argument. An existing folder wins over a Hub name; `hf://ORG/NAME` always means the Hub.
+    ///
+    /// # Errors
+    /// [`LocationError`].
+    pub fn from_argument(text: &str) -> Result<Self, LocationError> {
+        let path = Path::new(text);
+        match !text.contains("://") && path.is_dir() {
+            // The dot keeps it a folder when it is printed and parsed again.
+            true if !path.starts_with(".") && !path.starts_with("..") => Ok(Path::new(".").join(path).into()),
+            true => Ok(path.to_owned().into()),
+            false => text.parse(),
+        }
+    }
+
+    /// Whether it is a repository on the Hugging Face Hub.
+    pub fn is_on_hub(&self) -> bool {
+        matches!(self.0, Place::HuggingFace { .. })
+    }
+
     /// What people would call the checkpoint: `ORG/NAME`, or the last folder.
     pub fn name(&self) -> &str {
         let last = |path: &'_ str| path.trim_end_matches('/').rsplit('/').next().map_or(0, str::len);
@@ -295,6 +314,22 @@ mod tests {
             assert!(error == LocationError::Secret && !error.to_string().contains("hunter2"), "{text}");
         }
         assert_eq!("x".repeat(2000).parse::<Location>(), Err(LocationError::TooLong(2000)));
+    }
+
+    #[test]
+    fn an_existing_folder_wins_over_a_hub_name() {
+        // Tests run in the crate's folder.
+        for (text, shown) in [
+            ("src/http", "./src/http"),
+            ("src", "./src"),
+            ("./src", "./src"),
+            ("/", "/"),
+            ("hf://src/http", "hf://src/http"),
+            ("src/lib.rs", "hf://src/lib.rs"),
+            ("org/name", "hf://org/name"),
+        ] {
+            assert_eq!(Location::from_argument(text).unwrap().to_string(), shown);
+        }
     }
 
     #[test]

@@ -3,25 +3,27 @@
 //! **Invariant.** All bytes of a file are of one state of it: where a server tells states apart, another one is an
 //! error.
 
-use crate::environment::{Environment, Secret};
+use crate::environment::Environment;
 use crate::error::{Error, Problem};
-use crate::files::{FILES_MAX, File, checked};
+use crate::files::{CONFIG, FILES_MAX, File, INDEX, SINGLE, checked, shards};
 use crate::http::{Http, Part, below};
-use crate::hugging_face::{DESCRIPTION_BYTES_MAX, Description, Sibling, description_url, files_url};
+use crate::hugging_face::Sibling;
 use crate::line::{Body, Line};
-use crate::location::{Location, Place, is_commit, is_inside};
+use crate::location::{Location, Place, is_inside};
 use crate::retry::Limits;
-use crate::stores::Folder;
+use crate::stores::{Folder, get_local};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use hub::HubSource;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::OnceCell;
 use url::Url;
 
+mod download;
+mod hub;
 mod reader;
 pub use reader::Reader;
 
@@ -31,11 +33,15 @@ pub const READ_BYTES_MAX: u64 = 256 << 20;
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
 /// What a checkpoint may have beside its weights and `config.json`, where a server cannot list a folder.
-const WELL_KNOWN: [&str; 4] =
-    ["generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
-const CONFIG: &str = "config.json";
-const INDEX: &str = "model.safetensors.index.json";
-const SINGLE: &str = "model.safetensors";
+const WELL_KNOWN: [&str; 7] = [
+    "generation_config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+    "chat_template.json",
+];
 
 /// A client for checkpoints in the cloud. Clones share the bound on parallel requests and the count of bytes.
 #[derive(Clone)]
@@ -62,12 +68,9 @@ struct Inner {
 
 /// How files are asked for.
 enum Source {
-    /// Below this address. Hugging Face's files are fixed by their commit, and its hosts tag them differently.
-    Web {
-        folder: Url,
-        token: Option<Secret>,
-        is_pinned: bool,
-    },
+    Hub(Box<HubSource>),
+    /// Below this address.
+    Web(Url),
     Store(Folder),
 }
 
@@ -91,7 +94,15 @@ impl Cloud {
         Ok(Self(Arc::new(Client { environment, http, line: Arc::new(Line::new(limits)) })))
     }
 
-    /// How many bytes of files and descriptions came so far, repeats included.
+    /// A client for one command, whose variables override this client's. Both share the bound on parallel requests and the
+    /// count of bytes.
+    pub fn for_command(&self, variables: &Environment) -> Result<Self, Problem> {
+        let (environment, line) = (self.0.environment.overridden_by(variables), Arc::clone(&self.0.line));
+        let http = Arc::new(Http::new(&environment, &line.limits)?);
+        Ok(Self(Arc::new(Client { environment, http, line })))
+    }
+
+    /// How many bytes of files and descriptions came so far, repeats included. Reads from the Hugging Face cache do not count.
     pub fn bytes_read(&self) -> u64 {
         self.0.line.bytes()
     }
@@ -115,23 +126,16 @@ impl Cloud {
         let environment = &self.0.environment;
         let (place, source) = match &location.0 {
             Place::HuggingFace { name, revision } => {
-                let revision = revision.as_deref().unwrap_or("main");
-                let (commit, files) = if is_commit(revision) {
-                    (revision.to_owned(), None)
-                } else {
-                    let description = self.description(name, revision).await?;
-                    (description.commit().to_owned(), Some(description.siblings))
-                };
-                let folder = files_url(&self.hugging_face()?, name, &commit);
-                let place = Place::HuggingFace { name: name.clone(), revision: Some(commit) };
-                let source = Source::Web { folder, token: environment.hugging_face_token(), is_pinned: true };
-                return Ok((Location(place), source, files));
+                let (hub, files) = self.open_hub(name, revision.as_deref().unwrap_or("main")).await?;
+                let place = Place::HuggingFace { name: name.clone(), revision: Some(hub.commit.clone()) };
+                return Ok((Location(place), Source::Hub(Box::new(hub)), files));
             }
             Place::Bucket { scheme, bucket, folder } => {
-                let folder = Folder::of_bucket(*scheme, bucket, folder, environment, &self.0.http)?;
+                let connect = self.0.line.limits.connect;
+                let folder = Folder::of_bucket(*scheme, bucket, folder, environment, &self.0.http, connect).await?;
                 (location.0.clone(), Source::Store(folder))
             }
-            Place::Web(url) => (location.0.clone(), Source::Web { folder: url.clone(), token: None, is_pinned: false }),
+            Place::Web(url) => (location.0.clone(), Source::Web(url.clone())),
             Place::Folder(path) => {
                 let path = tokio::fs::canonicalize(path).await.map_err(Problem::from)?;
                 let folder = Folder::of_machine(&path)?;
@@ -139,24 +143,6 @@ impl Cloud {
             }
         };
         Ok((Location(place), source, None))
-    }
-
-    fn hugging_face(&self) -> Result<Url, Problem> {
-        let endpoint = Url::parse(self.0.environment.hugging_face_endpoint()).ok().filter(|url| url.has_host());
-        endpoint.ok_or_else(|| Problem::Environment("HF_ENDPOINT is no URL".into()))
-    }
-
-    async fn description(&self, name: &str, revision: &str) -> Result<Description, Problem> {
-        let url = description_url(&self.hugging_face()?, name, revision);
-        let token = self.0.environment.hugging_face_token();
-        let line = &self.0.line;
-        let json = line.persist(async |is_repeat| {
-            line.open(self.0.http.get(&url, token.as_ref(), None, is_repeat))
-                .await?
-                .collect(DESCRIPTION_BYTES_MAX)
-                .await
-        });
-        Description::read(&json.await?)
     }
 }
 
@@ -220,12 +206,16 @@ impl Repository {
         if !is_inside(name) {
             return Err(Problem::UnsafeName(name.into()));
         }
-        let body = self.line().open(self.request(name, range, is_repeat)).await?;
+        let body = match self.find_cached(name).await? {
+            Some(path) => {
+                let mut body = self.line().open(get_local(&path, range)).await?;
+                body.is_local = true;
+                body
+            }
+            None => self.line().open(self.request(name, range, is_repeat)).await?,
+        };
         let state = State { total: body.part.total, version: body.part.version.clone() };
-        let listed = self.0.files.get().and_then(|files| {
-            files.binary_search_by(|file| file.name.as_str().cmp(name)).ok().map(|index| files[index].bytes)
-        });
-        if state.total.zip(listed).is_some_and(|(total, listed)| total != listed) {
+        if state.total.zip(self.listed_bytes(name)).is_some_and(|(total, listed)| total != listed) {
             return Err(Problem::Changed);
         }
         let mut states = self.0.states.lock().unwrap_or_else(PoisonError::into_inner);
@@ -234,14 +224,21 @@ impl Repository {
         if is_same { Ok(body) } else { Err(Problem::Changed) }
     }
 
+    /// The size of a file, if the files have been listed.
+    fn listed_bytes(&self, name: &str) -> Option<u64> {
+        let files = self.0.files.get()?;
+        files.binary_search_by(|file| file.name.as_str().cmp(name)).ok().map(|index| files[index].bytes)
+    }
+
     async fn request(&self, name: &str, range: Option<Range<u64>>, is_repeat: bool) -> Result<Part, Problem> {
+        let http = &self.0.cloud.0.http;
         match &self.0.source {
-            Source::Web { folder, token, is_pinned } => {
-                let url = below(folder, name.split('/'));
-                let mut part = self.0.cloud.0.http.get(&url, token.as_ref(), range, is_repeat).await?;
-                part.version = part.version.filter(|_| !is_pinned);
-                Ok(part)
+            Source::Hub(hub) => {
+                let part = http.get(&hub.url(name)?, hub.token.as_ref(), range, is_repeat).await?;
+                // The commit fixes the content, and the Hub's hosts tag it differently.
+                Ok(Part { version: None, ..part })
             }
+            Source::Web(folder) => http.get(&below(folder, name.split('/')), None, range, is_repeat).await,
             Source::Store(folder) => folder.get(name, range).await,
         }
     }
@@ -251,11 +248,9 @@ impl Repository {
     }
 
     async fn list(&self) -> Result<Vec<File>, Problem> {
-        match (&self.0.location.0, &self.0.source) {
-            (Place::HuggingFace { name, revision: Some(commit) }, _) => {
-                self.measured(self.0.cloud.description(name, commit).await?.siblings).await
-            }
-            (_, Source::Store(folder)) => {
+        match &self.0.source {
+            Source::Hub(hub) => self.measured(self.0.cloud.describe(&hub.name, &hub.commit).await?.siblings).await,
+            Source::Store(folder) => {
                 let line = self.line();
                 let files = line.persist(async |_| {
                     let _turn = line.turn().await;
@@ -263,23 +258,17 @@ impl Repository {
                 });
                 checked(files.await?)
             }
-            (_, Source::Web { .. }) => self.well_known().await,
+            Source::Web(_) => self.well_known().await,
         }
     }
 
     /// The files that a checkpoint has by convention, for servers that cannot list.
     async fn well_known(&self) -> Result<Vec<File>, Problem> {
-        #[derive(Deserialize)]
-        struct Index {
-            weight_map: BTreeMap<String, String>,
-        }
         let mut names: BTreeSet<String> = WELL_KNOWN.map(String::from).into();
         let shards = match self.whole(INDEX, INDEX_BYTES_MAX).await {
             Ok(json) => {
                 names.insert(INDEX.into());
-                let index: Index = serde_json::from_slice(&json)
-                    .map_err(|error| Problem::Malformed(format!("{INDEX} cannot be read: {error}")))?;
-                index.weight_map.into_values().collect()
+                shards(&json)?
             }
             Err(Problem::Missing | Problem::Denied { .. }) => BTreeSet::from([SINGLE.to_owned()]),
             Err(problem) => return Err(problem),
@@ -304,7 +293,10 @@ impl Repository {
         if files.len() > FILES_MAX {
             return Err(Problem::TooLong { bytes: files.len() as u64, most: FILES_MAX as u64 });
         }
-        let files = stream::iter(files).map(|Sibling { rfilename: name, size }| async move {
+        if let Source::Hub(hub) = &self.0.source {
+            hub.note_hashes(&files);
+        }
+        let files = stream::iter(files).map(|Sibling { rfilename: name, size, .. }| async move {
             let bytes = match size {
                 Some(bytes) => bytes,
                 None => self.length(&name).await?,
@@ -315,9 +307,15 @@ impl Repository {
         checked(files)
     }
 
-    /// How long a file is, learnt from its first byte.
+    /// How long a file is: as the Hub says when it is resolved, or else learnt from its first byte.
     async fn length(&self, name: &str) -> Result<u64, Problem> {
         let length = self.line().persist(async |is_repeat| {
+            if let Source::Hub(hub) = &self.0.source
+                && is_inside(name)
+                && let Some(bytes) = self.resolve_hub(hub, name).await?.bytes
+            {
+                return Ok(bytes);
+            }
             let mut body = self.get(name, Some(0..1), is_repeat).await?;
             while body.next().await?.is_some() {}
             body.part.total.ok_or_else(|| Problem::Malformed(format!("the server does not say how long {name} is")))
@@ -342,5 +340,9 @@ impl fmt::Debug for Repository {
     }
 }
 
+#[cfg(test)]
+mod bucket_tests;
+#[cfg(test)]
+mod hub_tests;
 #[cfg(test)]
 mod tests;

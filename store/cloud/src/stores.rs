@@ -2,18 +2,19 @@
 //!
 //! Its own repeats are switched off, since the reader above repeats everything in one way.
 
+mod aws;
+mod bucket;
+
 use crate::environment::Environment;
 use crate::error::Problem;
 use crate::files::{FILES_MAX, File};
-use crate::http::{Connector, Http, Part, innermost};
+use crate::http::{Http, Part, innermost};
 use crate::location::{Scheme, is_inside};
-use futures::{StreamExt, TryStreamExt};
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, GetResultPayload, ObjectStore, RetryConfig};
+use object_store::{GetOptions, GetResultPayload, ObjectStore};
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,47 +36,15 @@ pub(crate) struct Folder {
 
 impl Folder {
     /// A folder of a bucket, with the credentials of the environment.
-    pub(crate) fn of_bucket(
+    pub(crate) async fn of_bucket(
         scheme: Scheme,
         bucket: &str,
         folder: &str,
         environment: &Environment,
         http: &Arc<Http>,
+        connect: Duration,
     ) -> Result<Self, Problem> {
-        let once = RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() };
-        let connector = Connector(Arc::clone(http));
-        let store: Arc<dyn ObjectStore> = match scheme {
-            Scheme::S3 => {
-                let mut builder = AmazonS3Builder::new().with_bucket_name(bucket);
-                for (name, value) in environment.lowercase("AWS_") {
-                    if let Ok(key) = name.parse() {
-                        builder = builder.with_config(key, value);
-                    }
-                }
-                Arc::new(builder.with_http_connector(connector).with_retry(once).build().map_err(problem)?)
-            }
-            Scheme::Gs => {
-                let mut builder = GoogleCloudStorageBuilder::new().with_bucket_name(bucket);
-                if let Some(path) = environment.get("SERVICE_ACCOUNT") {
-                    builder = builder.with_service_account_path(path);
-                }
-                for (name, value) in environment.lowercase("GOOGLE_") {
-                    if let Ok(key) = name.parse() {
-                        builder = builder.with_config(key, value);
-                    }
-                }
-                Arc::new(builder.with_http_connector(connector).with_retry(once).build().map_err(problem)?)
-            }
-            Scheme::Az => {
-                let mut builder = MicrosoftAzureBuilder::new().with_container_name(bucket);
-                for (name, value) in environment.lowercase("AZURE_") {
-                    if let Ok(key) = name.parse() {
-                        builder = builder.with_config(key, value);
-                    }
-                }
-                Arc::new(builder.with_http_connector(connector).with_retry(once).build().map_err(problem)?)
-            }
-        };
+        let store = bucket::open(scheme, bucket, environment, http, connect).await?;
         let path = Path::parse(folder).map_err(|_| Problem::UnsafeName(folder.into()))?;
         Ok(Self { store, path, is_local: false })
     }
@@ -114,15 +83,26 @@ impl Folder {
         let (total, version) = (Some(result.meta.size), result.meta.e_tag);
         let body = match result.payload {
             GetResultPayload::Stream(body) => body.map_err(problem).boxed(),
-            GetResultPayload::File(file, _) => {
-                let mut file = tokio::fs::File::from_std(file);
-                file.seek(SeekFrom::Start(range.start)).await.map_err(Problem::from)?;
-                let file = file.take(range.end - range.start);
-                ReaderStream::with_capacity(file, BLOCK_BYTES).map_err(Problem::from).boxed()
-            }
+            GetResultPayload::File(file, _) => read_range(tokio::fs::File::from_std(file), range).await?,
         };
         Ok(Part { total, version, body })
     }
+}
+
+/// Reads a local file, or a range of it.
+pub(crate) async fn get_local(path: &std::path::Path, range: Option<Range<u64>>) -> Result<Part, Problem> {
+    let file = tokio::fs::File::open(path).await?;
+    let total = file.metadata().await?.len();
+    let range = Some(range.unwrap_or(0..total)).filter(|range| range.end <= total).ok_or(Problem::PastEnd)?;
+    Ok(Part { total: Some(total), version: None, body: read_range(file, range).await? })
+}
+
+async fn read_range(
+    mut file: tokio::fs::File,
+    range: Range<u64>,
+) -> Result<BoxStream<'static, Result<Bytes, Problem>>, Problem> {
+    file.seek(SeekFrom::Start(range.start)).await?;
+    Ok(ReaderStream::with_capacity(file.take(range.end - range.start), BLOCK_BYTES).map_err(Problem::from).boxed())
 }
 
 /// Finds the problem that a request ended with, or says what the library says.

@@ -5,6 +5,7 @@
 //! serves the same folder as a plain web server and as a bucket. It is for tests and demonstrations: it listens on
 //! 127.0.0.1 alone.
 
+use crate::files::files_below;
 use crate::http::asked_range;
 use crate::location::is_inside;
 use serde_json::json;
@@ -77,6 +78,9 @@ struct State {
     regular: Option<(u64, Fault)>,
     answers: u64,
     token: Option<String>,
+    /// Signed URLs of earlier generations have expired.
+    generation: u64,
+    sends_hashes: bool,
     /// What was asked for, and whether a token came with it.
     requests: Vec<Request>,
     /// When the line is free again, if its rate is limited.
@@ -90,8 +94,14 @@ pub struct Request {
     pub is_for_weights: bool,
     /// The path, with its query.
     pub path: String,
-    /// The headers, their names in lower case.
+    /// The headers, their names in lower case, and the method as `:method`.
     pub headers: BTreeMap<String, String>,
+}
+
+impl Request {
+    fn is_head(&self) -> bool {
+        self.headers.get(":method").is_some_and(|method| method == "HEAD")
+    }
 }
 
 impl Hub {
@@ -104,6 +114,8 @@ impl Hub {
             regular: None,
             answers: 0,
             token: None,
+            generation: 0,
+            sends_hashes: false,
             requests: Vec::new(),
             free: Instant::now(),
         };
@@ -150,6 +162,16 @@ impl Hub {
     /// Answers only requests that bring this token.
     pub fn require_token(&self, token: &str) {
         self.shared.state().token = Some(token.to_owned());
+    }
+
+    /// Lets all signed URLs expire that were handed out so far.
+    pub fn expire_signatures(&self) {
+        self.shared.state().generation += 1;
+    }
+
+    /// Sends the SHA-256 of a file when it is resolved. The file is read each time, so this is off by default.
+    pub fn send_hashes(&self) {
+        self.shared.state().sends_hashes = true;
     }
 
     /// Misbehaves in the next answers, one fault each.
@@ -211,6 +233,9 @@ impl Shared {
         let (path, query) = request.path.split_once('?').unwrap_or((&request.path, ""));
         let path = unescaped(path);
         if request.is_for_weights {
+            if ![None, request.headers.get("range")].into_iter().any(|range| query == self.signature(range)) {
+                return Answer::status(403);
+            }
             return path.strip_prefix("/signed/").map_or(Answer::status(404), |name| self.file(name));
         }
         if let Some(name) = path.strip_prefix("/files/") {
@@ -228,13 +253,31 @@ impl Shared {
             return if is_revision(revision) { self.description() } else { Answer::status(404) };
         }
         match path.strip_prefix(&format!("/{}/resolve/", self.name)).and_then(|rest| rest.split_once('/')) {
-            Some((revision, name)) if is_revision(revision) && name.ends_with(".safetensors") => {
-                let target = format!("http://{}/signed/{name}?signature=secret", self.weights);
-                Answer { status: 302, headers: vec![("location", target)], body: Body::Text(Vec::new()) }
-            }
-            Some((revision, name)) if is_revision(revision) => self.file(name),
+            Some((revision, name)) if is_revision(revision) => self.resolve(name, request),
             _ => Answer::status(404),
         }
+    }
+
+    /// The query of a signed URL. As on the Hub, one that was resolved with a range serves only that range.
+    fn signature(&self, range: Option<&String>) -> String {
+        format!("signature=secret{}&{}", self.state().generation, range.map_or("", String::as_str))
+    }
+
+    fn resolve(&self, name: &str, request: &Request) -> Answer {
+        let mut answer = self.file(name);
+        let Body::File { path, bytes, .. } = &answer.body else { return answer };
+        let mut headers = vec![("x-linked-size", bytes.to_string())];
+        if self.state().sends_hashes {
+            let hash = ring::digest::digest(&ring::digest::SHA256, &std::fs::read(path).unwrap_or_default());
+            let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+            headers.push(("x-linked-etag", format!("\"{hash}\"")));
+        }
+        if name.ends_with(".safetensors") {
+            let signature = self.signature(request.headers.get("range"));
+            headers.push(("location", format!("http://{}/signed/{name}?{signature}", self.weights)));
+            answer = Answer::status(302);
+        }
+        Answer { headers, ..answer }
     }
 
     fn file(&self, name: &str) -> Answer {
@@ -294,27 +337,6 @@ impl Shared {
     }
 }
 
-/// The files of a folder and below, by name.
-fn files_below(folder: &Path) -> BTreeMap<String, u64> {
-    let mut found = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(one) = folders.pop() {
-        for entry in std::fs::read_dir(one).into_iter().flatten().flatten() {
-            let path = entry.path();
-            // Follows links, of which a downloaded snapshot consists.
-            match std::fs::metadata(&path) {
-                Ok(data) if data.is_dir() => folders.push(path),
-                Ok(data) => {
-                    let name = path.strip_prefix(folder).ok().and_then(Path::to_str);
-                    found.extend(name.map(|name| (name.to_owned(), data.len())));
-                }
-                Err(_) => {}
-            }
-        }
-    }
-    found
-}
-
 fn unescaped(path: &str) -> String {
     percent_encoding::percent_decode_str(path).decode_utf8_lossy().into_owned()
 }
@@ -324,7 +346,7 @@ async fn serve(mut stream: TcpStream, is_for_weights: bool, shared: &Shared) -> 
     while let Some(request) = receive(&mut stream, is_for_weights).await? {
         shared.state().requests.push(request.clone());
         let answer = shared.answer(&request);
-        let fault = if answer.status == 200 { shared.fault() } else { None };
+        let fault = if answer.status == 200 && !request.is_head() { shared.fault() } else { None };
         if !send(&mut stream, &request, answer, fault, shared).await? {
             break;
         }
@@ -342,10 +364,11 @@ async fn receive(stream: &mut TcpStream, is_for_weights: bool) -> io::Result<Opt
     }
     let head = String::from_utf8_lossy(&head);
     let mut lines = head.lines();
-    let path = lines.next().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned();
+    let mut words = lines.next().unwrap_or_default().split(' ').map(str::to_owned);
+    let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let headers =
         lines.filter_map(|line| line.split_once(": ")).map(|(name, value)| (name.to_ascii_lowercase(), value.into()));
-    Ok(Some(Request { is_for_weights, path, headers: headers.collect() }))
+    Ok(Some(Request { is_for_weights, path, headers: headers.chain([(":method".into(), method)]).collect() }))
 }
 
 /// Sends an answer, with its fault; returns whether the connection can go on.
@@ -394,6 +417,9 @@ async fn send(
         let _ = write!(head, "{name}: {value}\r\n");
     }
     stream.write_all((head + "\r\n").as_bytes()).await?;
+    if request.is_head() {
+        return Ok(true);
+    }
     match body {
         Body::Text(text) => {
             let text = &text[..sent as usize];

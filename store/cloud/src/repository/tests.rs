@@ -4,14 +4,14 @@ use crate::testing::{COMMIT, Fault, Hub};
 use std::time::Duration;
 use tempfile::TempDir;
 
-const WEIGHTS: &str = "model-00001-of-00002.safetensors";
-const WEIGHTS_BYTES: u64 = 300_000;
+pub(super) const WEIGHTS: &str = "model-00001-of-00002.safetensors";
+pub(super) const WEIGHTS_BYTES: u64 = 300_000;
 
-fn weights() -> Vec<u8> {
+pub(super) fn weights() -> Vec<u8> {
     (0..WEIGHTS_BYTES).map(|index| (index * 31 / 7) as u8).collect()
 }
 
-fn checkpoint() -> TempDir {
+pub(super) fn checkpoint() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, bytes: &[u8]| std::fs::write(folder.path().join(name), bytes).unwrap();
     write("config.json", br#"{"model_type":"qwen2_moe"}"#);
@@ -26,7 +26,7 @@ fn checkpoint() -> TempDir {
 }
 
 /// Patience for tests: pauses of nothing.
-fn limits() -> Limits {
+pub(super) fn limits() -> Limits {
     Limits {
         attempts: 4,
         first_pause: Duration::from_millis(1),

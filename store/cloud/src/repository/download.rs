@@ -1,0 +1,203 @@
+//! Downloads files of a Hub repository into the Hugging Face cache.
+//!
+//! A blob gets its final name only after its hash has been verified. An interrupted download resumes, and the locks
+//! and `.incomplete` files are those of `huggingface_hub`, so both can share a cache.
+
+use super::hub::HubSource;
+use super::{Repository, Source};
+use crate::cache::{Cache, usable};
+use crate::error::{Error, Problem};
+use futures::{StreamExt, TryStreamExt, stream};
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use std::fs::TryLockError;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::fs::{self, File};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
+
+/// Files that are downloaded at once.
+const FILES_AT_ONCE: usize = 4;
+const BUFFER_BYTES: usize = 1 << 20;
+/// How often a lock held by another process is tried.
+const LOCK_POLL: Duration = Duration::from_millis(200);
+
+/// One file on its way into the cache.
+struct Download<'a> {
+    repository: &'a Repository,
+    name: &'a str,
+    bytes: u64,
+    /// Told how many bytes of the file are there.
+    progress: &'a (dyn Fn(u64) + Sync),
+}
+
+impl Repository {
+    /// Downloads those of the files that the Hugging Face cache lacks, and returns the folder of the snapshot.
+    /// `progress` gets the bytes done and the bytes that were missing.
+    ///
+    /// # Errors
+    /// [`Error`], also for a repository that is not on the Hub. What was downloaded is kept.
+    pub async fn download(&self, names: &[String], progress: impl FnMut(u64, u64) + Send) -> Result<PathBuf, Error> {
+        let unusable = |why: &str| self.error(None, Problem::Environment(why.into()));
+        let Source::Hub(hub) = &self.0.source else {
+            return Err(unusable("only Hugging Face repositories can be downloaded to the cache; copy it to a folder"));
+        };
+        let cache = hub.cache.as_ref().ok_or_else(|| unusable("there is no cache folder; set HF_HOME"))?;
+        let snapshot = cache.snapshot(&hub.commit);
+        self.files().await?;
+        let mut missing = Vec::new();
+        for name in names {
+            let bytes = self.listed_bytes(name).ok_or_else(|| self.error(Some(name), Problem::Missing))?;
+            if usable(&snapshot.join(name), Some(bytes)).is_none() {
+                missing.push((name, bytes));
+            }
+        }
+        let total = missing.iter().map(|(_, bytes)| bytes).sum();
+        let state = &Mutex::new((vec![0; missing.len()], progress));
+        let downloads = missing.into_iter().enumerate().map(|(index, (name, bytes))| async move {
+            let progress = |done| {
+                let (each, progress) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+                each[index] = done;
+                progress(each.iter().sum(), total);
+            };
+            Download { repository: self, name, bytes, progress: &progress }.run(hub, cache).await
+        });
+        let downloads: Vec<_> = downloads.collect();
+        stream::iter(downloads).buffer_unordered(FILES_AT_ONCE).try_collect::<()>().await?;
+        // Until now the revision pointed at its previous snapshot, which stays usable offline.
+        if cache.is_complete(&hub.commit)
+            && let Err(error) = cache.set_commit(&hub.revision, &hub.commit)
+        {
+            tracing::warn!(%error, "cannot record the revision in the Hugging Face cache");
+        }
+        Ok(snapshot)
+    }
+}
+
+impl Download<'_> {
+    async fn run(&self, hub: &HubSource, cache: &Cache) -> Result<(), Error> {
+        let repository = self.repository;
+        let target = repository.line().persist(async |_| repository.resolve_hub(hub, self.name).await).await;
+        let hash = target.map_err(|problem| self.error(problem))?.hash.or_else(|| hub.listed_hash(self.name));
+        // A mirror may publish no hashes. Then only the size is checked.
+        let unhashed = || format!("{}-{}", hub.commit, &hex_digest(self.name)[..16]);
+        let id = hash.clone().unwrap_or_else(unhashed);
+        let (blob, lock_file) = (cache.blob(&id), cache.lock(&id));
+        let _lock = lock(&lock_file).await.map_err(self.io(&lock_file))?;
+        if usable(&blob, Some(self.bytes)).is_none() {
+            let partial = cache.blob(&format!("{id}.incomplete"));
+            // The resumed part may be the damaged one.
+            let attempts = if partial.exists() { 2 } else { 1 };
+            for attempt in 1..=attempts {
+                if self.fetch(&partial, hash.as_deref()).await? {
+                    break;
+                }
+                fs::remove_file(&partial).await.map_err(self.io(&partial))?;
+                if attempt == attempts {
+                    return Err(self.error(Problem::Malformed(format!("the download does not have the hash {id}"))));
+                }
+            }
+            fs::rename(&partial, &blob).await.map_err(self.io(&blob))?;
+        }
+        (self.progress)(self.bytes);
+        cache.link(&hub.commit, self.name, &id).map_err(self.io(&cache.snapshot(&hub.commit)))
+    }
+
+    /// Completes the file at `path`, and returns whether it has the expected size and hash.
+    async fn fetch(&self, path: &Path, hash: Option<&str>) -> Result<bool, Error> {
+        let mut hasher = hasher(hash.unwrap_or_default(), self.bytes);
+        let (file, mut done) = resume(path, &mut hasher).await.map_err(self.io(path))?;
+        let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
+        let mut reader = self.repository.stream(self.name, done..self.bytes);
+        let received = loop {
+            (self.progress)(done.min(self.bytes));
+            match reader.next().await {
+                Ok(Some(piece)) => {
+                    hasher.update(&piece);
+                    file.write_all(&piece).await.map_err(self.io(path))?;
+                    done += piece.len() as u64;
+                }
+                end => break end,
+            }
+        };
+        file.flush().await.map_err(self.io(path))?;
+        received?;
+        file.get_ref().sync_all().await.map_err(self.io(path))?;
+        Ok(done == self.bytes && hash.is_none_or(|hash| hex(hasher) == hash))
+    }
+
+    fn error(&self, problem: Problem) -> Error {
+        self.repository.error(Some(self.name), problem)
+    }
+
+    fn io(&self, path: &Path) -> impl FnOnce(io::Error) -> Error {
+        move |error| {
+            self.error(Problem::Io(format!("cannot write {}: {error}; HF_HOME moves the cache", path.display())))
+        }
+    }
+}
+
+/// Takes an exclusive lock, which is released when the file is dropped.
+async fn lock(path: &Path) -> io::Result<std::fs::File> {
+    fs::create_dir_all(path.parent().unwrap_or(path)).await?;
+    let file = File::options().create(true).append(true).open(path).await?.into_std().await;
+    let mut has_warned = false;
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(error),
+            Err(TryLockError::WouldBlock) if std::mem::replace(&mut has_warned, true) => {}
+            Err(TryLockError::WouldBlock) => tracing::warn!(lock = %path.display(), "waiting for another download"),
+        }
+        tokio::time::sleep(LOCK_POLL).await;
+    }
+}
+
+/// Opens a partial file for appending, and hashes what it has. Also returns its length.
+async fn resume(path: &Path, hasher: &mut Context) -> io::Result<(File, u64)> {
+    fs::create_dir_all(path.parent().unwrap_or(path)).await?;
+    let mut file = File::options().create(true).read(true).append(true).open(path).await?;
+    let (mut buffer, mut length) = (vec![0; BUFFER_BYTES], 0);
+    while let read @ 1.. = file.read(&mut buffer).await? {
+        hasher.update(&buffer[..read]);
+        length += read as u64;
+    }
+    Ok((file, length))
+}
+
+/// The Hub names large files by their SHA-256, and small ones by their Git object hash.
+fn hasher(hash: &str, bytes: u64) -> Context {
+    if hash.len() != 40 {
+        return Context::new(&SHA256);
+    }
+    let mut git = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+    git.update(format!("blob {bytes}\0").as_bytes());
+    git
+}
+
+fn hex(hasher: Context) -> String {
+    hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn hex_digest(text: &str) -> String {
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(text.as_bytes());
+    hex(hasher)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_are_those_of_git_and_sha256sum() {
+        let digest = |length| {
+            let mut hasher = hasher(&"0".repeat(length), 6);
+            hasher.update(b"hello\n");
+            hex(hasher)
+        };
+        assert_eq!(digest(40), "ce013625030ba8dba906f756967f9e9ca394464a");
+        assert_eq!(digest(64), "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03");
+    }
+}

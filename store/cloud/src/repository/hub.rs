@@ -1,0 +1,151 @@
+//! Repositories on the Hugging Face Hub: pinning a revision, and finding files in the local cache.
+//!
+//! A cached file is used if it belongs to the commit, or has the content's hash, and has the expected size. In offline
+//! mode no request is made.
+
+use super::{Cloud, Repository, Source};
+use crate::cache::{Cache, usable};
+use crate::environment::Secret;
+use crate::error::{Error, Problem};
+use crate::http::{Target, below};
+use crate::hugging_face::{DESCRIPTION_BYTES_MAX, Description, Sibling, description_url, files_url};
+use crate::location::{is_commit, is_inside};
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use url::Url;
+
+/// A Hub repository at one commit.
+pub(super) struct HubSource {
+    pub name: String,
+    /// The branch, tag or commit that was asked for.
+    pub revision: String,
+    pub commit: String,
+    folder: Url,
+    pub token: Option<Secret>,
+    pub cache: Option<Cache>,
+    is_offline: bool,
+    /// Content hashes by file name, as far as the listing has them.
+    hashes: OnceLock<HashMap<String, String>>,
+}
+
+impl HubSource {
+    /// The URL of a file; an error in offline mode.
+    pub(super) fn url(&self, name: &str) -> Result<Url, Problem> {
+        match self.is_offline {
+            true => Err(not_cached(self.cache.as_ref())),
+            false => Ok(below(&self.folder, name.split('/'))),
+        }
+    }
+
+    pub(super) fn note_hashes(&self, files: &[Sibling]) {
+        let hashes = || files.iter().filter_map(|file| Some((file.rfilename.clone(), file.hash()?.into()))).collect();
+        self.hashes.get_or_init(hashes);
+    }
+
+    pub(super) fn listed_hash(&self, name: &str) -> Option<String> {
+        self.hashes.get()?.get(name).cloned()
+    }
+}
+
+fn not_cached(cache: Option<&Cache>) -> Problem {
+    let folder = cache.map_or(String::new(), |cache| format!(" ({})", cache.folder().display()));
+    Problem::Environment(format!("not in the Hugging Face cache{folder}, and HF_HUB_OFFLINE is set"))
+}
+
+impl Cloud {
+    /// Pins a revision. Also returns the files if that took a request.
+    pub(super) async fn open_hub(
+        &self,
+        name: &str,
+        revision: &str,
+    ) -> Result<(HubSource, Option<Vec<Sibling>>), Problem> {
+        let (commit, files) = if is_commit(revision) {
+            (revision.to_owned(), None)
+        } else {
+            let description = self.describe(name, revision).await?;
+            (description.commit().to_owned(), Some(description.siblings))
+        };
+        let environment = &self.0.environment;
+        let source = HubSource {
+            name: name.to_owned(),
+            revision: revision.to_owned(),
+            folder: files_url(&self.hub_endpoint()?, name, &commit),
+            commit,
+            token: environment.hugging_face_token(),
+            cache: Cache::of(environment, name),
+            is_offline: environment.is_offline(),
+            hashes: OnceLock::new(),
+        };
+        Ok((source, files))
+    }
+
+    fn hub_endpoint(&self) -> Result<Url, Problem> {
+        let endpoint = Url::parse(self.0.environment.hugging_face_endpoint()).ok().filter(|url| url.has_host());
+        endpoint.ok_or_else(|| Problem::Environment("HF_ENDPOINT is no URL".into()))
+    }
+
+    /// The commit and files of a revision: from the Hub, or from the cache if the Hub is off limits or fails.
+    pub(super) async fn describe(&self, name: &str, revision: &str) -> Result<Description, Problem> {
+        let (environment, line) = (&self.0.environment, &self.0.line);
+        let cache = Cache::of(environment, name);
+        let cached = cache.as_ref().and_then(|cache| Some((cache, cache.commit(revision)?)));
+        let describe = |(cache, commit): (&Cache, String)| Description::of(cache.files(&commit), commit);
+        if environment.is_offline() {
+            let description = cached.map(describe).filter(|description| !description.siblings.is_empty());
+            return description.ok_or_else(|| not_cached(cache.as_ref()));
+        }
+        let (url, token) = (description_url(&self.hub_endpoint()?, name, revision), environment.hugging_face_token());
+        let (url, token) = (&url, token.as_ref());
+        let request = move |is_repeat| async move {
+            let body = line.open(self.0.http.get(url, token, None, is_repeat)).await?;
+            Description::read(&body.collect(DESCRIPTION_BYTES_MAX).await?)
+        };
+        let Some(cached) = cached.filter(|(cache, commit)| cache.is_complete(commit)) else {
+            return line.persist(request).await;
+        };
+        // With a complete snapshot at hand, retries are not worth the wait.
+        let timeout = line.limits.connect;
+        let described = tokio::time::timeout(timeout, request(false)).await.unwrap_or(Err(Problem::Stalled(timeout)));
+        Ok(described.unwrap_or_else(|problem| {
+            tracing::warn!(repository = name, %problem, "cannot check the Hub for updates; using the cached snapshot");
+            describe(cached)
+        }))
+    }
+}
+
+impl Repository {
+    /// Whether this is a Hub repository that is read from the cache alone (`HF_HUB_OFFLINE`).
+    pub fn is_offline(&self) -> bool {
+        matches!(&self.0.source, Source::Hub(hub) if hub.is_offline)
+    }
+
+    /// The path of a file in the Hugging Face cache, if it is there. Reads of such a file make no request.
+    pub async fn cached(&self, name: &str) -> Result<Option<PathBuf>, Error> {
+        self.files().await?;
+        let found = self.line().persist(async |_| self.find_cached(name).await).await;
+        found.map_err(|problem| self.error(Some(name), problem))
+    }
+
+    pub(super) async fn find_cached(&self, name: &str) -> Result<Option<PathBuf>, Problem> {
+        let Source::Hub(hub) = &self.0.source else { return Ok(None) };
+        let Some(cache) = hub.cache.as_ref().filter(|cache| is_inside(name) && cache.folder().is_dir()) else {
+            return Ok(None);
+        };
+        let bytes = self.listed_bytes(name);
+        let linked = usable(&cache.snapshot(&hub.commit).join(name), bytes);
+        if linked.is_some() || hub.is_offline {
+            return Ok(linked);
+        }
+        // Another revision may have brought the same content.
+        let hash = match hub.listed_hash(name) {
+            Some(hash) => Some(hash),
+            None => self.resolve_hub(hub, name).await?.hash,
+        };
+        Ok(hash.and_then(|hash| usable(&cache.blob(&hash), bytes)))
+    }
+
+    pub(super) async fn resolve_hub(&self, hub: &HubSource, name: &str) -> Result<Target, Problem> {
+        self.line().in_time(self.0.cloud.0.http.resolve(&hub.url(name)?, hub.token.as_ref())).await
+    }
+}

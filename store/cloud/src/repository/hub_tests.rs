@@ -1,0 +1,177 @@
+use super::tests::{WEIGHTS, WEIGHTS_BYTES, checkpoint, limits, weights};
+use super::*;
+use crate::testing::{COMMIT, Fault, Hub};
+use std::fs;
+use std::path::PathBuf;
+use tempfile::TempDir;
+
+const OTHER_SHARD: &str = "model-00002-of-00002.safetensors";
+
+/// A mock Hub and an empty `HF_HOME`.
+struct Setup {
+    served: TempDir,
+    home: TempDir,
+    hub: Hub,
+}
+
+impl Setup {
+    async fn new() -> Self {
+        let served = checkpoint();
+        let hub = Hub::start("org/name", served.path()).await.unwrap();
+        hub.send_hashes();
+        Self { served, home: tempfile::tempdir().unwrap(), hub }
+    }
+
+    fn cloud(&self, more: &[(&str, &str)]) -> Cloud {
+        let endpoint = self.hub.endpoint();
+        let variables = [("HF_ENDPOINT", endpoint.as_str()), ("HF_HOME", self.home.path().to_str().unwrap())];
+        Cloud::new(Environment::new(variables.iter().chain(more).copied()), limits()).unwrap()
+    }
+
+    async fn open(&self, more: &[(&str, &str)]) -> Result<Repository, Error> {
+        self.cloud(more).open(&"org/name".parse().unwrap()).await
+    }
+
+    async fn download(&self, names: &[&str]) -> Result<PathBuf, Error> {
+        let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+        self.open(&[]).await?.download(&names, |done, total| assert!(done <= total)).await
+    }
+
+    async fn download_all(&self) -> PathBuf {
+        self.download(&[CONFIG, "tokenizer.json", "empty.txt", INDEX, WEIGHTS, OTHER_SHARD]).await.unwrap()
+    }
+
+    fn cache(&self) -> PathBuf {
+        self.home.path().join("hub/models--org--name")
+    }
+
+    /// The `Range` headers of the requests for weights.
+    fn ranges(&self) -> Vec<String> {
+        let requests = self.hub.requests().into_iter().filter(|request| request.is_for_weights);
+        requests.map(|request| request.headers["range"].clone()).collect()
+    }
+}
+
+#[tokio::test]
+async fn a_file_is_resolved_once_without_a_range_and_again_when_its_url_expires() {
+    let setup = Setup::new().await;
+    let repository = setup.open(&[("HF_TOKEN", "secret")]).await.unwrap();
+    for round in 1..=2 {
+        let reads = (0..20).map(|start| repository.read(WEIGHTS, start..start + 100));
+        for (start, read) in futures::future::try_join_all(reads).await.unwrap().into_iter().enumerate() {
+            assert_eq!(read, weights()[start..start + 100]);
+        }
+        let mut resolves = setup.hub.requests();
+        resolves.retain(|request| request.path.contains("/resolve/"));
+        assert_eq!(resolves.len(), round);
+        assert!(resolves.iter().all(|request| !request.headers.contains_key("range")), "{resolves:?}");
+        setup.hub.expire_signatures();
+    }
+    for request in setup.hub.requests() {
+        assert_eq!(request.headers.contains_key("authorization"), !request.is_for_weights, "{request:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_download_has_the_standard_layout_and_is_not_repeated() {
+    let setup = Setup::new().await;
+    fs::create_dir(setup.served.path().join("nested")).unwrap();
+    fs::write(setup.served.path().join("nested/file"), "hello\n").unwrap();
+    let snapshot = setup.download(&["nested/file"]).await.unwrap();
+    assert_eq!(snapshot, setup.cache().join("snapshots").join(COMMIT));
+    let blob = "../../../blobs/5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
+    assert_eq!(fs::read_link(snapshot.join("nested/file")).unwrap().to_str(), Some(blob));
+    assert!(!setup.cache().join("refs/main").exists(), "the snapshot has no weights yet");
+
+    setup.download_all().await;
+    assert_eq!(fs::read(snapshot.join(WEIGHTS)).unwrap(), weights());
+    assert_eq!(fs::read_to_string(setup.cache().join("refs/main")).unwrap(), COMMIT);
+    let before = setup.hub.requests().len();
+    setup.download_all().await;
+    assert_eq!(setup.hub.requests().len(), before + 1, "only the revision is checked");
+}
+
+#[tokio::test]
+async fn a_download_resumes_and_a_damaged_part_is_fetched_again() {
+    let setup = Setup::new().await;
+    let interrupted = async || {
+        let repository = setup.open(&[]).await.unwrap();
+        setup.hub.misbehave([Fault::BreakOff(100_000), Fault::status(400), Fault::status(400)]);
+        repository.download(&[WEIGHTS.into()], |_, _| ()).await.unwrap_err();
+        let partial = fs::read_dir(setup.cache().join("blobs")).unwrap().next().unwrap().unwrap().path();
+        assert_eq!(partial.extension().unwrap(), "incomplete");
+        partial
+    };
+    interrupted().await;
+    let before = setup.ranges().len();
+    assert_eq!(fs::read(setup.download(&[WEIGHTS]).await.unwrap().join(WEIGHTS)).unwrap(), weights());
+    assert_eq!(setup.ranges()[before..], ["bytes=100000-299999"]);
+
+    fs::remove_dir_all(setup.cache()).unwrap();
+    fs::write(interrupted().await, b"damaged").unwrap();
+    assert_eq!(fs::read(setup.download(&[WEIGHTS]).await.unwrap().join(WEIGHTS)).unwrap(), weights());
+}
+
+#[tokio::test]
+async fn a_download_with_the_wrong_hash_is_not_kept() {
+    let setup = Setup::new().await;
+    let repository = setup.open(&[]).await.unwrap();
+    repository.read(WEIGHTS, 0..1).await.unwrap();
+    fs::write(setup.served.path().join(WEIGHTS), vec![0; WEIGHTS_BYTES as usize]).unwrap();
+    let error = repository.download(&[WEIGHTS.into()], |_, _| ()).await.unwrap_err();
+    assert!(error.to_string().contains("does not have the hash"), "{error}");
+    assert_eq!(fs::read_dir(setup.cache().join("blobs")).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn cached_files_are_read_locally_and_the_others_from_the_hub() {
+    let setup = Setup::new().await;
+    let snapshot = setup.download(&[WEIGHTS]).await.unwrap();
+    let blob = snapshot.join(WEIGHTS).canonicalize().unwrap();
+    let cloud = setup.cloud(&[]);
+    let repository = cloud.open(&"org/name".parse().unwrap()).await.unwrap();
+    let before = cloud.bytes_read();
+    assert_eq!(repository.read(WEIGHTS, 7..200_000).await.unwrap(), weights()[7..200_000]);
+    assert_eq!(repository.read(OTHER_SHARD, 4..9).await.unwrap(), &b"other"[..]);
+    assert_eq!(cloud.bytes_read() - before, 5);
+    assert_eq!(repository.cached(OTHER_SHARD).await.unwrap(), None);
+
+    // The same content, downloaded for another commit.
+    fs::rename(&snapshot, snapshot.with_file_name("0".repeat(40))).unwrap();
+    assert_eq!(repository.cached(WEIGHTS).await.unwrap(), Some(blob.clone()));
+    fs::rename(snapshot.with_file_name("0".repeat(40)), &snapshot).unwrap();
+
+    fs::write(blob, b"truncated").unwrap();
+    assert_eq!(repository.cached(WEIGHTS).await.unwrap(), None);
+    assert_eq!(repository.read(WEIGHTS, 0..9).await.unwrap(), weights()[..9]);
+}
+
+#[tokio::test]
+async fn offline_mode_makes_no_request() {
+    let setup = Setup::new().await;
+    let offline = [("HF_HUB_OFFLINE", "1")];
+    let error = setup.open(&offline).await.unwrap_err().to_string();
+    assert!(error.contains("HF_HUB_OFFLINE") && error.contains(setup.cache().to_str().unwrap()), "{error}");
+    assert_eq!(setup.hub.requests(), []);
+
+    let snapshot = setup.download_all().await;
+    let before = setup.hub.requests().len();
+    let repository = setup.open(&offline).await.unwrap();
+    assert_eq!(repository.location().to_string(), format!("hf://org/name@{COMMIT}"));
+    assert_eq!(repository.read(WEIGHTS, 1..5).await.unwrap(), weights()[1..5]);
+    assert_eq!(repository.download(&[WEIGHTS.into()], |_, _| ()).await.unwrap(), snapshot);
+    let pinned = setup.cloud(&offline).open(repository.location()).await.unwrap();
+    assert_eq!(pinned.files().await.unwrap().len(), 6);
+    assert!(pinned.read("README.md", 0..1).await.unwrap_err().to_string().contains("HF_HUB_OFFLINE"));
+    assert_eq!(setup.hub.requests().len(), before);
+}
+
+#[tokio::test]
+async fn only_a_complete_snapshot_stands_in_for_a_failing_hub() {
+    let setup = Setup::new().await;
+    let snapshot = setup.download_all().await;
+    setup.hub.require_token("secret");
+    assert_eq!(setup.open(&[]).await.unwrap().read(WEIGHTS, 1..5).await.unwrap(), weights()[1..5]);
+    fs::remove_file(snapshot.join(OTHER_SHARD)).unwrap();
+    assert_eq!(setup.open(&[]).await.unwrap_err().problem(), &Problem::Denied { status: 401 });
+}
