@@ -5,13 +5,16 @@
 //! key or a value is loaded once for several products. The invariant is the kernels': a row's result is one fixed
 //! sequence of operations on its own query and the positions it sees (scores in 16 lanes, exponentials added in lanes by
 //! position, values added by position), so neither unit nor page size, batch or instruction set changes a bit. Stored keys
-//! and values become f32 in registers.
+//! and values become f32 in registers. A session's pages are scattered, which defeats hardware prefetch, so each page is
+//! prefetched while the one before it is computed.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
+use std::ops::Range;
+
 use super::{
-    isa::{Isa, per_isa},
+    isa::{Isa, fetch, per_isa},
     kv_cache::{CpuCache, F16, F32, Half, Q8, Stored},
     lanes::{LANES, Lanes},
     primitives::load_at,
@@ -26,6 +29,9 @@ use crate::{
 /// stay in the second-level cache over long contexts.
 const UNIT_ROWS: usize = 12;
 
+/// Bytes of a cache line.
+const LINE: usize = 64;
+
 /// One thread's buffers; kept between calls.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
@@ -35,6 +41,8 @@ pub(super) struct Scratch {
     scores: Vec<f32>,
     /// Sums of the exponentials, by row.
     sums: Vec<f32>,
+    /// Weighted sums of values, shaped like `q`.
+    mixed: Vec<f32>,
     /// `[rows, head_dim]`
     out: Vec<f32>,
 }
@@ -175,57 +183,72 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
 ) {
     let CacheShape { page_tokens, head_dim: dim, heads, kv_heads, .. } = cache.shape();
     let group = heads / kv_heads;
-    let Scratch { q, scores, sums, out } = scratch;
+    let Scratch { q, scores, sums, mixed, out } = scratch;
     let (stride, start) = (unit.positions(), unit.seen(0).start);
-    let page = |index: usize, half| cache.head(unit.span.pages[index], layer, half, unit.kv_head);
+    let (rows, padded, row_bytes) = (unit.rows * group, dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
+    let pages = start / page_tokens..(start + stride).div_ceil(page_tokens);
+    let head = |index: usize, half| cache.head(unit.span.pages[index], layer, half, unit.kv_head);
+    let page = |index: usize, half| {
+        let first = index * page_tokens;
+        let positions = first.max(start)..(first + page_tokens).min(start + stride);
+        let stored = &head(index, half)[(positions.start - first) * row_bytes..][..positions.len() * row_bytes];
+        // Values follow the last page of keys.
+        let next = if index + 1 < pages.end { head(index + 1, half) } else { head(pages.start, Half::Values) };
+        Page { positions, stored, next: next.as_ptr() }
+    };
     let seen = |row: usize| unit.seen(row / group);
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
-        let mut at = start;
-        while at < start + stride {
-            let (index, skipped) = (at / page_tokens, at % page_tokens);
-            let rows = (page_tokens - skipped).min(start + stride - at);
-            let row_bytes = S::PRECISION.row_bytes(dim);
-            let keys = &page(index, Half::Keys)[skipped * row_bytes..][..rows * row_bytes];
-            score::<V, S, R, C>(q, keys, dim, &mut scores[at - start..], stride);
-            at += rows;
+        for index in pages.clone() {
+            let keys = page(index, Half::Keys);
+            score::<V, S, R, C>(q, &keys, dim, &mut scores[keys.positions.start - start..], stride);
         }
         let scale = 1.0 / (dim as f32).sqrt();
-        let rows = unit.rows * group;
         sums.clear();
         for row in 0..rows {
             let Seen { start: from, count } = seen(row);
             sums.push(exponentials::<V>(&mut scores[row * stride + from - start..][..count], scale));
         }
-        let values = |index| page(index, Half::Values);
-        let mut row = 0;
-        while row + R <= rows {
-            let seen: [Seen; R] = std::array::from_fn(|r| seen(row + r));
-            mix::<V, S, R, C>(
-                &scores[row * stride..],
-                (stride, start),
-                seen,
-                page_tokens,
-                values,
-                &mut out[row * dim..][..R * dim],
-            );
-            row += R;
-        }
-        while row < rows {
-            mix::<V, S, 1, C>(
-                &scores[row * stride..],
-                (stride, start),
-                [seen(row)],
-                page_tokens,
-                values,
-                &mut out[row * dim..][..dim],
-            );
-            row += 1;
+        mixed.clear();
+        mixed.resize(rows * padded, 0.0);
+        for index in pages.clone() {
+            let values = page(index, Half::Values);
+            let mut row = 0;
+            while row < rows {
+                let weights = &scores[row * stride + values.positions.start - start..];
+                let mixed = &mut mixed[row * padded..];
+                if row + R <= rows {
+                    mix::<V, S, R, C>(weights, stride, std::array::from_fn(|r| seen(row + r)), &values, dim, mixed);
+                    row += R;
+                } else {
+                    mix::<V, S, 1, C>(weights, stride, [seen(row)], &values, dim, mixed);
+                    row += 1;
+                }
+            }
         }
     }
-    for (out, sum) in out.chunks_exact_mut(dim).zip(sums) {
+    for ((out, mixed), sum) in out.chunks_exact_mut(dim).zip(mixed.chunks_exact(padded)).zip(sums) {
         let scale = 1.0 / *sum;
-        out.iter_mut().for_each(|value| *value *= scale);
+        out.iter_mut().zip(mixed).for_each(|(out, value)| *out = value * scale);
+    }
+}
+
+/// The keys or the values that a unit reads from one page.
+struct Page<'a> {
+    positions: Range<usize>,
+    /// One stored row for each position.
+    stored: &'a [u8],
+    /// What is read after it; only prefetched.
+    next: *const u8,
+}
+
+impl Page<'_> {
+    /// Prefetches this range of the next page.
+    #[inline(always)]
+    fn prefetch(&self, offset: usize, bytes: usize) {
+        for line in 0..bytes.div_ceil(LINE) {
+            fetch(self.next.wrapping_add(offset + line * LINE));
+        }
     }
 }
 
@@ -233,14 +256,14 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
 #[inline(always)]
 unsafe fn score<V: Lanes, S: Stored, const R: usize, const C: usize>(
     q: &[f32],
-    keys: &[u8],
+    keys: &Page<'_>,
     dim: usize,
     scores: &mut [f32],
     stride: usize,
 ) {
     const WIDE: usize = 4;
     let (padded, row_bytes) = (dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
-    let (rows, positions) = (q.len() / padded, keys.len() / row_bytes);
+    let (rows, positions) = (q.len() / padded, keys.positions.len());
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         let mut row = 0;
@@ -251,7 +274,10 @@ unsafe fn score<V: Lanes, S: Stored, const R: usize, const C: usize>(
             while at < positions {
                 let width = if whole { C } else { WIDE };
                 let wide = at + width <= positions;
-                let keys = &keys[at * row_bytes..];
+                if row == 0 {
+                    keys.prefetch(at * row_bytes, if wide { width } else { 1 } * row_bytes);
+                }
+                let keys = &keys.stored[at * row_bytes..];
                 let to = &mut scores[row * stride + at..];
                 match (whole, wide) {
                     (true, true) => spread(tile::<V, S, R, C>(q, keys, dim), to, stride),
@@ -333,76 +359,76 @@ unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32) -> f32 {
     }
 }
 
-/// `out[r] = sum_p weights[r * stride + p - start] * values[p]` over the positions `seen[r]`, added in order; `seen` ascends.
+/// `mixed[r] += sum_p weights[r * stride + p] * values[p]` over those of a page's positions that row `r` has `seen`, in order.
 #[inline(always)]
-unsafe fn mix<'a, V: Lanes, S: Stored, const R: usize, const C: usize>(
+unsafe fn mix<V: Lanes, S: Stored, const R: usize, const C: usize>(
     weights: &[f32],
-    (stride, start): (usize, usize),
+    stride: usize,
     seen: [Seen; R],
-    page_tokens: usize,
-    values: impl Fn(usize) -> &'a [u8] + Copy,
-    out: &mut [f32],
+    values: &Page<'_>,
+    dim: usize,
+    mixed: &mut [f32],
 ) {
-    let dim = out.len() / R;
+    let weights: [&[f32]; R] = std::array::from_fn(|r| &weights[r * stride..][..values.positions.len()]);
+    let sees_all = seen.iter().all(|seen| seen.has(values.positions.start) && seen.has(values.positions.end - 1));
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         let mut first = 0;
         while first < dim {
             let wide = first + C * LANES <= dim;
-            match wide {
-                true => columns::<V, S, R, C>(weights, (stride, start), seen, page_tokens, values, out, first),
-                false => columns::<V, S, R, 1>(weights, (stride, start), seen, page_tokens, values, out, first),
+            match (wide, sees_all) {
+                (true, true) => columns::<V, S, R, C, true>(weights, seen, values, dim, mixed, first),
+                (true, false) => columns::<V, S, R, C, false>(weights, seen, values, dim, mixed, first),
+                (false, _) => columns::<V, S, R, 1, false>(weights, seen, values, dim, mixed, first),
             }
             first += if wide { C * LANES } else { LANES };
         }
     }
 }
 
-/// The columns `first..` of [`mix`], `C` times sixteen of them; fewer at the end of a row.
+/// The columns `first..` of [`mix`], `C` times sixteen of them. `ALL` says that every row sees every position of the page.
 #[inline(always)]
-unsafe fn columns<'a, V: Lanes, S: Stored, const R: usize, const C: usize>(
-    weights: &[f32],
-    (stride, start): (usize, usize),
+unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL: bool>(
+    weights: [&[f32]; R],
     seen: [Seen; R],
-    page_tokens: usize,
-    values: impl Fn(usize) -> &'a [u8],
-    out: &mut [f32],
+    values: &Page<'_>,
+    dim: usize,
+    mixed: &mut [f32],
     first: usize,
 ) {
-    let dim = out.len() / R;
-    let (width, row_bytes) = ((dim - first).min(C * LANES), S::PRECISION.row_bytes(dim));
-    // SAFETY: the caller enables the instruction set of `V`; what is read are whole lanes of a stored row, by the slice that is
-    // taken of it, and what is stored is an array of sixteen floats.
+    let (padded, row_bytes) = (dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
+    let count = values.positions.len();
+    assert!(first + C * LANES <= padded && mixed.len() >= R * padded && values.stored.len() >= count * row_bytes);
+    assert!(weights.iter().all(|weights| weights.len() == count));
+    let mixed = mixed.as_mut_ptr();
+    // SAFETY: the caller enables the instruction set of `V`; rows are padded to whole lanes and inside, by the assertions.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
-        let (mut at, last) = (seen[0].start, seen[R - 1].end());
-        while at < last {
-            let page = values(at / page_tokens);
-            let first_of_page = at - at % page_tokens;
-            for position in at..last.min(first_of_page + page_tokens) {
-                let row = page[(position - first_of_page) * row_bytes..][..row_bytes].as_ptr();
-                let mut columns = [V::zero(); C];
-                for c in 0..C {
-                    columns[c] = S::load::<V>(row, first + c * LANES);
-                }
-                for r in 0..R {
-                    // Other positions are not added with weight zero: what lies there may be anything.
-                    if seen[r].has(position) {
-                        let weight = V::splat(weights[r * stride + position - start]);
-                        for c in 0..C {
-                            sums[r][c] = sums[r][c].add_product(weight, columns[c]);
-                        }
+        for r in 0..R {
+            for c in 0..C {
+                sums[r][c] = V::load(mixed.add(r * padded + first + c * LANES));
+            }
+        }
+        for index in 0..count {
+            values.prefetch(index * row_bytes + first * S::BYTES, C * LANES * S::BYTES);
+            let row = values.stored.as_ptr().add(index * row_bytes);
+            let mut columns = [V::zero(); C];
+            for c in 0..C {
+                columns[c] = S::load::<V>(row, first + c * LANES);
+            }
+            for r in 0..R {
+                // Other positions are not added with weight zero: their rows may hold anything.
+                if ALL || seen[r].has(values.positions.start + index) {
+                    let weight = V::splat(*weights[r].get_unchecked(index));
+                    for c in 0..C {
+                        sums[r][c] = sums[r][c].add_product(weight, columns[c]);
                     }
                 }
             }
-            at = first_of_page + page_tokens;
         }
         for r in 0..R {
-            let mut row = [0.0; LANES];
             for c in 0..C {
-                sums[r][c].store(row.as_mut_ptr());
-                let width = width.saturating_sub(c * LANES).min(LANES);
-                out[r * dim + first + c * LANES..][..width].copy_from_slice(&row[..width]);
+                sums[r][c].store(mixed.add(r * padded + first + c * LANES));
             }
         }
     }

@@ -4,6 +4,7 @@
 //! each head `[page_tokens, row]`, so that attention reads a head's page in one go. The invariants: the place of a position
 //! depends on its session's pages alone; what is stored of a row depends on that row alone.
 
+use coel_weights::memory::Buffer;
 use half::f16;
 
 use super::lanes::{LANES, Lanes};
@@ -20,13 +21,14 @@ pub enum Half {
 #[derive(Debug)]
 pub struct CpuCache {
     shape: CacheShape,
-    bytes: Vec<u8>,
+    /// On huge pages where possible: attention reads a few kilobytes of each page of a session.
+    bytes: Buffer,
 }
 
 impl CpuCache {
     pub fn new(shape: CacheShape) -> Self {
         let page = 2 * shape.layers * shape.kv_heads * shape.page_tokens * shape.precision.row_bytes(shape.head_dim);
-        Self { shape, bytes: vec![0; shape.pages * page] }
+        Self { shape, bytes: Buffer::new(shape.pages * page).expect("memory for the KV cache") }
     }
 
     pub fn shape(&self) -> CacheShape {
@@ -43,7 +45,7 @@ impl CpuCache {
     /// One head of a page: `page_tokens` stored rows.
     pub fn head(&self, page: u32, layer: usize, half: Half, head: usize) -> &[u8] {
         let at = self.at(page, layer, half, head);
-        &self.bytes[at..at + self.shape.page_tokens * self.shape.precision.row_bytes(self.shape.head_dim)]
+        &self.bytes.as_slice()[at..at + self.shape.page_tokens * self.shape.precision.row_bytes(self.shape.head_dim)]
     }
 
     /// Stores `rows [n, kv_heads * head_dim]`, the rows of `spans`.
@@ -56,7 +58,7 @@ impl CpuCache {
                 let page = span.pages[position / page_tokens];
                 for (head, values) in row.chunks_exact(head_dim).enumerate() {
                     let at = self.at(page, layer, half, head) + position % page_tokens * row_bytes;
-                    store(precision, values, &mut self.bytes[at..at + row_bytes]);
+                    store(precision, values, &mut self.bytes.as_mut_slice()[at..at + row_bytes]);
                 }
             }
         }
@@ -93,6 +95,8 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
 /// How rows of one precision are read.
 pub(super) trait Stored {
     const PRECISION: KvPrecision;
+    /// Bytes of one stored value.
+    const BYTES: usize;
 
     /// Sixteen values at `at` of a stored row, zeros past its end.
     ///
@@ -109,6 +113,7 @@ const _: () = assert!(LANES == 16, "a stored row is padded to whole lanes");
 
 impl Stored for F32 {
     const PRECISION: KvPrecision = KvPrecision::F32;
+    const BYTES: usize = 4;
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(row: *const u8, at: usize) -> V {
@@ -119,6 +124,7 @@ impl Stored for F32 {
 
 impl Stored for F16 {
     const PRECISION: KvPrecision = KvPrecision::F16;
+    const BYTES: usize = 2;
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(row: *const u8, at: usize) -> V {
@@ -129,6 +135,7 @@ impl Stored for F16 {
 
 impl Stored for Q8 {
     const PRECISION: KvPrecision = KvPrecision::Q8;
+    const BYTES: usize = 1;
 
     #[inline(always)]
     unsafe fn load<V: Lanes>(row: *const u8, at: usize) -> V {
