@@ -193,12 +193,32 @@ impl Admission {
 
     /// Forgets what is on the pages, and every request. Sessions keep their tokens.
     pub fn reset(&mut self) {
-        self.pages = Pages::for_tokens(self.pages.total() * self.pages.page_tokens(), self.pages.page_tokens());
+        self.pages = Pages::for_tokens(self.kv_tokens(), self.pages.page_tokens());
         self.sequences.retain(|_, sequence| !sequence.closed);
         for sequence in self.sequences.values_mut() {
             let (capacity, tokens) = (sequence.capacity, mem::take(&mut sequence.tokens));
             *sequence = Sequence { capacity, tokens, ..Sequence::default() };
         }
+    }
+
+    /// Replaces the pool with an empty one, while no session is in a batch. Returns the started requests, which wait again.
+    pub(crate) fn replace_pool(&mut self, kv_tokens: usize) -> Vec<RequestId> {
+        let (mut sequences, mut stop) = (mem::take(&mut self.sequences), Vec::new());
+        for sequence in sequences.values_mut() {
+            if sequence.has_pages() {
+                self.preempt(sequence, &mut stop);
+            }
+            sequence.arrangements.clear();
+        }
+        self.sequences = sequences;
+        self.pages = Pages::for_tokens(kv_tokens, self.pages.page_tokens());
+        self.note_release();
+        stop
+    }
+
+    /// Tokens that the pool holds.
+    pub(crate) fn kv_tokens(&self) -> usize {
+        self.pages.total() * self.pages.page_tokens()
     }
 
     /// Gives pages to those that wait, where experts are now computed by `arrangement`.
@@ -359,7 +379,9 @@ impl Admission {
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(arrangement);
         let mut table = self.pages.find(&sequence.tokens[..reusable], known, |found| origin.add(found));
         let found = table.pages().len();
-        if !self.pages.grow(&mut table, pages_for(needed.min(sequence.capacity), page_tokens)) {
+        // The pool may have shrunk below the session's capacity.
+        let needed = needed.min(sequence.capacity).min(self.kv_tokens().max(length));
+        if !self.pages.grow(&mut table, pages_for(needed, page_tokens)) {
             self.pages.cut(&mut table, 0);
             return None;
         }

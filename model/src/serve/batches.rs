@@ -46,6 +46,8 @@ struct OpenRequest {
     session: SessionId,
     /// Position of its first token. Earlier ones may have to be computed again.
     past: usize,
+    /// Position after its last token.
+    end: usize,
     want: Want,
     watch: bool,
     reply: JobReply<(Advanced, Routes)>,
@@ -60,6 +62,8 @@ pub(super) struct Batches {
     /// The one that has waited longest for its turn first.
     in_flight: VecDeque<InFlightBatch>,
     next_id: u64,
+    /// No batch begins; those in flight finish.
+    paused: bool,
 }
 
 impl Batches {
@@ -72,6 +76,7 @@ impl Batches {
             requests: BTreeMap::new(),
             in_flight: VecDeque::new(),
             next_id: 0,
+            paused: false,
         }
     }
 
@@ -82,6 +87,11 @@ impl Batches {
             return;
         }
         let Advance { session, capacity, past, tokens, want, watch } = advance;
+        let (end, limit) = (past + tokens.len(), self.admission.kv_tokens());
+        if end > limit {
+            let _ = reply.send(Err(EngineError::TooLong { wanted: end, limit }));
+            return;
+        }
         let id = RequestId(self.next_id);
         self.next_id += 1;
         // It has come back, and may have to wait for pages.
@@ -89,7 +99,7 @@ impl Batches {
         let every_row = watch || want == Want::All;
         self.admission.ask(Request { id, session, capacity, past, tokens, every_row });
         let (advanced, routes) = (Advanced::default(), Routes::new());
-        self.requests.insert(id, OpenRequest { session, past, want, watch, reply, advanced, routes });
+        self.requests.insert(id, OpenRequest { session, past, end, want, watch, reply, advanced, routes });
     }
 
     /// The session was dropped.
@@ -127,7 +137,7 @@ impl Batches {
             }
             return Turn::Again;
         }
-        if self.in_flight.len() >= BATCHES_MAX {
+        if self.paused || self.in_flight.len() >= BATCHES_MAX {
             return Turn::Wait(None);
         }
         if executor.state().source().is_some() || executor.has_disk_offload() {
@@ -175,17 +185,39 @@ impl Batches {
         }
     }
 
+    pub(super) fn set_paused(&mut self, paused: bool) {
+        self.paused = paused;
+    }
+
+    pub(super) fn has_batch_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Starts over with an empty pool, while no batch is in flight. Requests wait for pages again, or fail if they no longer fit.
+    pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
+        self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
+        let limit = self.admission.kv_tokens();
+        for (id, request) in self.requests.extract_if(.., |_, request| request.end > limit) {
+            self.admission.cancel(request.session, id);
+            let wanted = request.end;
+            request.answer(Err(EngineError::TooLong { wanted, limit }));
+        }
+    }
+
+    /// A request was preempted.
+    fn stop(&mut self, id: RequestId) {
+        self.scheduler.cancel(id);
+        // Every row that is asked for is computed again.
+        if let Some(request) = self.requests.get_mut(&id) {
+            request.advanced.logits.clear();
+            request.routes.clear();
+        }
+    }
+
     /// Gives pages to requests that wait for them.
     fn admit(&mut self, executor: &Executor) {
         let changes = self.admission.admit(|| executor.state().arrangement().id);
-        for id in changes.stop {
-            self.scheduler.cancel(id);
-            // Every row that is asked for is computed again.
-            if let Some(request) = self.requests.get_mut(&id) {
-                request.advanced.logits.clear();
-                request.routes.clear();
-            }
-        }
+        changes.stop.into_iter().for_each(|id| self.stop(id));
         for Start { request: id, session, rows, cached, origin } in changes.start {
             self.scheduler.submit(id, session, rows);
             if let Some(request) = self.requests.get_mut(&id) {

@@ -27,8 +27,7 @@ pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, options:
 use super::{
     device::Device,
     expert_source::ExpertSource,
-    jobs::{Computed, Job, JobQueue, RemoteCall},
-    pages::pages_for,
+    jobs::{Computed, Job, JobQueue, Reconfiguration, RemoteCall},
     scheduler::SessionId,
     session::Session,
     state::EngineState,
@@ -159,13 +158,13 @@ impl Engine {
     pub fn memory(&self) -> Ledger {
         let state = &self.queue.state;
         let (stats, options) = (state.meter.read(), &state.options);
+        let kv_tokens = self.kv_tokens();
         state.accounts(|accounts| {
             let disk_cache_bytes = if accounts.on_disk.is_empty() { 0 } else { accounts.disk_cache_bytes };
             let expert_bytes: u64 = accounts.in_memory.values().map(|(_, bytes)| bytes).sum();
             let disk_cache_bytes_reserved = disk_cache_bytes.max(stats.bytes_in_memory);
             let promoted_bytes = stats.device.bytes - stats.device.on_disk_bytes;
             let cpu_offload_bytes = expert_bytes.saturating_sub(promoted_bytes) + disk_cache_bytes_reserved;
-            let kv_tokens = pages_for(options.kv_tokens, options.page_tokens) * options.page_tokens;
             Ledger {
                 trunk_bytes: accounts.trunk_bytes.unwrap_or(0),
                 expert_bytes,
@@ -223,6 +222,23 @@ impl Engine {
     /// The same, but the embedding table stays in its files and is read row by row, unless it is the output head too.
     pub async fn load_trunk_without_embedding(&self, tensors: Tensors) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: true, reply }).await
+    }
+
+    /// Frees the trunk so that another can be [loaded](Self::load_trunk). Requests wait until then, and are recomputed with the
+    /// new trunk. Expert calls are served meanwhile.
+    pub async fn unload_trunk(&self) -> Result<(), EngineError> {
+        self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::UnloadTrunk, reply }).await
+    }
+
+    /// Tokens that the KV pool holds.
+    pub fn kv_tokens(&self) -> usize {
+        self.activity().pages * self.queue.state.options.page_tokens
+    }
+
+    /// Replaces the KV pool with an empty one of `tokens`, rounded up to whole pages. Open sessions are recomputed; a request that
+    /// no longer fits fails with [`EngineError::TooLong`].
+    pub async fn resize_kv(&self, tokens: usize) -> Result<(), EngineError> {
+        self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::ResizeKv { tokens }, reply }).await
     }
 
     /// Loads expert `id` from its exact blob, its base blob, or base and refine; one already held is replaced.

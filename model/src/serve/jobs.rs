@@ -24,6 +24,10 @@ pub(crate) enum Job {
         embedding_on_disk: bool,
         reply: JobReply<()>,
     },
+    Reconfigure {
+        change: Reconfiguration,
+        reply: JobReply<()>,
+    },
     LoadExpert {
         id: ExpertId,
         tensors: Tensors,
@@ -60,6 +64,13 @@ pub(crate) enum Job {
     },
     /// Look around: a session was dropped, or something has come.
     Wake,
+}
+
+/// A change that invalidates every page of the KV pool. It is made between batches, and sessions are recomputed after it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Reconfiguration {
+    ResizeKv { tokens: usize },
+    UnloadTrunk,
 }
 
 /// Tokens to be appended to a session.

@@ -13,6 +13,7 @@
 
 use std::{
     any::Any,
+    collections::VecDeque,
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, mpsc as sync_mpsc},
@@ -30,7 +31,8 @@ use super::{
     device::{Device, open},
     error::EngineError,
     executor::Executor,
-    jobs::{JOBS_MAX, Job, JobReply},
+    jobs::{JOBS_MAX, Job, JobReply, Reconfiguration},
+    pages::pages_for,
     remote_calls::RemoteCalls,
     state::EngineState,
 };
@@ -122,6 +124,8 @@ struct Worker {
     remote_calls: RemoteCalls,
     /// Waits until experts on disk keep within their budget of memory.
     shrinking: Option<JobReply<()>>,
+    /// Wait until no batch is in flight.
+    reconfigurations: VecDeque<(Reconfiguration, JobReply<()>)>,
 }
 
 /// The asker may have gone; its answer is then dropped.
@@ -132,7 +136,13 @@ fn answer<T>(reply: JobReply<T>, result: Result<T, EngineError>) {
 impl Worker {
     fn new(kernels: Box<dyn DynKernels>, state: Arc<EngineState>) -> Self {
         let batches = Batches::new(&state.options);
-        Self { batches, executor: Executor::new(kernels, state), remote_calls: RemoteCalls::default(), shrinking: None }
+        Self {
+            batches,
+            executor: Executor::new(kernels, state),
+            remote_calls: RemoteCalls::default(),
+            shrinking: None,
+            reconfigurations: VecDeque::new(),
+        }
     }
 
     /// A [round](Self::round) that survives a panic, if the device does. Nothing if the thread is to end.
@@ -173,12 +183,31 @@ impl Worker {
         }
         self.executor.settle();
         self.remote_calls.step_all(&mut self.executor);
-        let turn = self.batches.turn(&mut self.executor, clock);
+        self.batches.set_paused(!self.reconfigurations.is_empty() || !self.executor.has_trunk());
+        let mut turn = self.batches.turn(&mut self.executor, clock);
+        if !self.batches.has_batch_in_flight()
+            && let Some((change, reply)) = self.reconfigurations.pop_front()
+        {
+            self.reconfigure(change);
+            answer(reply, Ok(()));
+            turn = Turn::Again;
+        }
         if let Some(reply) = self.shrinking.take_if(|_| self.executor.is_disk_cache_within_budget()) {
             answer(reply, Ok(()));
         }
         self.executor.state().count(|activity| self.batches.count(activity));
         Some(turn)
+    }
+
+    fn reconfigure(&mut self, change: Reconfiguration) {
+        let state = self.executor.state().clone();
+        match change {
+            Reconfiguration::ResizeKv { tokens } => {
+                self.executor.resize_kv(pages_for(tokens, state.options.page_tokens))
+            }
+            Reconfiguration::UnloadTrunk => self.executor.unload_trunk(),
+        }
+        self.batches.replace_pool(state.activity().pages * state.options.page_tokens);
     }
 
     fn work(&mut self, job: Job) {
@@ -187,6 +216,7 @@ impl Worker {
             Job::LoadTrunk { tensors, embedding_on_disk, reply } => {
                 answer(reply, executor.load_trunk(&tensors, embedding_on_disk));
             }
+            Job::Reconfigure { change, reply } => self.reconfigurations.push_back((change, reply)),
             Job::LoadExpert { id, tensors, reply } => {
                 answer(reply, executor.load_expert(id, &tensors));
             }

@@ -201,6 +201,26 @@ impl Executor {
         Ok(())
     }
 
+    /// Frees the trunk and the KV cache. Sessions can still be opened.
+    pub(crate) fn unload_trunk(&mut self) {
+        if self.trunk.take().is_some() {
+            self.state.trunk_loaded(0);
+        }
+    }
+
+    /// Replaces the KV cache with an empty one. The old one is freed first, so that the budget holds.
+    pub(crate) fn resize_kv(&mut self, pages: usize) {
+        self.state.count(|activity| activity.pages = pages);
+        let Some((trunk, old)) = self.trunk.take() else { return };
+        drop(old);
+        let EngineState { config, options, .. } = &*self.state;
+        self.trunk = Some((trunk, KvCache::new(&*self.kernels, config, pages, options.page_tokens, options.kv)));
+    }
+
+    pub(crate) fn has_trunk(&self) -> bool {
+        self.trunk.is_some()
+    }
+
     /// Holds an expert in memory for good. It replaces another one of this id.
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         let precision = tensors.precision();

@@ -743,6 +743,7 @@ fn a_lost_device_ends_the_thread_by_name() {
 
 mod coalescing;
 mod prefix;
+mod reconfiguring;
 
 #[test]
 fn an_expert_whose_file_is_gone_is_not_held() {
