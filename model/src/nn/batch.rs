@@ -112,7 +112,7 @@ pub struct Batch {
     /// After attention: what the layer's output is added to, `[n, d]`.
     pub(super) residual: DeviceRows,
     /// The same, normed: what experts see, `[n, d]`.
-    pub(super) normed: DeviceRows,
+    pub(crate) normed: DeviceRows,
     /// Its values, where they came to the host with the routes.
     pub(super) normed_values: Option<Vec<f32>>,
     /// The layer's routes, where the device has chosen them.

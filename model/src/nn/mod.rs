@@ -27,3 +27,4 @@ pub mod router;
 mod scaling;
 pub mod sums;
 pub mod trunk;
+pub mod wire_costs;

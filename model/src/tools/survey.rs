@@ -5,7 +5,10 @@
 //! own, all of them await the experts of the same layer, and each expert is asked for once, exactly and sliced,
 //! computes its rows and goes. So weights are read once, and memory holds one layer's outputs and one expert: it does
 //! not grow with the number of layers. The invariant: the text is continued with exact outputs, so what is measured of
-//! one expert does not depend on the others' slices. It draws no conclusion from what it counts.
+//! one expert does not depend on the others' slices. [`calibrate`] also sends the first window through once
+//! for each wire precision, on the same read of the weights. It draws no conclusion from what it counts.
+
+mod wire;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,12 +22,15 @@ use coel_weights::{
 };
 
 use super::popularity::WINDOW_TOKENS;
+pub use crate::nn::wire_costs::WireCosts;
 use crate::{
     nn::{
         batch::{Batch, CHUNK_ROWS, DecodeError, SequenceChunk, Step},
         expert_call::{ExpertCall, Pair, by_expert},
         forward::{ForwardContext, KvCache},
         outputs::LayerOutputs,
+        rounding::WirePrecision,
+        sums::ExpertSums,
         trunk::{Trunk, expert_weights},
     },
     system::lower_priority,
@@ -84,23 +90,45 @@ pub fn survey(
     threads: usize,
     source: &mut (impl SurveySource + Send),
 ) -> Result<Survey, SurveyError> {
-    // A thread of its own, whose priority and pool end with it.
+    Ok(in_background(threads, |kernels| run(kernels, config, trunk, tokens, &[], source))?.0)
+}
+
+/// A [`survey`], and what each wire precision costs the model on the first window of `tokens`.
+///
+/// # Errors
+/// As [`survey`].
+pub fn calibrate(
+    config: &Arc<ModelConfig>,
+    trunk: &Tensors,
+    tokens: &[u32],
+    threads: usize,
+    source: &mut (impl SurveySource + Send),
+) -> Result<(Survey, WireCosts), SurveyError> {
+    let (survey, nats) =
+        in_background(threads, |kernels| run(kernels, config, trunk, tokens, &WireCosts::MEASURED, source))?;
+    Ok((survey, nats.try_into().map_or_else(|_| WireCosts::assumed(), WireCosts::measured)))
+}
+
+/// Runs `work` on a thread of its own, whose priority and pool end with it.
+fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels) -> T + Send) -> T {
     std::thread::scope(|scope| {
         let run = || {
             lower_priority();
-            run(&mut CpuKernels::new(Isa::best(), threads), config, trunk, tokens, source)
+            work(&mut CpuKernels::new(Isa::best(), threads))
         };
         scope.spawn(run).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
+/// The survey, and the KL divergence at each of `wires`; none without tokens.
 fn run(
     kernels: &mut dyn DynKernels,
     config: &Arc<ModelConfig>,
     tensors: &Tensors,
     tokens: &[u32],
-    source: &mut impl SurveySource,
-) -> Result<Survey, SurveyError> {
+    wires: &[WirePrecision],
+    source: &mut dyn SurveySource,
+) -> Result<(Survey, Vec<f32>), SurveyError> {
     let width = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
     let layers = config.num_hidden_layers;
     let mut survey = Survey {
@@ -109,10 +137,10 @@ fn run(
         losses: (0..layers).map(|layer| vec![None; width(layer)]).collect(),
     };
     let trunk = Trunk::load(kernels, config.clone(), tensors)?;
-    let last = (0..layers).rev().find(|layer| config.is_sparse(*layer));
     let window = WINDOW_TOKENS.min(CHUNK_ROWS).min(config.max_position_embeddings);
     let mut batches = Vec::new();
-    for tokens in tokens.chunks(window) {
+    let repeated = tokens.chunks(window).take(1).cycle().take(wires.len());
+    for tokens in tokens.chunks(window).chain(repeated) {
         // A batch attends to its own rows in one layer at a time: a fresh cache for each layer never grows.
         let cache = &mut KvCache::new(kernels, config, 1, window, KvPrecision::F32);
         let chunk = SequenceChunk { tokens: tokens.to_vec(), past: 0, pages: vec![0], wanted: 0 };
@@ -121,39 +149,45 @@ fn run(
             batches.push(batch);
         }
     }
-    while let Some(layer) = batches.first().map(Batch::layer) {
+    let Some(surveyed) = batches.len().checked_sub(wires.len()).filter(|count| *count > 0) else {
+        return Ok((survey, Vec::new()));
+    };
+    for layer in config.sparse_layers().map(|layer| layer as u16) {
         let cache = &mut KvCache::new(kernels, config, 1, window, KvPrecision::F32);
         let context = &mut ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None };
-        let outputs = measure(context, config, layer, &batches, source, &mut survey)?;
+        let outputs = measure(context, config, layer, &batches, wires, source, &mut survey)?;
         tensors.release();
         tensors.intact()?;
         if !source.go_on(usize::from(layer) + 1, layers) {
             return Err(SurveyError::Stopped);
-        }
-        if Some(usize::from(layer)) == last {
-            break;
         }
         for (batch, outputs) in batches.iter_mut().zip(outputs) {
             let cache = &mut KvCache::new(kernels, config, 1, window, KvPrecision::F32);
             ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None }.resume(batch, outputs)?;
         }
     }
-    Ok(survey)
+    let nats = wire::divergences(kernels, &trunk, &batches[0], &batches[surveyed..]);
+    tensors.release();
+    tensors.intact()?;
+    Ok((survey, nats))
 }
 
-/// Computes one layer's experts, one after the other, and counts and measures them. The outputs of each batch.
+/// Computes one layer's experts, one after the other, and counts and measures them. The outputs of each batch. The last batches
+/// are rounded as on these `wires`, and are not counted.
 fn measure(
     context: &mut ForwardContext<'_>,
     config: &ModelConfig,
     layer: u16,
     batches: &[Batch],
-    source: &mut impl SurveySource,
+    wires: &[WirePrecision],
+    source: &mut dyn SurveySource,
     survey: &mut Survey,
 ) -> Result<Vec<LayerOutputs>, SurveyError> {
-    let d = config.hidden_size;
-    let calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
-    let energy = mean_energy(batches.iter().flat_map(|batch| context.residual(batch)), d);
-    let mut outputs: Vec<Vec<f32>> = calls.iter().map(|call| vec![0.0; call.slots() * d]).collect();
+    let (d, surveyed) = (config.hidden_size, batches.len() - wires.len());
+    let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
+    calls[surveyed..].iter_mut().zip(wires).for_each(|(call, precision)| wire::send(call, *precision));
+    let energy = mean_energy(batches[..surveyed].iter().flat_map(|batch| context.residual(batch)), d);
+    let mut sums: Vec<_> = calls.iter().map(|call| ExpertSums::new(call.steps.clone(), d)).collect();
     let mut places = BTreeMap::<u16, Vec<(usize, Pair)>>::new();
     for (batch, call) in calls.iter().enumerate() {
         for (expert, pairs) in by_expert(&call.routes) {
@@ -163,20 +197,27 @@ fn measure(
     for (index, places) in places {
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
-        let mut compute = |precision| {
+        let counted = places.partition_point(|(batch, _)| *batch < surveyed);
+        let mut compute = |precision, rows: &[f32]| {
             let Some(tensors) = source.expert(id, precision)? else { return Ok(None) };
             let expert = context.kernels.expert(expert_weights(config, id, &tensors)?);
-            let computed = outputs_of(context.kernels, &expert, &rows, d);
+            let computed = outputs_of(context.kernels, &expert, rows, d);
             tensors.release();
             tensors.intact()?;
             Ok::<_, LoadError>(Some(computed))
         };
         let missing = || LoadError::Missing { file: id.to_string(), tensor: "exact weights".into() };
-        let exact = compute(Precision::Exact)?.ok_or_else(missing)?;
-        let sliced = [compute(Precision::Q4)?, compute(Precision::Q8)?];
-        let weights = places.iter().map(|(_, pair)| pair.weight);
-        let weights: Vec<f32> = weights.collect();
-        survey.counts[usize::from(layer)][usize::from(index)] = places.len() as u64;
+        let exact = compute(Precision::Exact, &rows)?.ok_or_else(missing)?;
+        for ((batch, pair), row) in places.iter().zip(exact.chunks_exact(d)) {
+            sums[*batch].add(pair.row as usize, pair.weight, row);
+        }
+        if counted == 0 {
+            continue;
+        }
+        let rows = &rows[..counted * d];
+        let sliced = [compute(Precision::Q4, rows)?, compute(Precision::Q8, rows)?];
+        let weights: Vec<f32> = places[..counted].iter().map(|(_, pair)| pair.weight).collect();
+        survey.counts[usize::from(layer)][usize::from(index)] = counted as u64;
         if let [Some(q4), Some(q8)] =
             sliced.map(|sliced| sliced.map(|sliced| error(&exact, &sliced, &weights, d) / energy))
         {
@@ -185,11 +226,11 @@ fn measure(
             let is_measured = loss.q4.is_finite() && loss.q8.is_finite();
             survey.losses[usize::from(layer)][usize::from(index)] = is_measured.then_some(loss);
         }
-        for ((batch, pair), row) in places.iter().zip(exact.chunks_exact(d)) {
-            outputs[*batch][pair.slot as usize * d..][..d].copy_from_slice(row);
-        }
     }
-    Ok(calls.iter().zip(outputs).map(|(call, values)| call.sums(&values).into()).collect())
+    for ((sums, batch), precision) in sums.iter_mut().zip(batches).skip(surveyed).zip(wires) {
+        *sums = wire::receive(sums, batch, *precision);
+    }
+    Ok(sums.into_iter().map(LayerOutputs::from).collect())
 }
 
 /// Outputs of an expert, `[n, d]`, a bounded number of rows at a time.

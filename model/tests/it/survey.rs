@@ -10,7 +10,7 @@ use coel_model::{
     text::model::TextModel,
     tools::{
         popularity::{CALIBRATION_TEXT, WINDOW_TOKENS, route_popularity},
-        survey::{Survey, SurveyError, SurveySource, survey},
+        survey::{Survey, SurveyError, SurveySource, calibrate, survey},
     },
     weights::{checkpoint::Checkpoint, error::LoadError, layout::ExpertId, slices::Precision, tensors::Tensors},
 };
@@ -154,4 +154,20 @@ fn a_survey_can_be_given_up() {
     let vocab = checkpoint.config().vocab_size as u32;
     let beyond = run(&mut Slicing::of(&checkpoint), &[1, vocab], 1).unwrap_err();
     assert!(beyond.to_string().contains(&vocab.to_string()), "{beyond}");
+}
+
+#[test]
+fn a_calibration_surveys_alike_and_finds_the_cost_of_each_wire_precision() {
+    let checkpoint = checkpoint();
+    let tokens = &tokens(&checkpoint)[..300];
+    let (found, costs) =
+        calibrate(checkpoint.config(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint)).unwrap();
+    assert_eq!(found, run(&mut Slicing::of(&checkpoint), tokens, 2).unwrap());
+    let nats = costs.to_map();
+    // Through real calls on held-out texts, `coel eval --wire` finds 4.8e-5 for int8 and 2.8e-4 for int6.
+    assert!((1e-5..2e-4).contains(&nats["int8"]) && (1e-4..1e-3).contains(&nats["int6"]), "{nats:?}");
+    assert!(
+        nats["exact"] == 0.0 && 0.0 < nats["bf16"] && nats["bf16"] < nats["int6"] && 4.0 * nats["int6"] < nats["int4"],
+        "{nats:?}"
+    );
 }

@@ -363,10 +363,10 @@ impl LayerCall {
         let rows = assignment.rows();
         let precision = match self.wire {
             WireMode::Fixed(precision) => precision,
-            WireMode::Auto(_) if is_here => WirePrecision::Exact,
-            WireMode::Auto(coarsest) => {
+            _ if is_here => WirePrecision::Exact,
+            auto => {
                 let size = CallSize { values: rows.len() * self.call.hidden, pairs: count, is_sliced };
-                turn.hosts.times(host).choose(coarsest, size)
+                turn.hosts.times(host).choose(auto.coarsest(), size)
             }
         };
         let experts = self.part(&assignment, &rows, precision);

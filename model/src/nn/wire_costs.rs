@@ -1,0 +1,110 @@
+//! What each wire precision costs one model, and which of them a KL budget allows. Pure.
+
+use std::{collections::BTreeMap, fmt};
+
+use super::rounding::{DIVERGENCES, WireMode, WirePrecision};
+
+/// How many times [`DIVERGENCES`] an uncalibrated model is assumed to lose. Measured on Granite 3.1 1B.
+const UNCALIBRATED: f64 = 6.0;
+
+/// A bound on KL divergence, in nats: finite and not negative.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct KlBudget(f32);
+
+impl Eq for KlBudget {}
+
+impl KlBudget {
+    /// The budget of plain `auto`.
+    pub(super) const DEFAULT: Self = Self(1e-3);
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        text.parse().ok().filter(|nats: &f32| nats.is_finite() && *nats >= 0.0).map(Self)
+    }
+}
+
+impl fmt::Display for KlBudget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:e}", self.0)
+    }
+}
+
+/// The KL divergence of each wire precision from the exact wire when every expert is remote, in nats.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct WireCosts([(WirePrecision, f32); DIVERGENCES.len()]);
+
+impl WireCosts {
+    /// The precisions that a calibration runs. The others are interpolated.
+    pub(crate) const MEASURED: [WirePrecision; 4] =
+        [WirePrecision::Bf16, WirePrecision::Bits(8), WirePrecision::Bits(6), WirePrecision::Bits(4)];
+
+    /// From the divergences at [`MEASURED`](Self::MEASURED). They grow geometrically as bits are dropped.
+    pub(crate) fn measured([bf16, int8, int6, int4]: [f32; 4]) -> Self {
+        let nats = [0.0, bf16, int8, (int8 * int6).sqrt(), int6, (int6 * int4).sqrt(), int4];
+        Self(std::array::from_fn(|index| (DIVERGENCES[index].0, nats[index])))
+    }
+
+    /// Costs for a model that was not calibrated.
+    pub fn assumed() -> Self {
+        Self(DIVERGENCES.map(|(precision, nats)| (precision, (nats * UNCALIBRATED) as f32)))
+    }
+
+    /// By the name of the precision. Empty if the calibration overflowed.
+    pub fn to_map(&self) -> BTreeMap<String, f32> {
+        let is_valid = self.0.iter().all(|(_, nats)| nats.is_finite());
+        self.0.iter().filter(|_| is_valid).map(|(precision, nats)| (precision.to_string(), *nats)).collect()
+    }
+
+    /// The reverse of [`to_map`](Self::to_map); `None` if a precision is missing.
+    pub fn from_map(map: &BTreeMap<String, f32>) -> Option<Self> {
+        let mut costs = Self::assumed();
+        for (precision, nats) in &mut costs.0 {
+            *nats = *map.get(&precision.to_string())?;
+        }
+        Some(costs)
+    }
+
+    /// `mode` with a budget replaced by the coarsest precision that keeps to it, along with every finer one.
+    pub fn resolve(&self, mode: WireMode) -> WireMode {
+        let WireMode::Budget(KlBudget(budget)) = mode else { return mode };
+        let allowed = self.0.iter().take_while(|(_, nats)| *nats <= budget);
+        WireMode::Auto(allowed.last().map_or(WirePrecision::Exact, |(precision, _)| *precision))
+    }
+
+    /// The most that `mode` costs.
+    pub fn nats(&self, mode: WireMode) -> f32 {
+        let used = |precision: WirePrecision| match self.resolve(mode) {
+            WireMode::Fixed(fixed) => fixed == precision,
+            auto => auto.coarsest().and_finer().any(|finer| finer == precision),
+        };
+        self.0.iter().filter(|(precision, _)| used(*precision)).map(|(_, nats)| *nats).fold(0.0, f32::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolved(costs: [f32; 4], mode: &str) -> (String, f32) {
+        let (costs, mode) = (WireCosts::measured(costs), mode.parse().unwrap());
+        (costs.resolve(mode).to_string(), costs.nats(mode))
+    }
+
+    #[test]
+    fn a_budget_allows_a_sensitive_model_less() {
+        let (robust, sensitive) = ([2e-5, 5e-5, 3e-4, 6e-3], [2e-4, 6e-4, 2.8e-3, 3e-2]);
+        assert_eq!(resolved(robust, "auto"), ("auto:int6".into(), 3e-4));
+        assert_eq!(resolved(sensitive, "auto"), ("auto:int8".into(), 6e-4));
+        assert_eq!(resolved(sensitive, "auto:2e-3").0, "auto:int7");
+        assert_eq!(resolved(sensitive, "auto:1e-4"), ("auto:exact".into(), 0.0));
+        assert_eq!(resolved(sensitive, "auto:int6"), ("auto:int6".into(), 2.8e-3));
+        assert_eq!(resolved(sensitive, "high"), ("int8".into(), 6e-4));
+        assert_eq!(resolved([2e-3, 1e-4, 1e-4, 1e-4], "auto").0, "auto:exact", "auto may pick bf16 on any link");
+    }
+
+    #[test]
+    fn costs_are_stored_whole_or_not_at_all() {
+        let costs = WireCosts::measured([1e-4, 2e-4, 3e-3, 4e-2]);
+        assert_eq!(WireCosts::from_map(&costs.to_map()), Some(costs));
+        assert_eq!(WireCosts::from_map(&WireCosts::measured([f32::NAN; 4]).to_map()), None);
+    }
+}
