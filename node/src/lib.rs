@@ -26,6 +26,9 @@
 //!
 //! Invariant: consensus is off the token's path. The log decides who holds experts; no token waits for it.
 
+// These macros panic if the write fails; use `cli::console::note` or `writeln!`.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod cli;
 pub mod cloud;
 pub mod config;

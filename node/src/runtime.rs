@@ -19,9 +19,10 @@ use coel_store::{Log, LogError, drop_ballast, take_ballast};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::config::{Config, Size};
+use crate::config::{Config, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
 use crate::dashboard::{self, stats};
@@ -73,16 +74,16 @@ pub enum Origin {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Another process has the data folder.
-    #[error("the data folder {} is in use by another coel process; stop it, or name another folder with --data", .0.display())]
+    #[error("the data folder {} is in use by another coel process; stop it, or choose another folder with --data", .0.display())]
     InUse(PathBuf),
     /// The data folder is in a mesh already.
-    #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or name another folder with --data", .0.display(), .0.display())]
+    #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), .0.display())]
     HasMesh(PathBuf),
     /// The data folder is in no mesh.
     #[error("the data folder {} belongs to no mesh yet; create one with `coel up --new`, or join one with `coel join INVITE`", .0.display())]
     NoMesh(PathBuf),
     /// HTTP cannot listen.
-    #[error("HTTP cannot listen on {address}: {source}; stop what uses that port, or name another address with --api")]
+    #[error("the API cannot listen on {address}: {source}; free that port, or choose another address with --api")]
     Api { address: SocketAddr, source: std::io::Error },
     /// A fault of the operating system.
     #[error("{what}: {source}")]
@@ -92,8 +93,8 @@ pub enum RunError {
     Device(#[from] coel_model::serve::device::DeviceError),
     /// GPU memory was given and no GPU can be used.
     #[error(
-        "--vram {vram} and --device {device}: no GPU can be used here, so this node computes on the CPU; leave --vram out, or name the \
-         GPU with --device cuda:N to see why it cannot be used"
+        "--vram {vram} is set, but --device {device} found no usable GPU; run with --device cuda:N to see why, or start without \
+         --vram (`--reset vram` if it is remembered)"
     )]
     VramOfCpu { vram: Size, device: String },
     /// The swarm did not start.
@@ -104,15 +105,15 @@ pub enum RunError {
     Identity(#[from] IdentityError),
     /// The identity file was removed or exchanged.
     #[error(
-        "the log in {} is that of a node with another identity. Put its identity.key back; or join the mesh anew with `coel join INVITE`; or, if \
-         its voters are lost for good, go on with what is here by `coel recover`", .0.display()
+        "the log in {} belongs to a node with another identity. Restore its identity.key, rejoin with `coel join INVITE`, or, if \
+         the mesh's voters are permanently lost, continue from this copy with `coel recover`", .0.display()
     )]
     OtherIdentity(PathBuf),
     /// Another process of this node is alive.
     #[error(
-        "another process runs with the identity of this node, {}, and started before this one: the data folder {} is one of two, copied \
-         or restored while the original runs. This process has stopped, and the other one goes on. Start only one of them from now on. \
-         To make this one a node of its own, give it an empty data folder: `coel join INVITE --data DIR`",
+        "another process runs with the identity of this node, {}, and started before this one: the data folder {} is a copy or a \
+         restored backup of a running node. This process has stopped; run only one of the two. To make this a separate node, give it \
+         an empty data folder: `coel join INVITE --data DIR`",
         peer, data.display()
     )]
     Duplicate { data: PathBuf, peer: PeerId },
@@ -139,8 +140,41 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> RunError {
 ///
 /// # Errors
 /// [`RunError`]; everything that was started has been stopped again.
-pub async fn run(mut config: Config, origin: Origin, started: impl FnOnce(&NodeFile) + Send) -> Result<(), RunError> {
-    let mut signals = Signals::new().map_err(io("signals"))?;
+pub async fn run(config: Config, origin: Origin, started: impl FnOnce(&NodeFile) + Send) -> Result<(), RunError> {
+    run_until(config.into(), origin, Shutdown::default(), started).await
+}
+
+/// What stops a node besides SIGTERM.
+pub(crate) struct Shutdown {
+    /// Whether SIGINT does.
+    pub on_interrupt: bool,
+    pub requested: CancellationToken,
+}
+
+impl Default for Shutdown {
+    fn default() -> Self {
+        Self { on_interrupt: true, requested: CancellationToken::new() }
+    }
+}
+
+/// Whether the data folder belongs to a mesh.
+pub(crate) fn has_mesh(data: &Path) -> bool {
+    Log::exists(data) || Readmitted::read(data).is_some()
+}
+
+/// Whether a node has been in a mesh on this data folder, or has been admitted to one.
+pub(crate) fn had_mesh(data: &Path) -> bool {
+    data.join("index").exists() || !mesh::welcome::read(data).is_empty()
+}
+
+/// Like [`run`], with control over what stops the node.
+pub(crate) async fn run_until(
+    mut config: NodeConfig,
+    origin: Origin,
+    shutdown: Shutdown,
+    started: impl FnOnce(&NodeFile) + Send,
+) -> Result<(), RunError> {
+    let mut signals = Signals::new(shutdown).map_err(io("signals"))?;
     let data = config.data.clone();
     std::fs::create_dir_all(&data).map_err(io(format!("the data folder {}", data.display())))?;
     let _lock = lock(&data)?;
@@ -149,7 +183,7 @@ pub async fn run(mut config: Config, origin: Origin, started: impl FnOnce(&NodeF
     if let (Some(vram), Device::Cpu) = (config.limits.vram_bytes, config.device.resolve()?) {
         return Err(RunError::VramOfCpu { vram: Size(vram), device: config.device.to_string() });
     }
-    match (&origin, Log::exists(&data) || Readmitted::read(&data).is_some()) {
+    match (&origin, has_mesh(&data)) {
         (Origin::New, true) => return Err(RunError::HasMesh(data)),
         (Origin::Existing, false) => return Err(RunError::NoMesh(data)),
         _ => {}
@@ -179,7 +213,7 @@ pub async fn run(mut config: Config, origin: Origin, started: impl FnOnce(&NodeF
         run_once(config.clone(), identity.clone(), origin, port_patience, &mut tell, &mut signals).await?
     {
         // Clients find it where it was.
-        config.api = api;
+        config.config.api = api;
         (origin, port_patience) = (Origin::Existing, OWN_PORT_PATIENCE);
     }
     Ok(())
@@ -198,7 +232,7 @@ enum Ended {
 
 /// Runs a node once. The data folder is this process's.
 async fn run_once(
-    config: Config,
+    config: NodeConfig,
     identity: Identity,
     origin: Origin,
     port_patience: Duration,
@@ -383,12 +417,12 @@ async fn serve(
 
     let generator = Arc::new(Generator::new(parts.generator));
     let stopping = lifecycle.stopping().clone();
-    let mut web = tokio::spawn(http::serve(api, generator, config.http, stopping.clone().cancelled_owned()));
+    let mut web = tokio::spawn(http::serve(api, generator, config.http.clone(), stopping.clone().cancelled_owned()));
 
     let file = NodeFile {
         pid: std::process::id(),
         peer_id: gossip.local_peer_id().to_string(),
-        name: config.name,
+        name: config.name.clone(),
         api: api_url.to_owned(),
         socket,
     };
@@ -449,20 +483,23 @@ type BoxTask = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// What asks this process to end. One that comes while nobody waits for it, as a node starts anew, is not lost.
 struct Signals {
-    interrupt: Signal,
+    interrupt: Option<Signal>,
     terminate: Signal,
+    requested: CancellationToken,
 }
 
 impl Signals {
-    fn new() -> std::io::Result<Self> {
-        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+    fn new(shutdown: Shutdown) -> std::io::Result<Self> {
+        let interrupt = shutdown.on_interrupt.then(|| signal(SignalKind::interrupt())).transpose()?;
+        Ok(Self { interrupt, terminate: signal(SignalKind::terminate())?, requested: shutdown.requested })
     }
 
     /// Waits for the next one.
     async fn received(&mut self) {
         tokio::select! {
-            _ = self.interrupt.recv() => {}
+            Some(()) = async { self.interrupt.as_mut()?.recv().await } => {}
             _ = self.terminate.recv() => {}
+            () = self.requested.cancelled() => {}
         }
     }
 }
@@ -504,7 +541,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_signal_that_comes_while_a_node_starts_anew_ends_it() {
-        let mut signals = Signals::new().unwrap();
+        let mut signals = Signals::new(Shutdown::default()).unwrap();
         kill_process(getpid(), Signal::TERM).unwrap();
         signals.received().await;
     }

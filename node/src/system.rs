@@ -66,6 +66,36 @@ pub fn end_on_closed_pipe() {
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
 }
 
+/// The mode of the terminal on stdin, which is restored on drop.
+pub(crate) struct TerminalMode(Option<libc::termios>);
+
+impl TerminalMode {
+    pub fn save() -> Self {
+        let mut mode = std::mem::MaybeUninit::uninit();
+        // SAFETY: the pointer is valid for writes, and tcgetattr has initialized the value if it returns 0.
+        Self(unsafe { (libc::tcgetattr(libc::STDIN_FILENO, mode.as_mut_ptr()) == 0).then(|| mode.assume_init()) })
+    }
+
+    /// Leaves the terminal as it is.
+    pub fn dismiss(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for TerminalMode {
+    fn drop(&mut self) {
+        /// Turns off bracketed paste, which is not part of termios, and ends the line.
+        const RESET: &[u8] = b"\x1b[?2004l\n";
+        if let Some(mode) = &self.0 {
+            // SAFETY: both pointers are valid for reads of the given sizes.
+            unsafe {
+                libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, mode);
+                libc::write(libc::STDIN_FILENO, RESET.as_ptr().cast(), RESET.len());
+            }
+        }
+    }
+}
+
 /// Puts the calling thread below every other one, for good.
 pub fn yield_to_everybody() {
     // On Linux, no process means the calling thread. Elsewhere the whole process would yield.

@@ -1,103 +1,191 @@
-//! `coel chat`: the mesh's OpenAI endpoint from the terminal, streaming.
+//! The terminal chat of `coel chat` and `coel run`.
+//!
+//! Invariants: replies go to stdout and everything else to stderr; and model output reaches a terminal only with its
+//! control characters escaped.
 
-use std::io::{BufRead, IsTerminal, Write};
+mod api;
+mod input;
 
-use futures::StreamExt;
+use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::path::Path;
+
+use clap::Args;
 use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
 
-use super::Failure;
-use crate::config::DataArgs;
-use crate::control::{ControlError, NodeFile, Request, ask};
-use crate::status::Status;
+use super::console::{note, printable};
+use super::provision::{served_model, status};
+use super::{Failure, interruptible, until_ctrl_c};
+use crate::config::NodeArgs;
+use api::{ChatApi, Delta, ReplyError};
+use input::{Line, LineEditor};
 
-/// How to answer.
-pub struct Options {
-    /// 0: always the likeliest token.
-    pub temperature: f32,
-    /// Longest answer, in tokens.
-    pub max_tokens: Option<usize>,
-    /// The node's API key.
-    pub api_key: Option<String>,
+const HELP: &str = "/clear  start a new conversation\n/exit   quit (or Ctrl-D)\nCtrl-C  stop the reply\n\
+                    Up, Down and Ctrl-R recall earlier messages.";
+
+/// What `coel chat` and `coel run` take.
+#[derive(Debug, Args)]
+pub struct ChatArgs {
+    /// Send this message, print the reply and exit. Text piped to stdin is put before it.
+    ///
+    /// Without a prompt the chat is interactive on a terminal; otherwise each line of stdin is a message.
+    prompt: Option<String>,
+    /// Sampling temperature; 0 is greedy.
+    #[arg(long, default_value_t = 0.0)]
+    temperature: f32,
+    /// Maximum length of a reply, in tokens.
+    #[arg(long, value_name = "N")]
+    max_tokens: Option<usize>,
+    /// With a prompt, wait for text on stdin however long it takes [default: ignore a pipe that is silent for 3 s].
+    #[arg(long, requires = "prompt")]
+    stdin: bool,
 }
 
-/// Answers `prompt`, or each line of stdin with the conversation so far.
-pub async fn chat(data: DataArgs, prompt: Option<String>, options: Options) -> Result<(), Failure> {
-    let node = NodeFile::read(&data.dir).ok_or_else(|| ControlError::NotRunning(data.dir.clone()))?;
-    let status: Status = ask(&data.dir, &Request::Status, |_, _, _| ()).await?;
-    let model = status.model.or_else(|| status.models.first().cloned());
-    let model = model.ok_or_else(|| Failure {
-        message: "no model is registered in this mesh; import one with `coel model import DIR`".into(),
-        code: 1,
-    })?;
-    let model = model.id;
-    let mut turns = Vec::new();
-    if let Some(prompt) = prompt {
-        say(&node.api, &model, &mut turns, prompt, &options).await?;
-        return Ok(());
+/// Chats with the model of the node on `data`.
+pub async fn chat(data: &Path, args: ChatArgs, api_key: Option<String>) -> Result<(), Failure> {
+    let status = interruptible(async { Ok(status(data).await?) }).await?;
+    let no_model = || Failure::new("no model is registered in this mesh; start one with `coel run MODEL`");
+    let model = served_model(&status).ok_or_else(no_model)?;
+    let mut request = json!({ "model": model.id, "stream": true, "temperature": args.temperature });
+    if let Some(max_tokens) = args.max_tokens {
+        request["max_tokens"] = max_tokens.into();
     }
-    let stdin = std::io::stdin();
-    let asks = stdin.is_terminal();
+    let api = ChatApi::new(&status.api, api_key.or_else(|| NodeArgs::api_key_on(data)), request)?;
+    let mut conversation = Conversation { api, messages: Vec::new() };
+    if args.prompt.is_none() && io::stdin().is_terminal() {
+        note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model.name));
+        let mut terminate = signal(SignalKind::terminate())?;
+        // Dropping the chat restores the terminal.
+        return tokio::select! {
+            ended = interactive(&mut conversation, data) => ended,
+            _ = terminate.recv() => Err(Failure::new("terminated")),
+        };
+    }
+    match scripted(&mut conversation, args).await {
+        // `coel run ... | head`
+        Err(ReplyError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        ended => Ok(ended?),
+    }
+}
+
+/// Replies to the prompt, or to each line of stdin. The first error ends it.
+async fn scripted(conversation: &mut Conversation, args: ChatArgs) -> Result<(), ReplyError> {
+    if let Some(prompt) = args.prompt {
+        let piped = read_input(input::piped_text(args.stdin)).await?;
+        let message = if piped.trim().is_empty() { prompt } else { format!("{}\n\n{prompt}", piped.trim_end()) };
+        return conversation.send(&message).await;
+    }
+    while let Some(line) = read_input(input::piped_line()).await? {
+        if !line.trim().is_empty() {
+            conversation.send(line.trim()).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn interactive(conversation: &mut Conversation, data: &Path) -> Result<(), Failure> {
+    let mut editor = LineEditor::open(data)?;
+    let mut was_interrupted = false;
     loop {
-        if asks {
-            eprint!("> ");
-        }
-        let mut line = String::new();
-        if stdin.lock().read_line(&mut line)? == 0 {
-            return Ok(());
-        }
-        let line = line.trim();
-        if !line.is_empty() {
-            say(&node.api, &model, &mut turns, line.to_owned(), &options).await?;
-        }
-    }
-}
-
-async fn say(api: &str, model: &str, turns: &mut Vec<Value>, line: String, options: &Options) -> Result<(), Failure> {
-    turns.push(json!({ "role": "user", "content": line }));
-    let mut body = json!({ "model": model, "messages": turns, "stream": true, "temperature": options.temperature });
-    if let Some(max_tokens) = options.max_tokens {
-        body["max_tokens"] = max_tokens.into();
-    }
-    let mut request = reqwest::Client::new().post(format!("{api}/v1/chat/completions")).json(&body);
-    if let Some(key) = &options.api_key {
-        request = request.bearer_auth(key);
-    }
-    let response = request.send().await?;
-    if !response.status().is_success() {
-        let fault: Value = response.json().await?;
-        return Err(failure(&fault));
-    }
-    let mut answer = String::new();
-    let mut pending = Vec::new();
-    let mut chunks = response.bytes_stream();
-    while let Some(chunk) = chunks.next().await {
-        pending.extend_from_slice(&chunk?);
-        while let Some(end) = pending.iter().position(|&byte| byte == b'\n') {
-            let line: Vec<u8> = pending.drain(..=end).collect();
-            let Some(data) = std::str::from_utf8(&line).ok().and_then(|line| line.trim().strip_prefix("data: ")) else {
+        let line = match editor.read().await? {
+            Line::Text(line) => line,
+            Line::Interrupted if !was_interrupted => {
+                was_interrupted = true;
+                note("Press Ctrl-C again or Ctrl-D to quit.");
                 continue;
-            };
-            if data == "[DONE]" {
-                writeln!(std::io::stdout())?;
-                turns.push(json!({ "role": "assistant", "content": answer }));
-                return Ok(());
             }
-            let event: Value = serde_json::from_str(data)?;
-            if event.get("error").is_some() {
-                writeln!(std::io::stdout())?;
-                return Err(failure(&event));
+            Line::Interrupted | Line::End => return Ok(()),
+        };
+        was_interrupted = false;
+        match line.trim() {
+            "" => {}
+            "/exit" | "/quit" | "/bye" => return Ok(()),
+            "/help" | "/?" => note(HELP),
+            "/clear" => {
+                conversation.messages.clear();
+                note("Started a new conversation.");
             }
-            if let Some(text) = event["choices"][0]["delta"]["content"].as_str() {
-                write!(std::io::stdout(), "{text}")?;
-                std::io::stdout().flush()?;
-                answer.push_str(text);
+            message => match conversation.send(message).await {
+                Ok(()) | Err(ReplyError::Interrupted) => note(""),
+                Err(ReplyError::ContextFull(why)) => {
+                    note(format_args!("error: {why}\n/clear starts a new conversation."))
+                }
+                Err(ReplyError::Refused(why)) => note(format_args!("error: {why}")),
+                Err(error) => return Err(error.into()),
+            },
+        }
+    }
+}
+
+async fn read_input<T>(read: impl Future<Output = io::Result<T>>) -> Result<T, ReplyError> {
+    until_ctrl_c(read).await.ok_or(ReplyError::Interrupted)?.map_err(ReplyError::Input)
+}
+
+struct Conversation {
+    api: ChatApi,
+    messages: Vec<Value>,
+}
+
+impl Conversation {
+    /// Prints the reply to `message` as it arrives, until Ctrl-C. A partial reply stays in the conversation; a message
+    /// that got none is removed, because chat templates expect the roles to alternate.
+    async fn send(&mut self, message: &str) -> Result<(), ReplyError> {
+        self.messages.push(json!({ "role": "user", "content": message }));
+        let mut reply = ReplyPrinter::default();
+        let streamed = until_ctrl_c(self.api.stream(&self.messages, |delta| reply.print(delta))).await;
+        let streamed = streamed.unwrap_or(Err(ReplyError::Interrupted));
+        let ended = reply.end(matches!(streamed, Ok(_) | Err(ReplyError::Interrupted)));
+        if streamed.is_ok() || !reply.content.is_empty() {
+            self.messages.push(json!({ "role": "assistant", "content": reply.content }));
+        } else {
+            self.messages.pop();
+        }
+        let was_cut_off = streamed?;
+        ended.map_err(ReplyError::Output)?;
+        if was_cut_off && io::stderr().is_terminal() {
+            note("(The reply reached its token limit.)");
+        }
+        Ok(())
+    }
+}
+
+/// Writes one reply to stdout, and the reasoning before it to stderr if that is a terminal.
+#[derive(Default)]
+struct ReplyPrinter {
+    content: String,
+    is_reasoning: bool,
+}
+
+impl ReplyPrinter {
+    fn print(&mut self, delta: Delta<'_>) -> io::Result<()> {
+        let for_terminal = |text: &str| printable(&text.replace('\r', "")).into_owned();
+        match delta {
+            Delta::Reasoning(text) if io::stderr().is_terminal() => {
+                self.is_reasoning = true;
+                let _ = write!(io::stderr(), "\x1b[2m{}\x1b[0m", for_terminal(text));
+                Ok(())
+            }
+            Delta::Reasoning(_) => Ok(()),
+            Delta::Content(text) => {
+                self.end_reasoning();
+                self.content.push_str(text);
+                let mut out = io::stdout();
+                let text = if out.is_terminal() { for_terminal(text) } else { text.to_owned() };
+                out.write_all(text.as_bytes())?;
+                out.flush()
             }
         }
     }
-    Err(Failure { message: "the answer broke off; is the node still running?".into(), code: 1 })
-}
 
-fn failure(body: &Value) -> Failure {
-    let message = body["error"]["message"].as_str().unwrap_or("the node answered with an error that has no message");
-    Failure { message: message.to_owned(), code: 1 }
+    fn end_reasoning(&mut self) {
+        if std::mem::take(&mut self.is_reasoning) {
+            note("\n");
+        }
+    }
+
+    /// Ends the line, if there is one or `even_if_empty`.
+    fn end(&mut self, even_if_empty: bool) -> io::Result<()> {
+        self.end_reasoning();
+        if even_if_empty || !self.content.is_empty() { writeln!(io::stdout()) } else { Ok(()) }
+    }
 }

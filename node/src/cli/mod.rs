@@ -3,19 +3,24 @@
 mod bench;
 mod chat;
 mod client;
+pub mod console;
 mod doctor;
 mod folders;
 mod local;
 mod plan;
 mod policies;
 mod print;
+mod provision;
 mod recover;
+mod run;
 mod service;
 mod stand_in;
 mod telemetry;
+mod up;
 mod weights;
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -24,17 +29,15 @@ use clap::{CommandFactory, Parser, Subcommand};
 use coel_cloud::Location;
 use coel_store::{Bounds, Preference};
 
-use crate::config::{DataArgs, NodeArgs};
-use crate::mesh::admission::invite::Invite;
-use crate::runtime::{self, Origin};
+use crate::config::{DataArgs, StartArgs};
 use crate::system::end_on_closed_pipe;
-use telemetry::LogFormat;
+use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
 /// One Mixture-of-Experts language model, served by the machines you already have.
 #[derive(Debug, Parser)]
 #[command(name = "coel", version, arg_required_else_help = true)]
 struct Cli {
-    /// How log lines on stderr look; RUST_LOG says which are shown.
+    /// Format of log lines on stderr; RUST_LOG sets the level.
     #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum, default_value_t)]
     log_format: LogFormat,
     #[command(subcommand)]
@@ -43,131 +46,129 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Download a model if needed, serve it, and chat with it.
+    ///
+    /// Uses the node that runs on the data folder. If there is none, starts one for the duration of this command, and creates a
+    /// mesh if the folder is empty. To keep serving, use `coel up --model MODEL`.
+    Run(Box<run::Run>),
     /// Start a node.
-    Up {
-        /// Create a mesh, with this node as its first member.
-        #[arg(long)]
-        new: bool,
-        #[command(flatten)]
-        data: DataArgs,
-        #[command(flatten)]
-        node: NodeArgs,
-    },
-    /// Join a mesh by its invite, and serve.
+    ///
+    /// Settings come from flags, COEL_* variables, coel.toml in the data folder, and earlier starts, in that order of precedence.
+    Up(Box<up::Up>),
+    /// Join a mesh with an invite, and start a node.
     Join {
-        /// The line that `coel invite` printed [default: `invite` in coel.toml].
+        /// The output of `coel invite` [default: `invite` in coel.toml].
         #[arg(env = "COEL_INVITE", hide_env_values = true)]
         invite: Option<String>,
         #[command(flatten)]
         data: DataArgs,
         #[command(flatten)]
-        node: NodeArgs,
+        node: Box<StartArgs>,
     },
-    /// Print an invite to this node's mesh. Anyone who has the line can join.
+    /// Print an invite to this node's mesh. Anyone who has it can join.
     #[command(args_conflicts_with_subcommands = true)]
     Invite {
         #[command(subcommand)]
         invites: Option<Invites>,
         #[command(flatten)]
         client: ClientArgs,
-        /// How many nodes may join with it.
+        /// Number of nodes that may join with it.
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
         uses: u32,
-        /// How long it is valid: seconds, or with a unit: 90s, 30m, 24h, 7d.
+        /// Time until it expires, in seconds or with a unit: 90s, 30m, 24h, 7d.
         #[arg(long, alias = "ttl", value_name = "TIME", default_value = "24h", value_parser = lifetime)]
         expires: Duration,
-        /// Show it as a QR code too.
+        /// Also show it as a QR code.
         #[arg(long)]
         qr: bool,
     },
-    /// Hand over this node's experts, then leave the mesh. Answers that are being written here may continue for a minute.
+    /// Hand over this node's experts and leave the mesh.
+    ///
+    /// Requests in progress get up to a minute to finish.
     Leave {
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Remove a member that is down for good.
+    /// Remove a member that is permanently down.
     Forget {
-        /// Its id or its name, as `coel status` shows them.
+        /// Node id or name, as shown by `coel status`.
         node: String,
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Remove a member at once, whether it is up or not, and end all invites.
+    /// Remove a member immediately, even if it is up, and revoke all invites.
     Kick {
-        /// Its id or its name, as `coel status` shows them.
+        /// Node id or name, as shown by `coel status`.
         node: String,
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Go on with this node alone after the mesh has lost most of its voters for good. The node must be stopped.
+    /// Continue with this node alone after the mesh has permanently lost its quorum.
+    ///
+    /// The node must be stopped.
     Recover {
         #[command(flatten)]
         data: DataArgs,
-        /// Do it, instead of saying what would be done.
+        /// Apply the recovery instead of describing it.
         #[arg(long)]
         yes: bool,
     },
-    /// Nodes, placement, readiness.
+    /// Show nodes, placement and readiness.
     Status {
         #[command(flatten)]
         client: ClientArgs,
-        /// Look again every second, until Ctrl-C.
+        /// Refresh every second.
         #[arg(long)]
         watch: bool,
     },
-    /// Check this machine, and why peers are not used; say what to do. Exit code 1 if there is anything to do.
+    /// Diagnose this machine and its peers, and suggest fixes.
+    ///
+    /// Takes the flags of `coel up`, to check a node that is not running. Exits with 1 if it finds a problem.
     Doctor(Box<doctor::Doctor>),
-    /// Run the node as a service of systemd.
+    /// Run the node as a systemd service.
     #[command(subcommand)]
     Service(service::Service),
-    /// Where the planner would place experts now, beside where they are, and what that means for each node's answers; or what machines that
-    /// you describe would make of a model.
+    /// Compare the current placement with a new plan, or plan for machines that you describe.
     Plan(plan::Plan),
-    /// Talk to the mesh from the terminal; without a prompt, line by line from stdin.
+    /// Chat with the model of the running node.
     Chat {
-        /// What to say.
-        prompt: Option<String>,
+        #[command(flatten)]
+        chat: chat::ChatArgs,
         #[command(flatten)]
         data: DataArgs,
-        /// 0 always picks the likeliest token.
-        #[arg(long, default_value_t = 0.0)]
-        temperature: f32,
-        /// Longest answer, in tokens.
-        #[arg(long)]
-        max_tokens: Option<usize>,
-        /// Key, where the node's HTTP wants one.
+        /// API key of the node, if it requires one [default: `api_key` in coel.toml].
         #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
         api_key: Option<String>,
     },
     /// Register and inspect models.
     #[command(subcommand)]
     Model(Model),
-    /// See, fetch, check, clean up and export the weights on this node's disk.
+    /// List, fetch, verify, clean up and export the weights on this node.
     #[command(subcommand)]
     Weights(weights::Weights),
-    /// Print completions for a shell; `source <(coel completions bash)` uses them at once.
+    /// Print shell completions, e.g. `source <(coel completions bash)`.
     Completions {
-        /// Which shell.
+        /// The shell.
         shell: clap_complete::Shell,
     },
-    /// Continue a prompt on this machine alone; no node is needed.
+    /// Generate text locally, without a node.
     Generate(local::Generate),
-    /// Compare a model on this machine with a reference, a text or questions; no node is needed.
+    /// Evaluate a model locally against a reference, a text or questions.
     Eval(local::Eval),
-    /// Measure prefill and decode on this machine, beside llama.cpp where its programs are given; no node is needed.
+    /// Benchmark prefill and decode locally, optionally against llama.cpp.
     Bench(bench::BenchArgs),
 }
 
 #[derive(Debug, Subcommand)]
 enum Invites {
-    /// The invites with which nodes may join.
+    /// List valid invites.
     Ls {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// End an invite before its time. Nodes that have joined with it stay.
+    /// Revoke an invite. Nodes that joined with it remain members.
     Revoke {
-        /// Its id, as `coel invite ls` shows it, or the whole line.
+        /// The id shown by `coel invite ls`, or the invite itself.
         invite: String,
         #[command(flatten)]
         data: DataArgs,
@@ -176,58 +177,61 @@ enum Invites {
 
 #[derive(Debug, Subcommand)]
 enum Model {
-    /// Register a Hugging Face checkpoint directory with the mesh. Its files are used in place and must stay there.
+    /// Register a local Hugging Face checkpoint. Its files are read in place and must not be moved.
     Import {
-        /// The directory: config.json, *.safetensors, tokenizer.json.
+        /// Folder with config.json, *.safetensors and tokenizer.json.
         dir: PathBuf,
         #[command(flatten)]
         client: ClientArgs,
-        /// Name for requests, any text of up to 128 bytes [default: the directory's name].
+        /// Model name in API requests, up to 128 bytes [default: the folder's name].
         #[arg(long)]
         name: Option<String>,
     },
-    /// Register a checkpoint that lies in the cloud. The nodes of the mesh fetch it together, one copy in all.
+    /// Download a checkpoint and register it.
+    ///
+    /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place.
     Pull {
-        /// ORG/NAME or hf://ORG/NAME, with @REVISION if it is not the main one; s3://, gs://, az:// or https:// and a folder; or a path.
+        /// ORG/NAME[@REVISION] or hf://ORG/NAME; an s3://, gs://, az:// or https:// folder; or a local folder.
+        #[arg(value_parser = Location::from_argument)]
         location: Location,
         #[command(flatten)]
         client: ClientArgs,
-        /// Name for requests, any text of up to 128 bytes [default: ORG/NAME, or the folder's name].
+        /// Model name in API requests, up to 128 bytes [default: ORG/NAME, or the folder's name].
         #[arg(long)]
         name: Option<String>,
     },
-    /// Register the model whose weights lie on this node's disk, after the log that knew of it was lost.
+    /// Register the model stored on this node's disk, after the placement log was lost.
     Restore {
         #[command(flatten)]
         client: ClientArgs,
-        /// Name for requests, any text of up to 128 bytes [default: model].
+        /// Model name in API requests, up to 128 bytes [default: model].
         #[arg(long)]
         name: Option<String>,
     },
-    /// The mesh's models.
+    /// List registered models.
     Ls {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show or set the precision at which the mesh holds experts. Unless it is set, the mesh chooses the most exact that fits.
+    /// Show or set the mesh's expert precision. By default it uses the highest that fits.
     Precision {
-        /// `auto`, `q4`, `q8`, `exact`, or bounds such as `q8..` (at least) or `..q8` (at most).
+        /// `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` (at least) or `..q8` (at most).
         bounds: Option<Bounds>,
-        /// `speed` has the mesh hold experts at fewer bits where answers are faster for it by a tenth or more [default: exact].
+        /// `speed` lowers the precision if that makes decoding at least 10 % faster [default: exact].
         #[arg(long, value_name = "exact|speed")]
         prefer: Option<Preference>,
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Show what a model directory holds, in bytes per slice, and what of it fits a node.
+    /// Show a checkpoint's size at each precision, and how much of it fits a node.
     Inspect(folders::Inspect),
-    /// Make slices of a checkpoint directory, at 4 and 8 bits a weight. Resumes where it was stopped, and replaces damaged slices.
+    /// Quantize a checkpoint into Q4 and Q8 slices. Resumes if interrupted, and replaces damaged slices.
     Slice(folders::Slice),
-    /// Make a checkpoint of random weights, for measuring.
+    /// Create a checkpoint with random weights, for benchmarks.
     Synth(folders::Synth),
-    /// Record which experts the tokens of a text need.
+    /// Record which experts the tokens of a text are routed to.
     Trace(local::Trace),
-    /// Find how much routers may prefer near experts in each layer, where answers are to stay within a bound.
+    /// Fit per-layer values for --gate-bias within a KL divergence limit.
     GateBias(local::FitGateBias),
 }
 
@@ -256,6 +260,10 @@ struct Failure {
 }
 
 impl Failure {
+    fn new(message: impl ToString) -> Self {
+        Self { message: message.to_string(), code: 1 }
+    }
+
     fn usage(message: impl ToString) -> Self {
         Self { message: message.to_string(), code: 2 }
     }
@@ -280,29 +288,29 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     match execute(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("coel: {}", failure.message);
+            // Not `note`, which may drop a message if the reader is slow.
+            let _ = writeln!(std::io::stderr(), "coel: {}", console::printable(&failure.message));
             ExitCode::from(failure.code)
         }
     }
 }
 
 fn execute(cli: Cli) -> Result<(), Failure> {
-    let serves = matches!(cli.command, Command::Up { .. } | Command::Join { .. });
-    if !serves {
+    let (may_serve, filter) = match cli.command {
+        Command::Up(_) | Command::Join { .. } => (true, NODE_FILTER),
+        Command::Run(_) => (true, CHAT_FILTER),
+        _ => (false, COMMAND_FILTER),
+    };
+    if may_serve {
+        console::drop_messages_when_stalled();
+    } else {
         end_on_closed_pipe();
     }
-    telemetry::init(cli.log_format, if serves { None } else { Some("warn") });
+    telemetry::init(cli.log_format, filter);
     match cli.command {
-        Command::Up { new, data, node } => up(data, node, if new { Origin::New } else { Origin::Existing }),
-        Command::Join { invite, data, node } => {
-            let invite = invite
-                .filter(|line| !line.is_empty())
-                .map_or_else(|| NodeArgs::invite_on(&data.dir), |line| Ok(Some(line)));
-            let none = "which mesh? Give the line that `coel invite` printed on one of its nodes, in COEL_INVITE, or as `invite` in coel.toml";
-            let invite: Invite =
-                invite.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(none))?.parse().map_err(Failure::usage)?;
-            up(data, node, Origin::Join(invite))
-        }
+        Command::Run(run) => run.run(),
+        Command::Up(up) => up.run(),
+        Command::Join { invite, data, node } => up::join(invite, &data.dir, *node),
         Command::Invite { invites: Some(Invites::Ls { client }), .. } => block_on(client::invites(client)),
         Command::Invite { invites: Some(Invites::Revoke { invite, data }), .. } => {
             block_on(client::revoke(invite, data))
@@ -316,9 +324,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Doctor(doctor) => block_on(doctor.run()),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),
-        Command::Chat { prompt, data, temperature, max_tokens, api_key } => {
-            block_on(chat::chat(data, prompt, chat::Options { temperature, max_tokens, api_key }))
-        }
+        Command::Chat { chat, data, api_key } => block_on(chat::chat(&data.dir, chat, api_key)),
         Command::Model(Model::Import { dir, client, name }) => block_on(client::import(dir, client, name)),
         Command::Model(Model::Pull { location, client, name }) => block_on(client::pull(location, client, name)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
@@ -331,29 +337,15 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Model(Model::GateBias(fit)) => fit.run(),
         Command::Weights(weights) => block_on(weights.run()),
         Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "coel", &mut std::io::stdout());
-            Ok(())
+            // clap_complete panics if a write fails.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "coel", &mut script);
+            Ok(std::io::stdout().write_all(&script)?)
         }
         Command::Generate(generate) => generate.run(),
         Command::Eval(eval) => eval.run(),
         Command::Bench(bench) => bench.run(),
     }
-}
-
-fn up(data: DataArgs, node: NodeArgs, origin: Origin) -> Result<(), Failure> {
-    let config = node.resolve(&data.dir).map_err(Failure::usage)?;
-    let data = config.data.clone();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        // The compute thread does the work; these threads only move bytes.
-        .worker_threads(2)
-        .enable_all()
-        .build()?;
-    let outcome = runtime.block_on(runtime::run(config, origin, |node| {
-        eprintln!("{} is up: {} ({}), with its data in {}", node.name, node.api, node.peer_id, data.display());
-    }));
-    // Blocking file work that is still running must not hold up the end.
-    runtime.shutdown_timeout(Duration::from_secs(2));
-    outcome.map_err(Failure::from)
 }
 
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
@@ -364,22 +356,30 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
     outcome
 }
 
-/// Does something that can be interrupted by Ctrl-C, and goes on where it was.
+/// Runs resumable work until Ctrl-C.
 async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    until_ctrl_c(work)
+        .await
+        .unwrap_or_else(|| Err(Failure::new("interrupted. Progress is saved; the same command goes on from there")))
+}
+
+/// Runs other work until Ctrl-C.
+async fn interruptible<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    until_ctrl_c(work).await.unwrap_or_else(|| Err(Failure::new("interrupted")))
+}
+
+/// `None` if Ctrl-C comes first. Once this has been called, Ctrl-C no longer ends the process by itself.
+async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
-        done = work => done,
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted?;
-            let message = "stopped. What was done is kept; the same command goes on from there".into();
-            Err(Failure { message, code: 1 })
-        }
+        done = work => Some(done),
+        Ok(()) = tokio::signal::ctrl_c() => None,
     }
 }
 
 /// A time in which somebody can join.
 fn lifetime(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        Duration::ZERO => Err("nobody could join; give it some time, e.g. 30m".into()),
+        Duration::ZERO => Err("nobody could join; the time must be greater than zero, e.g. 30m".into()),
         some => Ok(some),
     }
 }
@@ -392,9 +392,9 @@ fn duration(text: &str) -> Result<Duration, String> {
         "m" | "min" => 60,
         "h" => 3600,
         "d" => 86400,
-        _ => return Err(format!("'{unit}' is not a unit of time; write s, m, h or d")),
+        _ => return Err(format!("'{unit}' is not a unit of time; expected s, m, h or d")),
     };
-    let number: u64 = number.parse().map_err(|_| "write a number and a unit, e.g. 24h".to_owned())?;
+    let number: u64 = number.parse().map_err(|_| "expected a number and a unit, e.g. 24h".to_owned())?;
     number.checked_mul(factor).map(Duration::from_secs).ok_or_else(|| "too long".to_owned())
 }
 

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use coel_store::{Bounds, Preference};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
 use super::Failure;
+use super::console::{note, printable, single_line};
 use crate::config::Size;
 use crate::placement::{Alternative, Change, JudgedBy, Proposal, Share};
 use crate::status::{NodeStatus, Status};
@@ -25,7 +26,7 @@ pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| single_line(cell)));
     }
     for column in table.column_iter_mut().skip(numbers) {
         column.set_cell_alignment(CellAlignment::Right);
@@ -35,12 +36,20 @@ pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec
 
 /// `coel plan` for people.
 pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
-    let mut header =
-        vec!["node", "experts", "to fetch", "memory left", "remote rounds", "tokens/s", "waits for", "judged by"];
+    let mut header = vec![
+        "node",
+        "experts",
+        "to fetch",
+        "free memory",
+        "remote rounds",
+        "decode tokens/s",
+        "waits for",
+        "routing from",
+    ];
     // Of machines that are in no mesh it is not known how fast they compute.
     let knows_prompts = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
     if knows_prompts {
-        header.insert(6, "of a prompt");
+        header.insert(6, "prefill tokens/s");
     }
     let is_first = proposal.homes.iter().all(|home| home.now.experts == 0);
     let change = |now: String, planned: String| match now == planned || is_first {
@@ -58,12 +67,12 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
             Size(home.free_bytes).to_string(),
             each(&|share| format!("{:.1}", share.remote_rounds)),
             each(&|share| tokens_s(share.tokens_s)),
-            waits_for.map_or("nobody".into(), |(host, share)| format!("{host}, {:.0} %", share * 100.0)),
+            waits_for.map_or("-".into(), |(host, share)| format!("{host}, {:.0} %", share * 100.0)),
             match home.judged_by {
                 JudgedBy::OwnTokens => "its own tokens",
                 JudgedBy::ImportedText => "the import's text",
                 JudgedBy::Trace => "the trace",
-                JudgedBy::Chance => "chance",
+                JudgedBy::Chance => "uniform",
             }
             .into(),
         ];
@@ -76,18 +85,18 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
     writeln!(out, "{}", table(&header, 1, rows))?;
     writeln!(
         out,
-        "A remote round is a layer, of {}, in which a token needs another node. Tokens/s are predicted for {} at a time{}.",
+        "Remote rounds are the layers, of {}, in which a token needs another node. Speeds are predicted for {} at a time{}.",
         proposal.layers,
         match proposal.answers {
-            ..1.05 => "one answer".to_owned(),
-            answers => format!("{} answers", (answers * 10.0).round() / 10.0),
+            ..1.05 => "one request".to_owned(),
+            answers => format!("{} requests", (answers * 10.0).round() / 10.0),
         },
-        if knows_prompts && proposal.answers >= 1.05 { ", those of a prompt for one alone" } else { "" }
+        if knows_prompts && proposal.answers >= 1.05 { ", prefill for a single request" } else { "" }
     )?;
     for left_out in proposal.left_out() {
         writeln!(
             out,
-            "{} answers its own requests only: an expert takes {:.1} ms there, the way included, and {:.1} ms on the others.",
+            "{} serves only its own requests: an expert call takes {:.1} ms there, network included, and {:.1} ms on other nodes.",
             left_out.name,
             left_out.answer_s * 1e3,
             proposal.others_answer_s() * 1e3
@@ -97,7 +106,7 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
         writeln!(out, "{}", describe_alternative(alternative, proposal))?;
     }
     if let Some(problem) = &proposal.problem {
-        writeln!(out, "problem   {problem}")?;
+        writeln!(out, "problem   {}", printable(problem))?;
     }
     Ok(())
 }
@@ -121,8 +130,8 @@ fn describe_alternative(alternative: &Alternative, proposal: &Proposal) -> Strin
     }
     match brings.is_empty() {
         true if proposal.problem.is_some() => format!("{what} would not be enough."),
-        true => format!("{what} would bring nothing."),
-        false => format!("{what} would mean {}.", brings.join(", and ")),
+        true => format!("{what} would not help."),
+        false => format!("{what} would give {}.", brings.join(", and ")),
     }
 }
 
@@ -136,9 +145,15 @@ pub fn precisions(bounds: Bounds, preference: Preference) -> String {
 
 /// `coel status` for people.
 pub fn status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
+    let mut text = Vec::new();
+    unescaped_status(&mut text, status)?;
+    Ok(out.write_all(printable(&String::from_utf8_lossy(&text)).as_bytes())?)
+}
+
+fn unescaped_status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
     let model = status.model.as_ref().or(status.models.first()).map_or("none", |model| model.name.as_str());
     writeln!(out, "mesh      {}", status.mesh)?;
-    writeln!(out, "model     {model}")?;
+    writeln!(out, "model     {}", single_line(model))?;
     let leader = status.leader.map_or_else(|| "none (no quorum?)".to_owned(), |node| node.to_string());
     writeln!(out, "log       leader {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
     writeln!(
@@ -149,7 +164,7 @@ pub fn status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
     )?;
     if status.flips_last_hour > 0 {
         let flips = status.flips_last_hour;
-        writeln!(out, "moves     {flips} expert(s) came back in the last hour to a node that had given them up")?;
+        writeln!(out, "moves     {flips} expert(s) moved back to a previous host in the last hour")?;
     }
     writeln!(out, "this node {} ({}), {}", status.name, status.api, status.readiness)?;
     if let Some(ledger) = &status.own.ledger {
@@ -184,7 +199,7 @@ pub fn status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
     }
     if (status.precisions, status.preference) != (Bounds::AUTO, Preference::Exact) {
         let set = precisions(status.precisions, status.preference);
-        writeln!(out, "precision {set} was set")?;
+        writeln!(out, "precision {set}")?;
     }
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -210,10 +225,21 @@ pub fn status(out: &mut impl Write, status: &Status) -> Result<(), Failure> {
             ago(node.ages.budgets_s),
         ]
     });
-    let header =
-        ["node", "name", "is", "log", "experts ready", "held at", "trunk", "memory", "disk", "version", "said"];
+    let header = [
+        "node",
+        "name",
+        "state",
+        "role",
+        "experts ready",
+        "precision",
+        "trunk",
+        "memory",
+        "disk",
+        "version",
+        "updated",
+    ];
     writeln!(out, "{}", table(&header, 4, rows))?;
-    let header = ["name", "free memory, compute (age)", "speed", "round trip", "throughput", "heard"];
+    let header = ["name", "free memory, compute (age)", "speed", "round trip", "throughput", "last seen"];
     writeln!(out, "{}", table(&header, 1, status.nodes.iter().map(measurements)))?;
     Ok(())
 }
@@ -286,10 +312,10 @@ impl Progress {
 
     /// `done` of `total` of `what`.
     pub fn set(&mut self, what: &str, done: u64, total: u64) {
+        let label = single_line(what.rsplit_once(", ").map_or(what, |(label, _unit)| label));
         if !std::io::stderr().is_terminal() {
             if self.line.elapsed() >= LINE_PERIOD && total > 0 {
-                let what = what.split(',').next().unwrap_or_default();
-                eprintln!("{what}: {} %", u128::from(done) * 100 / u128::from(total));
+                note(format_args!("{label}: {} %", u128::from(done) * 100 / u128::from(total)));
                 self.line = Instant::now();
             }
             return;
@@ -297,11 +323,15 @@ impl Progress {
         if self.what != what && self.started.elapsed() > Duration::from_secs(1) {
             self.bar.finish_and_clear();
             let template = match what.ends_with("bytes") {
-                true => "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}",
+                true => "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left",
                 false => "{msg} {wide_bar} {percent} %",
             };
             let style = ProgressStyle::with_template(template).expect("constant templates");
-            self.bar = ProgressBar::new(total).with_style(style).with_message(what.to_owned());
+            self.bar = ProgressBar::hidden().with_style(style).with_message(label.into_owned()).with_position(done);
+            // What was done before the bar appeared must not count towards the rate.
+            self.bar.tick();
+            self.bar.reset_eta();
+            self.bar.set_draw_target(ProgressDrawTarget::stderr());
             self.what = what.to_owned();
         }
         self.bar.set_length(total);

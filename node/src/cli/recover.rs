@@ -6,6 +6,7 @@ use std::path::Path;
 use coel_store::{LogEnd, NodeId, Recovery, State, drop_ballast};
 
 use super::Failure;
+use super::console::printable;
 use crate::ids;
 use crate::mesh::identity;
 use crate::mesh::readmission::Readmitted;
@@ -18,16 +19,16 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     drop_ballast(data);
     let recovery = Recovery::open(data).await?;
     let (node, mut out) = (recovery.node(), std::io::stdout());
-    writeln!(out, "{}", description(recovery.state(), node, recovery.last()))?;
+    writeln!(out, "{}", printable(&description(recovery.state(), node, recovery.last())))?;
     if !yes {
-        writeln!(out, "Nothing was changed. Run it again with --yes to do this.")?;
+        writeln!(out, "Nothing was changed. Run it again with --yes to apply this.")?;
         return Ok(());
     }
     let identity = identity::load_or_create(&data.join("identity.key"))?;
     // Otherwise the node would go on as whom the former mesh had admitted it anew.
     Readmitted::done(data)?;
     let mesh = recovery.commit(ids::peer_key(identity.peer_id())).await?;
-    writeln!(out, "This node is the only voter of mesh {mesh} now. Start it with `coel up`.")?;
+    writeln!(out, "This node is now the only voter of mesh {mesh}. Start it with `coel up`.")?;
     Ok(())
 }
 
@@ -38,12 +39,12 @@ fn description(state: &State, node: NodeId, last: LogEnd) -> String {
     let models: Vec<_> = state.models.values().map(|model| model.name.as_str()).collect();
     let list = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     format!(
-        "Mesh {} goes on as a new mesh, with this node (node {node}) as its only member.\n\
+        "Mesh {} continues as a new mesh, with this node (node {node}) as its only member.\n\
          Models that stay registered: {}.\n\
-         Members that have to join anew, each with `coel join INVITE` on its data folder: {}.\n\
-         Its log ends in term {} with entry {}. If several members are left, run this on each, and go on with the one whose log ends in the\n\
-         latest term, and there with the last entry. What it has not heard of the last decisions is lost.\n\
-         Do this only if the voters of the mesh are lost for good: if they come back, two meshes go on side by side.",
+         Members that must rejoin, each with `coel join INVITE` on its data folder: {}.\n\
+         Its log ends at term {}, entry {}. If several members are left, run this on each and recover the one with the highest\n\
+         term, then the highest entry. Changes that this node has not received are lost.\n\
+         Do this only if the mesh's voters are permanently lost: if they come back, there will be two separate meshes.",
         state.mesh,
         list(&models.iter().map(ToString::to_string).collect::<Vec<_>>()),
         list(&others),

@@ -15,6 +15,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::console::note;
 use super::print::LINE_PERIOD;
 use super::stand_in::StandIn;
 use super::{ClientArgs, Failure, print, until_interrupted};
@@ -31,82 +32,82 @@ const EVENT_PERIOD: Duration = Duration::from_millis(250);
 /// `coel weights`.
 #[derive(Debug, Subcommand)]
 pub enum Weights {
-    /// Who has which slice, when it was checked here, what it would cost to fetch, and from whom.
+    /// List slices: which nodes hold them, when they were verified, and what fetching them would take.
     Ls {
         #[command(flatten)]
         which: Which,
-        /// Only what the placement gives to the node and it lacks.
+        /// Only slices that are assigned to the node but missing.
         #[arg(long)]
         missing: bool,
-        /// Only what this node has (its id or its name); with --missing, what it lacks.
+        /// Only slices held by this node (id or name); with --missing, those it lacks.
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Get weights to this node's disk, and check those that are there. Without a choice: what the placement gives to this node.
+    /// Download weights to this node and verify those present. Defaults to the weights assigned to it.
     Fetch {
         #[command(flatten)]
         which: Which,
         /// The whole model.
         #[arg(long, conflicts_with_all = ["expert", "layer"])]
         all: bool,
-        /// q4, q8 or exact; the mesh then also serves these experts at it where memory allows, before it makes others more exact
-        /// [default: as the placement has it on this node, exact for what it does not give to this node].
+        /// q4, q8 or exact [default: the assigned precision, or exact if not assigned to this node].
+        ///
+        /// The mesh then also serves these experts at this precision if memory allows, before it upgrades others.
         #[arg(long, value_name = "PRECISION")]
         precision: Option<Precision>,
-        /// From this node alone: its id or its name.
+        /// Fetch only from this node (id or name).
         #[arg(long, value_name = "NODE", conflicts_with_all = ["cloud", "no_cloud"])]
         from: Option<String>,
-        /// What no node has, from here, instead of where the model came from: hf://ORG/NAME@REVISION, or another place that
-        /// `coel model pull` takes.
-        #[arg(long, value_name = "URL", conflicts_with = "no_cloud")]
+        /// Fetch what no node has from this location instead of the model's origin; accepts what `coel model pull` does.
+        #[arg(long, value_name = "URL", conflicts_with = "no_cloud", value_parser = Location::from_argument)]
         cloud: Option<Location>,
-        /// From nodes alone.
+        /// Fetch only from other nodes.
         #[arg(long)]
         no_cloud: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Hash again what is on this node's disk.
+    /// Verify the hashes of the weights on this node's disk.
     Verify {
-        /// Replace what is damaged or gone: from exact weights here, from peers, or from the cloud.
+        /// Replace damaged or missing slices, from local exact weights, peers or the cloud.
         #[arg(long)]
         repair: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Delete weights that the placement does not need here. The last copy in the mesh stays.
+    /// Delete weights that are not assigned to this node. The last copy in the mesh is kept.
     Gc {
-        /// Delete only until no more than this is left.
+        /// Stop deleting once at most this much is left.
         #[arg(long, value_name = "SIZE")]
         keep: Option<Size>,
-        /// Only say what would go.
+        /// Show what would be deleted.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Write the model as a Hugging Face checkpoint again, with the bytes of the one that was imported.
+    /// Export the model as a Hugging Face checkpoint, with the original tensor bytes.
     Export {
-        /// A new or an empty folder, or one of an export that was interrupted.
+        /// A new or empty folder, or that of an interrupted export.
         dir: PathBuf,
-        /// Most bytes of tensors in one file.
+        /// Maximum size of the tensors in one file.
         #[arg(long, value_name = "SIZE", default_value = "5GB")]
         shard: Size,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Hand weights to another node before it needs them. Without a choice: what the placement gives to that node.
+    /// Send weights to another node in advance. Defaults to the weights assigned to that node.
     Push {
-        /// Its id or its name.
+        /// Node id or name.
         node: String,
         #[command(flatten)]
         which: Which,
         /// The whole model.
         #[arg(long, conflicts_with_all = ["expert", "layer"])]
         all: bool,
-        /// q4, q8 or exact [default: as the placement has it on that node, exact for what it does not give to that node].
+        /// q4, q8 or exact [default: the assigned precision, or exact if not assigned to that node].
         #[arg(long, value_name = "PRECISION")]
         precision: Option<Precision>,
         #[command(flatten)]
@@ -117,10 +118,10 @@ pub enum Weights {
 /// Parts of the model.
 #[derive(Debug, Args)]
 pub struct Which {
-    /// This expert, as layer.index; may be given several times.
+    /// An expert, as LAYER.INDEX; can be repeated.
     #[arg(long, value_name = "L.E")]
     expert: Vec<ExpertId>,
-    /// Everything of this layer; may be given several times.
+    /// All parts of a layer; can be repeated.
     #[arg(long, value_name = "L")]
     layer: Vec<u16>,
 }
@@ -200,7 +201,7 @@ fn needs_no_peers(task: &Task) -> bool {
 /// Does the task on the folder of a node that does not run.
 async fn alone(data: &Path, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
     let failed = |message| Failure { message, code: 1 };
-    let denied = |error| failed(format!("{}: {error}; run this as the user whose node it is", data.display()));
+    let denied = |error| failed(format!("{}: {error}; run this as the node's user", data.display()));
     // Nothing may be created in a folder that is no node's.
     match std::fs::read_dir(data.join("index")) {
         Ok(_) => {}
@@ -208,7 +209,7 @@ async fn alone(data: &Path, task: Task, screen: &mut Screen) -> Result<Value, Fa
         Err(_) => {
             let data = data.display();
             return Err(failed(format!(
-                "{data} holds no weights, and no node runs on it; name its data folder with --data"
+                "{data} holds no weights, and no node runs on it; select the data folder with --data"
             )));
         }
     }
@@ -272,23 +273,21 @@ impl Screen {
                 bar.set_length(*total);
                 bar.set_position(*done);
             }
-            (Self::Terminal(bar), Reply::Step(step)) if is_news(step.did) => {
-                bar.suspend(|| eprintln!("{}", line(step)))
-            }
+            (Self::Terminal(bar), Reply::Step(step)) if is_news(step.did) => bar.suspend(|| note(line(step))),
             (Self::Lines { last, done: before }, Reply::Progress { what, done, total }) => {
                 if last.elapsed() >= LINE_PERIOD {
-                    eprintln!("{}", progress(what, *done, *total, done.saturating_sub(*before), last.elapsed()));
+                    note(progress(what, *done, *total, done.saturating_sub(*before), last.elapsed()));
                     (*last, *before) = (Instant::now(), *done);
                 }
             }
-            (Self::Lines { .. }, Reply::Step(step)) if is_news(step.did) => eprintln!("{}", line(step)),
+            (Self::Lines { .. }, Reply::Step(step)) if is_news(step.did) => note(line(step)),
             (Self::Json { last }, Reply::Progress { what, done, total }) => {
                 if last.is_none_or(|last| last.elapsed() >= EVENT_PERIOD) {
-                    event("progress", json!({ "what": what, "done": done, "total": total }));
+                    let _ = event("progress", json!({ "what": what, "done": done, "total": total }));
                     *last = Some(Instant::now());
                 }
             }
-            (Self::Json { .. }, Reply::Step(step)) => event("step", json!(step)),
+            (Self::Json { .. }, Reply::Step(step)) => drop(event("step", json!(step))),
             (_, Reply::Step(_) | Reply::Done(_) | Reply::Failed(_)) => {}
         }
     }
@@ -296,14 +295,14 @@ impl Screen {
     /// Says why nothing was done, or not all.
     fn fail(&self, failure: &Failure) {
         if let Self::Json { .. } = self {
-            event("failed", json!({ "message": failure.message }));
+            let _ = event("failed", json!({ "message": failure.message }));
         }
     }
 
     /// Says what was done in all.
     fn end(&mut self, report: &Report) -> Result<(), Failure> {
         match self {
-            Self::Json { .. } => event("done", json!(report)),
+            Self::Json { .. } => event("done", json!(report))?,
             Self::Terminal(_) | Self::Lines { .. } => {
                 if let Self::Terminal(bar) = self {
                     bar.finish_and_clear();
@@ -333,10 +332,9 @@ impl Drop for Screen {
 }
 
 /// Writes one JSON line.
-fn event(kind: &str, mut fields: Value) {
+fn event(kind: &str, mut fields: Value) -> std::io::Result<()> {
     fields["event"] = kind.into();
-    // A reader that has gone ends the process.
-    let _ = writeln!(std::io::stdout(), "{fields}");
+    writeln!(std::io::stdout(), "{fields}")
 }
 
 /// What a person wants to know by name.
@@ -374,7 +372,7 @@ fn list(listing: &Listing, each: bool) -> Result<(), Failure> {
         vec![
             what,
             row.slice,
-            if nodes.is_empty() { "nobody known".into() } else { nodes.join(", ") },
+            if nodes.is_empty() { "unknown".into() } else { nodes.join(", ") },
             if row.wanted { "yes" } else { "no" }.into(),
             match (row.here, row.verified_ms) {
                 (false, _) => "-".into(),
@@ -386,7 +384,7 @@ fn list(listing: &Listing, each: bool) -> Result<(), Failure> {
             row.fetch_bytes.map_or("-".into(), |bytes| Size(bytes).to_string()),
         ]
     });
-    let header = ["what", "slice", "held by", "needed here", "verified here", "to fetch from", "size", "to fetch"];
+    let header = ["part", "slice", "held by", "assigned here", "verified here", "source", "size", "to fetch"];
     writeln!(std::io::stdout(), "{}", print::table(&header, 6, rows))?;
     Ok(())
 }

@@ -1,13 +1,15 @@
-//! A node's configuration: defaults, then `coel.toml` in the data folder, then `COEL_*`, then flags; checked once, trusted
-//! from then on.
+//! A node's configuration: defaults, then remembered settings, `coel.toml` in the data folder, `COEL_*` and flags; checked
+//! once, trusted from then on.
 
 mod folder;
+mod remembered;
+mod startup;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
 use clap::builder::{OsStr, Resettable};
+use clap::{ArgAction, Args};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
 use coel_model::kernels::kv::KvPrecision;
@@ -23,6 +25,8 @@ use crate::system;
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
 pub use folder::user_folder;
+pub(crate) use remembered::Settings;
+pub(crate) use startup::{NodeConfig, StartArgs, Startup};
 
 /// Name of the configuration file in the data folder.
 pub const FILE_NAME: &str = "coel.toml";
@@ -32,11 +36,20 @@ const MEMORY_SHARE: f64 = 0.75;
 pub const KV_TOKENS: usize = 4096;
 /// Longest name of a node, in bytes. Admission refuses a longer one.
 pub const NAME_BYTES_MAX: usize = 64;
+/// Default port for peers, TCP and UDP.
+const PEER_PORT: u16 = 4600;
+
+// Headings of `--help`.
+const NODE: &str = "Node";
+const RESOURCES: &str = "Resources";
+const PRECISION: &str = "Precision";
+const API: &str = "HTTP API";
+const NETWORK: &str = "Network";
 
 /// `--data DIR`, which every command takes that runs or talks to a node.
 #[derive(Debug, Clone, Args)]
 pub struct DataArgs {
-    /// Data folder of the node. To be given where neither XDG_DATA_HOME nor HOME says where data belongs.
+    /// Data folder of the node; required if neither XDG_DATA_HOME nor HOME is set.
     #[arg(id = "data", long, env = "COEL_DATA", value_name = "DIR")]
     #[arg(default_value = Resettable::from(folder::usual().map(|usual| OsStr::from(usual.as_os_str()))))]
     #[arg(required = folder::usual().is_none())]
@@ -47,98 +60,114 @@ pub struct DataArgs {
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case", default)]
 pub struct NodeArgs {
-    /// Where to listen for peers [default: TCP and QUIC on port 4600 of every interface].
-    #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',')]
-    pub listen: Vec<Multiaddr>,
-    /// An address at which others reach this node, besides those that it listens on: a port that a router maps to it, or a name.
-    #[arg(long, env = "COEL_ANNOUNCE", value_name = "MULTIADDR", value_delimiter = ',')]
-    pub announce: Vec<Multiaddr>,
-    /// The invite that `coel join` uses where it is given none.
+    /// Name of the node [default: the hostname].
+    #[arg(long, env = "COEL_NAME", value_name = "NAME", help_heading = NODE)]
+    pub name: Option<String>,
+    /// Store weights for other nodes, up to --disk, and compute nothing.
+    #[arg(long, env = "COEL_STORE_ONLY", value_name = "BOOL", help_heading = NODE, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    pub store_only: bool,
+    /// The invite that `coel join` uses if it is given none.
     #[arg(skip)]
     pub invite: Option<String>,
-    /// Where to serve HTTP; an address other than loopback requires an API key [default: 127.0.0.1:4680].
-    #[arg(long, env = "COEL_API", value_name = "ADDR")]
-    pub api: Option<SocketAddr>,
-    /// Key that HTTP clients must send as `Authorization: Bearer KEY`.
-    #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
-    pub api_key: Option<String>,
-    /// A name by which HTTP clients may ask this node where no API key is required, besides localhost and addresses.
-    #[arg(long, env = "COEL_API_NAME", value_name = "HOST", value_delimiter = ',')]
-    pub api_name: Vec<String>,
-    /// A web page that may use the API from a browser, e.g. http://localhost:3000; * for every one [default: none].
-    #[arg(long, env = "COEL_CORS", value_name = "ORIGIN", value_delimiter = ',')]
-    pub cors: Vec<String>,
-    /// Refuse requests with fields that the API does not know, instead of naming them in the reply.
-    #[arg(long, env = "COEL_STRICT_API")]
-    pub strict_api: bool,
-    /// A peer to connect to, besides those found on the LAN and in the log.
-    #[arg(long = "peer", env = "COEL_PEER", value_name = "MULTIADDR", value_delimiter = ',')]
-    pub peer: Vec<Multiaddr>,
-    /// Memory for models: trunk, experts, KV cache and buffers [default: three quarters of the machine's, or of what a container or
-    /// service may take].
-    #[arg(long, env = "COEL_MEMORY", value_name = "SIZE")]
+
+    /// Memory budget for trunk, experts, KV cache and buffers [default: 75 % of the machine's memory or cgroup limit].
+    #[arg(long, env = "COEL_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub memory: Option<Size>,
-    /// Memory of the GPU for models, where `--device` is one. With `--memory` as well, experts that do not fit the GPU are kept in that
-    /// much of the machine's memory, and computed there or moved to the GPU [default: as --memory, without offload].
-    #[arg(long, env = "COEL_VRAM", value_name = "SIZE")]
+    /// GPU memory budget [default: --memory, without CPU offload].
+    ///
+    /// If --memory is set too, experts that do not fit the GPU are offloaded to that much system memory, and are computed on
+    /// the CPU or copied to the GPU on demand.
+    #[arg(long, env = "COEL_VRAM", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub vram: Option<Size>,
-    /// Disk for weights. Only with it may this node be assigned more experts than its memory holds; those are read from disk when
-    /// they are needed. The checkpoint of a model that was imported here does not count [default: no bound, and no paging].
-    #[arg(long, env = "COEL_DISK", value_name = "SIZE")]
+    /// Disk budget for weights; enables paging [default: unlimited, no paging].
+    ///
+    /// With a disk budget the node may be assigned more experts than fit in memory, and reads them from disk on demand. An
+    /// imported checkpoint does not count towards the budget.
+    #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub disk: Option<Size>,
-    /// Keep the model's weights for the others, as many as --disk allows, and compute nothing.
-    #[arg(long, env = "COEL_STORE_ONLY")]
-    pub store_only: bool,
-    /// Most weights that this node sends to others in a second, e.g. 12.5MB/s [default: no bound].
-    #[arg(long, env = "COEL_UPLOAD_LIMIT", value_name = "RATE")]
-    pub upload_limit: Option<Rate>,
-    /// Tokens of KV cache this node keeps for the requests it takes [default: 4096; where the model's context
-    /// is short, at most as many contexts as requests run at once].
-    #[arg(long, env = "COEL_KV_TOKENS", value_name = "N")]
+    /// Size of the KV cache in tokens, shared by all requests to this node [default: automatic].
+    ///
+    /// By default 4096 tokens are reserved, and the cache grows into memory that is left after placement, up to the model's
+    /// context length. An explicit size is never exceeded.
+    #[arg(long, env = "COEL_KV_TOKENS", value_name = "N", help_heading = RESOURCES)]
     pub kv_tokens: Option<usize>,
-    /// How exactly the KV cache is stored: `f32`, `f16` or `q8` [default: f16].
-    #[arg(long, env = "COEL_KV", value_name = "PRECISION")]
-    pub kv: Option<KvPrecision>,
-    /// The precision at which this node accepts experts: `auto`, `q4`, `q8`, `exact`, or bounds such as `q8..` or `..q8` [default: auto].
-    #[arg(long, env = "COEL_PRECISION", value_name = "PRECISION")]
-    pub precision: Option<Bounds>,
-    /// The precision at which this node holds the trunk, likewise; of several, the most exact that leaves room for its share of the
-    /// experts [default: auto].
-    #[arg(long, env = "COEL_TRUNK", value_name = "PRECISION")]
-    pub trunk: Option<Bounds>,
-    /// `auto`, `cpu`, `cuda:N` or `vulkan:N`.
-    #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE")]
+    /// Compute device: `auto`, `cpu`, `cuda:N` or `vulkan:N` [default: auto].
+    #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]
     pub device: Option<String>,
-    /// How the node computes beside other programs: `low` yields to them, `normal` takes its share [default: low].
-    #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY")]
+    /// CPU priority of the compute threads [default: low].
+    #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
     pub priority: Option<Priority>,
-    /// How much the answers of this node prefer experts that it holds, in standard deviations of the router's logits: faster, and less exact
-    /// [default: 0]. With commas between them, a number for each layer, as `coel model gate-bias` finds them.
-    #[arg(long, env = "COEL_GATE_BIAS", value_name = "NUMBER", value_delimiter = ',')]
+
+    /// Expert precision that this node accepts: `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` or `..q8` [default: auto].
+    #[arg(long, env = "COEL_PRECISION", value_name = "PRECISION", help_heading = PRECISION)]
+    pub precision: Option<Bounds>,
+    /// Trunk precision, with the same values as --precision [default: auto].
+    ///
+    /// With `auto` or a range, it is chosen together with the experts' precision, by loss per byte.
+    #[arg(long, env = "COEL_TRUNK", value_name = "PRECISION", help_heading = PRECISION)]
+    pub trunk: Option<Bounds>,
+    /// KV cache precision: `f32`, `f16` or `q8` [default: f16].
+    #[arg(long, env = "COEL_KV", value_name = "PRECISION", help_heading = PRECISION)]
+    pub kv: Option<KvPrecision>,
+    /// Precision of activations sent between nodes: `exact`, `bf16`, `int8` to `int4`, a preset, or `auto` [default: exact].
+    ///
+    /// Lower precision changes the output. The presets are `high` (int8) and `balanced` (int6). `auto` is calibrated for each
+    /// model: it quantizes only on slow links, within a KL divergence of 1e-3 nats or a limit such as `auto:1e-4` or
+    /// `auto:int8`. `coel status` and `coel eval --wire` report the cost. With `auto` and `bf16`, the same request may get
+    /// different replies.
+    #[serde(alias = "wire")]
+    #[arg(long, env = "COEL_QUALITY", value_name = "QUALITY", visible_alias = "wire", help_heading = PRECISION)]
+    pub quality: Option<WireMode>,
+    /// Bias routing towards local experts, in standard deviations of the router logits: faster, but lossy [default: 0].
+    ///
+    /// A comma-separated list sets one value per layer; `coel model gate-bias` fits them.
+    #[arg(long, env = "COEL_GATE_BIAS", value_name = "NUMBER", value_delimiter = ',', help_heading = PRECISION)]
     #[serde(deserialize_with = "one_or_more")]
     pub gate_bias: Vec<f32>,
-    /// How exactly values travel to other nodes and back: `exact`, `bf16`, `int8` down to `int4`, a preset, or `auto` [default: exact].
-    ///
-    /// Fewer bytes give other answers. The preset `high` (int8) moves the bundled model's predictions by a KL divergence below 1e-4 nats,
-    /// `balanced` (int6) below 1e-3; `coel eval --wire` measures another model. `auto` rounds only where a link is slow, within 1e-3 nats on that model or a
-    /// limit such as `auto:1e-4` or `auto:int8`. With `auto` and `bf16`, the same request may get different answers.
-    #[serde(alias = "wire")]
-    #[arg(long, env = "COEL_QUALITY", value_name = "QUALITY", visible_alias = "wire")]
-    pub quality: Option<WireMode>,
-    /// Name of the node, for people [default: the host's name].
-    #[arg(long, env = "COEL_NAME", value_name = "NAME")]
-    pub name: Option<String>,
-    /// Find peers on the LAN by mDNS [default: true].
-    #[arg(long, env = "COEL_MDNS", value_name = "BOOL")]
+
+    /// Address of the HTTP API; a non-loopback address requires an API key [default: 127.0.0.1:4680].
+    #[arg(long, env = "COEL_API", value_name = "ADDR", help_heading = API)]
+    pub api: Option<SocketAddr>,
+    /// Key that clients must send as `Authorization: Bearer KEY`. It is not remembered; set `api_key` in coel.toml to keep it.
+    #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true, help_heading = API)]
+    pub api_key: Option<String>,
+    /// Hostname that clients may use when there is no API key, besides localhost and IP addresses.
+    #[arg(long, env = "COEL_API_NAME", value_name = "HOST", value_delimiter = ',', help_heading = API)]
+    pub api_name: Vec<String>,
+    /// Origin allowed to call the API from a browser, e.g. http://localhost:3000, or * for any [default: none].
+    #[arg(long, env = "COEL_CORS", value_name = "ORIGIN", value_delimiter = ',', help_heading = API)]
+    pub cors: Vec<String>,
+    /// Reject requests with unknown fields, instead of listing those fields in the response.
+    #[arg(long, env = "COEL_STRICT_API", value_name = "BOOL", help_heading = API, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    pub strict_api: bool,
+
+    /// Address to listen on for peers [default: TCP and QUIC on port 4600 of every interface].
+    #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
+    pub listen: Vec<Multiaddr>,
+    /// Additional address to advertise to peers, such as a forwarded port or a DNS name.
+    #[arg(long, env = "COEL_ANNOUNCE", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
+    pub announce: Vec<Multiaddr>,
+    /// Peer to dial, besides known members and those found by mDNS.
+    #[arg(long = "peer", env = "COEL_PEER", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
+    pub peer: Vec<Multiaddr>,
+    /// Discover peers on the LAN with mDNS [default: true].
+    #[arg(long, env = "COEL_MDNS", value_name = "BOOL", help_heading = NETWORK)]
     pub mdns: Option<bool>,
-    /// Let members that are behind NATs or firewalls reach one another through this node, where they reach it [default: true].
-    #[arg(long, env = "COEL_RELAY", value_name = "BOOL")]
+    /// Relay traffic for members behind NATs or firewalls [default: true].
+    #[arg(long, env = "COEL_RELAY", value_name = "BOOL", help_heading = NETWORK)]
     pub relay: Option<bool>,
-    /// By how much of 255 the free memory or compute of this node must change before the others are told [default: 8].
-    #[arg(long, env = "COEL_LOAD_THRESHOLD", value_name = "N")]
+    /// Bandwidth limit for sending weights to other nodes, e.g. 12.5MB/s [default: unlimited].
+    #[arg(long, env = "COEL_UPLOAD_LIMIT", value_name = "RATE", help_heading = NETWORK)]
+    pub upload_limit: Option<Rate>,
+    /// Smallest change in free memory or compute that is gossiped, on a scale of 1 to 255 [default: 8].
+    #[arg(long, env = "COEL_LOAD_THRESHOLD", value_name = "N", help_heading = NETWORK)]
     pub load_threshold: Option<u8>,
 }
 
@@ -176,10 +205,10 @@ pub fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Priority {
-    /// After them: a machine that people work at stays quick. Beside a busy compiler, answers are many times slower.
+    /// Yield to other programs. The machine stays responsive, but inference is much slower while it is busy.
     #[default]
     Low,
-    /// Like them.
+    /// Share the CPU equally with other programs.
     Normal,
 }
 
@@ -233,7 +262,7 @@ pub enum ConfigError {
     #[error("{0}")]
     Value(String),
     /// The data folder is none.
-    #[error("--data {}: {} is a file; name a folder, or one that is to be made", .data.display(), .file.display())]
+    #[error("--data {}: {} is a file; expected a folder, which need not exist yet", .data.display(), .file.display())]
     NoFolder { data: PathBuf, file: PathBuf },
     /// HTTP beyond this machine without a key.
     #[error(transparent)]
@@ -287,32 +316,47 @@ impl NodeArgs {
         Ok(Self::from_file(&data.join(FILE_NAME))?.invite)
     }
 
+    /// The API key in the `coel.toml` of `data`, if that can be read.
+    pub(crate) fn api_key_on(data: &Path) -> Option<String> {
+        Self::from_file(&data.join(FILE_NAME)).ok()?.api_key
+    }
+
     fn from_file(path: &Path) -> Result<Self, ConfigError> {
+        Ok(Self::from_file_with_keys(path)?.0)
+    }
+
+    /// The file's values, and the keys that it sets.
+    fn from_file_with_keys(path: &Path) -> Result<(Self, Vec<String>), ConfigError> {
         let fault = |message: String| ConfigError::File { path: path.to_owned(), message };
-        match std::fs::read_to_string(path) {
-            Ok(text) => toml::from_str(&text).map_err(|error| fault(error.to_string())),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(error) => Err(fault(error.to_string())),
-        }
+        let text = match std::fs::read_to_string(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            read => read.map_err(|error| fault(error.to_string()))?,
+        };
+        let args = toml::from_str(&text).map_err(|error| fault(error.to_string()))?;
+        let table: toml::Table = toml::from_str(&text).map_err(|error| fault(error.to_string()))?;
+        Ok((args, table.into_iter().map(|(key, _)| if key == "wire" { "quality".into() } else { key }).collect()))
     }
 
     /// The configuration on `data`: the file there, then these arguments (which clap has already put over `COEL_*`).
+    /// Settings that the `coel` program has remembered are not applied.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the value.
     pub fn resolve(self, data: &Path) -> Result<Config, ConfigError> {
-        let data = std::path::absolute(data).map_err(|error| ConfigError::Value(format!("--data: {error}")))?;
-        if let Some(file) = folder::file_in_the_way(&data) {
-            return Err(ConfigError::NoFolder { file: file.to_owned(), data });
-        }
-        let args = self.over(Self::from_file(&data.join(FILE_NAME))?);
+        let data = data_folder(data)?;
+        self.over(Self::from_file(&data.join(FILE_NAME))?).check(data)
+    }
+
+    /// Fills in defaults and validates the result.
+    fn check(self, data: PathBuf) -> Result<Config, ConfigError> {
+        let args = self;
         let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4680)));
         if args.api_key.as_deref().is_some_and(str::is_empty) {
-            return Err(ConfigError::Value("--api-key: empty; leave it out or give a key".into()));
+            return Err(ConfigError::Value("--api-key must not be empty".into()));
         }
         http::check_bind(api, args.api_key.as_deref())?;
         let config = Config {
-            listen: if args.listen.is_empty() { default_listen() } else { args.listen },
+            listen: if args.listen.is_empty() { default_listen(PEER_PORT) } else { args.listen },
             announce: args.announce,
             api,
             http: http::Options {
@@ -368,42 +412,52 @@ impl Config {
     fn validate(&self) -> Result<(), ConfigError> {
         let fault = |message: String| Err(ConfigError::Value(message));
         if self.name.is_empty() || self.name.len() > NAME_BYTES_MAX || self.name.chars().any(char::is_control) {
-            return fault(format!("--name {:?}: 1 to {NAME_BYTES_MAX} bytes, no control characters", self.name));
+            return fault(format!(
+                "--name {:?} must be 1 to {NAME_BYTES_MAX} bytes without control characters",
+                self.name
+            ));
         }
         if self.load_threshold == 0 {
-            return fault("--load-threshold 0: a load that has not changed is no news; give 1 to 255".into());
+            return fault("--load-threshold must be between 1 and 255".into());
         }
         if self.limits.kv_tokens == 0 {
-            return fault("--kv-tokens 0: a node that takes requests needs at least one token of KV cache".into());
+            return fault("--kv-tokens must be at least 1".into());
         }
         if let Some(wrong) = self.gate_bias.iter().find(|strength| !(0.0..=4.0).contains(*strength)) {
-            return fault(format!("--gate-bias {wrong}: 0 leaves every choice to the router; give numbers up to 4"));
+            return fault(format!("--gate-bias {wrong}: values must be between 0 and 4"));
         }
         if let (Some(vram), Device::Cpu) = (self.limits.vram_bytes, self.device) {
             return fault(format!(
-                "--vram {} and --device cpu: a CPU has no memory of its own; leave --vram out, or name a GPU with --device",
+                "--vram {} conflicts with --device cpu; remove --vram, or select a GPU with --device",
                 Size(vram)
             ));
         }
         if let (true, Some(vram)) = (self.store_only, self.limits.vram_bytes) {
             return fault(format!(
-                "--store-only and --vram {}: a node that only stores weights computes nothing",
+                "--store-only conflicts with --vram {}: a storage node does not use the GPU",
                 Size(vram)
             ));
         }
         if self.limits.disk_bytes == Some(0) {
-            return fault("--disk 0: no weights could be kept; leave it out for no bound, or give a size".into());
+            return fault("--disk must be greater than 0; `--reset disk` removes a remembered limit".into());
         }
         Ok(())
     }
 }
 
-fn default_listen() -> Vec<Multiaddr> {
-    let mut addresses = vec!["/ip4/0.0.0.0/tcp/4600", "/ip4/0.0.0.0/udp/4600/quic-v1"];
-    if system::has_ipv6() {
-        addresses.extend(["/ip6/::/tcp/4600", "/ip6/::/udp/4600/quic-v1"]);
+/// The absolute path of the data folder.
+fn data_folder(data: &Path) -> Result<PathBuf, ConfigError> {
+    let data = std::path::absolute(data).map_err(|error| ConfigError::Value(format!("--data: {error}")))?;
+    match folder::file_in_the_way(&data) {
+        Some(file) => Err(ConfigError::NoFolder { file: file.to_owned(), data }),
+        None => Ok(data),
     }
-    addresses.into_iter().map(|address| address.parse().expect("constant addresses are well-formed")).collect()
+}
+
+fn default_listen(port: u16) -> Vec<Multiaddr> {
+    let hosts = ["/ip4/0.0.0.0"].into_iter().chain(system::has_ipv6().then_some("/ip6/::"));
+    let addresses = hosts.flat_map(|host| [format!("{host}/tcp/{port}"), format!("{host}/udp/{port}/quic-v1")]);
+    addresses.map(|address| address.parse().expect("these addresses are well-formed")).collect()
 }
 
 fn default_memory() -> u64 {
@@ -449,7 +503,7 @@ mod tests {
     fn the_threshold_of_load_can_be_set_but_not_to_nothing() {
         let threshold = |file| resolve(file, NodeArgs::default()).map(|config| config.load_threshold);
         assert_eq!((threshold("").unwrap(), threshold("load_threshold = 20").unwrap()), (8, 20));
-        assert!(threshold("load_threshold = 0").unwrap_err().to_string().contains("1 to 255"));
+        assert!(threshold("load_threshold = 0").unwrap_err().to_string().contains("between 1 and 255"));
     }
 
     #[test]

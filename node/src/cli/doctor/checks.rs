@@ -62,9 +62,9 @@ fn wrong(check: impl Into<String>, found: impl Into<String>, remedy: impl Into<S
 pub fn disk(data: &Path, free_bytes: Result<u64, String>) -> Finding {
     let data = data.display();
     match free_bytes {
-        Err(error) => wrong("disk", format!("{data}: {error}"), "Name a folder that this user may use with --data"),
+        Err(error) => wrong("disk", format!("{data}: {error}"), "Choose an accessible folder with --data"),
         Ok(free) if free < DISK_BYTES_MIN => {
-            let remedy = "Make room there, or name a folder on another disk with --data";
+            let remedy = "Free some space, or choose a folder on another disk with --data";
             wrong("disk", format!("{} free for {data}", Size(free)), remedy)
         }
         Ok(free) => fine("disk", format!("{} free for {data}", Size(free))),
@@ -76,11 +76,10 @@ pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
     let Allowance { memory_bytes: allowed, machine_memory_bytes: machine, .. } = *allowance;
     let mut found = format!("{} of {} for models", Size(budget), Size(allowed));
     if allowed < machine {
-        found +=
-            &format!("; the machine has {}, and a control group (container or service) allows no more", Size(machine));
+        found += &format!("; the machine has {}, but a cgroup (container or service) limits it", Size(machine));
     }
     match budget > allowed {
-        true => wrong("memory", found, "Give the node less with --memory, or the system will end it"),
+        true => wrong("memory", found, "Lower --memory, or the system will kill the node"),
         false => fine("memory", found),
     }
 }
@@ -88,14 +87,14 @@ pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
 /// Looks at the processors.
 pub fn processors(allowance: &Allowance) -> Finding {
     let Allowance { processors, machine_processors, .. } = allowance;
-    fine("processors", format!("{processors} of {machine_processors} may be used"))
+    fine("processors", format!("{processors} of {machine_processors} available"))
 }
 
 /// Looks at the limit of open files.
 pub fn open_files(allowance: &Allowance) -> Finding {
-    let found = format!("{} may be open, connections included", allowance.open_files);
+    let found = format!("limit of {} open files and connections", allowance.open_files);
     match allowance.open_files < OPEN_FILES_MIN {
-        true => wrong("files", found, "Allow more: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit"),
+        true => wrong("files", found, "Raise it: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit"),
         false => fine("files", found),
     }
 }
@@ -103,9 +102,9 @@ pub fn open_files(allowance: &Allowance) -> Finding {
 /// Looks at what computes, where `missing` keeps an NVIDIA GPU from it.
 pub fn device(chosen: Result<String, String>, missing: Option<String>) -> Finding {
     match (chosen, missing) {
-        (Err(error), _) => wrong("device", error, "Install what is missing, or name another device with --device"),
+        (Err(error), _) => wrong("device", error, "Install what is missing, or select another device with --device"),
         (Ok(device), Some(missing)) => {
-            let remedy = "Install what is missing, or name the CPU (--device cpu, here too) if that is meant";
+            let remedy = "Install what is missing, or pass --device cpu (to this command too) to use the CPU";
             wrong("device", format!("computes on {device}, though there is an NVIDIA GPU: {missing}"), remedy)
         }
         (Ok(device), None) => fine("device", format!("computes on {device}")),
@@ -114,7 +113,7 @@ pub fn device(chosen: Result<String, String>, missing: Option<String>) -> Findin
 
 /// Names the ports of the node that runs.
 pub fn held_ports(api: &str, addresses: &[String]) -> Finding {
-    fine("ports", format!("this node has them: {api}, {}", addresses.join(", ")))
+    fine("ports", format!("listening on {api}, {}", addresses.join(", ")))
 }
 
 /// Looks at a port that a node would take, by a flag that can name another.
@@ -122,14 +121,14 @@ pub fn free_port(endpoint: &Endpoint, flag: &str, bound: Result<(), String>) -> 
     match bound {
         Ok(()) => fine("port", format!("{endpoint} is free")),
         Err(error) => {
-            wrong("port", format!("{endpoint}: {error}"), format!("Stop what uses it, or name another with {flag}"))
+            wrong("port", format!("{endpoint}: {error}"), format!("Free the port, or choose another with {flag}"))
         }
     }
 }
 
 /// Says that there is no mesh to look at.
 pub fn no_node(data: &Path) -> Finding {
-    fine("node", format!("none runs on {}, so only the machine was checked", data.display()))
+    fine("node", format!("not running on {}, so only the machine was checked", data.display()))
 }
 
 /// Says through whom others reach the node, if none of them can connect to it.
@@ -150,7 +149,7 @@ pub fn mesh(status: &Status) -> Vec<Finding> {
     let answers = match &status.readiness.waiting_for {
         Some(why) if own.is_some_and(|own| own.store_only) => fine("answers", why),
         None => fine("answers", "this node serves requests"),
-        Some(why) => wrong("answers", format!("this node waits: {why}"), "`coel status --watch` shows how it goes on"),
+        Some(why) => wrong("answers", format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
     };
     status.warnings.iter().map(|warning| fine(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
 }
@@ -162,9 +161,9 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
         let peer = nodes.iter().find(|peer| peer.node_id == *node)?;
         let direction = if offset > 0 { "ahead of" } else { "behind" };
         (ahead >= CLOCK_OFFSET_MIN).then(|| {
-            let found = format!("that of {} is {} {direction} this machine's", peer.name, format_duration(ahead));
-            let remedy = "Have both machines take the time from the network (`timedatectl set-ntp true`): invites expire by the clock of the \
-                          member that is asked";
+            let found = format!("the clock of {} is {} {direction} this machine's", peer.name, format_duration(ahead));
+            let remedy = "Enable NTP on both machines (`timedatectl set-ntp true`): invites expire by the clock of the \
+                          member that checks them";
             wrong("clock", found, remedy)
         })
     };
@@ -172,8 +171,8 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
     match offsets_ms.len() {
         0 => Vec::new(),
         _ if !wrong.is_empty() => wrong,
-        1 => vec![fine("clock", "another machine's agrees with this one's")],
-        others => vec![fine("clock", format!("those of {others} other machines agree with this one's"))],
+        1 => vec![fine("clock", "in sync with the other machine")],
+        others => vec![fine("clock", format!("in sync with {others} other machines"))],
     }
 }
 
@@ -193,7 +192,7 @@ pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Fi
         "down" => absent(check, peer, replies),
         "suspect" => {
             let silence = peer.heard_s.map_or(String::new(), |seconds| format!(" for {seconds:.0} s"));
-            let remedy = "If that goes on, see whether its machine sleeps, is overloaded, or has lost its network";
+            let remedy = "If this continues, check whether its machine sleeps, is overloaded, or has lost its network";
             wrong(check, format!("silent{silence}"), remedy)
         }
         _ => present(check, peer, replies, idle),
@@ -218,7 +217,7 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
         return fine(check, found + ", leaving");
     }
     if peer.store_only {
-        return fine(check, found + ", keeps weights for the others");
+        return fine(check, found + ", storage only");
     }
     if experts > 0 {
         let loads =
@@ -231,14 +230,14 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
     if let Some((its_s, others_s)) = idle.slow.get(&peer.node_id) {
         let (its_ms, others_ms) = (its_s * 1e3, others_s * 1e3);
         let slow = format!(
-            "{found}, without experts: one would take {its_ms:.1} ms there, and {others_ms:.1} ms on the others"
+            "{found}, without experts: a call would take {its_ms:.1} ms there, and {others_ms:.1} ms on the others"
         );
         return wrong(check, slow, "A faster link (cable instead of Wi-Fi) or device there would change that");
     }
-    let remedy = "Give it more memory (`coel up --memory SIZE` there); `coel plan` shows what the planner makes of it";
+    let remedy = "Give it more memory (`coel up --memory SIZE` there); `coel plan` shows the resulting placement";
     let memory = peer
         .memory_budget_bytes
-        .map_or("what it offers is not known yet".into(), |bytes| format!("it offers {}", Size(bytes)));
+        .map_or("its memory budget is not known yet".into(), |bytes| format!("its memory budget is {}", Size(bytes)));
     wrong(check, format!("{found}, without experts: {memory}"), remedy)
 }
 
@@ -252,16 +251,16 @@ fn absent(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Fi
     let (why, remedy) = if !answer.is_empty() {
         let remedy =
             "Run `coel status` there: it may be starting, be in another mesh, or another program may have the port";
-        (format!("something answers at {answer}"), remedy.to_owned())
+        (format!("something responds at {answer}"), remedy.to_owned())
     } else if !refusal.is_empty() {
         (format!("its machine refuses {refusal}"), format!("No node runs there: start it with `coel up`. {forget}"))
     } else if !silence.is_empty() {
         let remedy = format!(
-            "Its machine is off or asleep, or a firewall drops these ports: turn it on, or let them in. {forget}"
+            "Its machine is off or asleep, or a firewall drops these ports: turn it on, or open the ports. {forget}"
         );
-        (format!("nothing comes back from {silence}"), remedy)
+        (format!("no response from {silence}"), remedy)
     } else {
-        ("no address of it is known".into(), format!("Start it with `coel up`. {forget}"))
+        ("no address is known".into(), format!("Start it with `coel up`. {forget}"))
     };
     wrong(check, format!("down; {why}"), remedy)
 }
@@ -286,7 +285,7 @@ mod tests {
     fn what_the_machine_lacks_is_named_with_what_to_do() {
         let data = Path::new("/data");
         assert_eq!(disk(data, Ok(40 * GIB)).remedy, None);
-        assert!(disk(data, Ok(GIB / 2)).to_string().contains("✗ disk: 512.0 MiB free for /data. Make room"));
+        assert!(disk(data, Ok(GIB / 2)).to_string().contains("✗ disk: 512.0 MiB free for /data. Free some space"));
         assert!(disk(data, Err("denied".into())).remedy.is_some());
         let few = Allowance { open_files: 64, ..Allowance::default() };
         assert!(open_files(&few).remedy.unwrap().contains("ulimit -n"));
@@ -325,8 +324,8 @@ mod tests {
         let (down, idle) = (member("down", 3), Idle::default());
         check(&down, &[Refusal, Refusal], &idle, "refuses TCP 10.0.0.7:4600, UDP 10.0.0.7:4600", Some("`coel up`"));
         check(&down, &[Refusal, Silence], &idle, "refuses TCP 10.0.0.7:4600", Some("coel forget 2"));
-        check(&down, &[Silence, Silence], &idle, "nothing comes back", Some("firewall"));
-        check(&down, &[Answer, Silence], &idle, "something answers at TCP", Some("`coel status` there"));
+        check(&down, &[Silence, Silence], &idle, "no response", Some("firewall"));
+        check(&down, &[Answer, Silence], &idle, "something responds at TCP", Some("`coel status` there"));
         check(&down, &[], &idle, "no address", Some("`coel up`"));
         let suspect = NodeStatus { heard_s: Some(4.2), ..member("suspect", 3) };
         check(&suspect, &[Silence, Silence], &idle, "silent for 4 s", Some("sleeps"));
@@ -338,7 +337,10 @@ mod tests {
         let found = |offset| clocks(&nodes, &BTreeMap::from([(NodeId(2), offset)]));
         assert_eq!(found(4_999)[0].remedy, None);
         let ahead = found(190_500)[0].to_string();
-        assert!(ahead.starts_with("✗ clock: that of cellar is 3m 10s ahead of this machine's. Have both"), "{ahead}");
+        assert!(
+            ahead.starts_with("✗ clock: the clock of cellar is 3m 10s ahead of this machine's. Enable NTP"),
+            "{ahead}"
+        );
         assert!(found(-5_000)[0].found.contains("5s behind"));
         assert_eq!(clocks(&nodes, &BTreeMap::new()), []);
     }
@@ -354,10 +356,10 @@ mod tests {
         check(&relayed, &[Answer, Silence], &placed(), "up through attic, since no direct path was found yet", None);
         check(&NodeStatus { experts_ready: 1, ..member("up", 3) }, &both, &placed(), "1 of 3 experts ready", None);
         check(&NodeStatus { leaving: true, ..member("up", 0) }, &both, &placed(), "leaving", None);
-        check(&NodeStatus { store_only: true, ..member("up", 0) }, &both, &placed(), "keeps weights", None);
+        check(&NodeStatus { store_only: true, ..member("up", 0) }, &both, &placed(), "storage only", None);
         check(&member("up", 0), &both, &Idle::default(), "no model", None);
         let small = NodeStatus { memory_budget_bytes: Some(GIB), ..member("up", 0) };
-        check(&small, &both, &placed(), "it offers 1.0 GiB", Some("more memory"));
+        check(&small, &both, &placed(), "budget is 1.0 GiB", Some("more memory"));
         let slow = Idle { slow: BTreeMap::from([(NodeId(2), (0.08, 0.003))]), ..placed() };
         check(&small, &both, &slow, "80.0 ms there, and 3.0 ms on the others", Some("faster link"));
     }

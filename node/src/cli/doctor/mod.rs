@@ -13,8 +13,9 @@ use coel_model::serve::device::Device;
 use coel_store::NodeId;
 use futures::future::join_all;
 
+use super::console::printable;
 use super::{ClientArgs, Failure, print};
-use crate::config::{Config, NodeArgs};
+use crate::config::{Config, StartArgs};
 use crate::control::{ControlError, Request, ask};
 use crate::placement::Proposal;
 use crate::status::Status;
@@ -30,14 +31,14 @@ const ENDPOINTS_MAX: usize = 6;
 pub struct Doctor {
     #[command(flatten)]
     client: ClientArgs,
-    #[command(flatten, next_help_heading = "How the node would be started, as for `coel up`")]
-    node: NodeArgs,
+    #[command(flatten)]
+    node: StartArgs,
 }
 
 impl Doctor {
     /// Prints a line for each check, and fails if anything needs to be done.
     pub async fn run(self) -> Result<(), Failure> {
-        let config = self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?;
+        let config = self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?.config;
         let status = match ask::<Status>(&config.data, &Request::Status, |_, _, _| ()).await {
             Ok(status) => Some(status),
             Err(ControlError::NotRunning(_)) => None,
@@ -51,13 +52,13 @@ impl Doctor {
         if self.client.output.json {
             print::json(&findings)?;
         } else {
-            findings.iter().try_for_each(|finding| writeln!(std::io::stdout(), "{finding}"))?;
+            findings
+                .iter()
+                .try_for_each(|finding| writeln!(std::io::stdout(), "{}", printable(&finding.to_string())))?;
         }
         match findings.iter().filter(|finding| finding.remedy.is_some()).count() {
             0 => Ok(()),
-            wrong => {
-                Err(Failure { message: format!("{wrong} of {} checks found something to do", findings.len()), code: 1 })
-            }
+            wrong => Err(Failure { message: format!("{wrong} of {} checks found a problem", findings.len()), code: 1 }),
         }
     }
 }

@@ -13,6 +13,7 @@ use std::process::Command;
 use clap::{Args, Parser, Subcommand};
 use coel_store::Log;
 
+use super::up::Up;
 use super::{Cli, Failure};
 use crate::config::{DataArgs, FILE_NAME, user_folder};
 use crate::runtime::{self, RunError};
@@ -24,25 +25,25 @@ const UNIT: &str = "coel.service";
 /// `coel service`.
 #[derive(Debug, Subcommand)]
 pub enum Service {
-    /// Have systemd run the node from now on.
+    /// Install, enable and start the service.
     Install {
         #[command(flatten)]
         scope: Scope,
         #[command(flatten)]
         data: DataArgs,
-        /// Print the unit file and change nothing.
+        /// Print the unit file without installing it.
         #[arg(long)]
         print: bool,
-        /// What `coel up` is given, after `--`. The service also has `coel.toml` and the COEL_* variables that are set now.
+        /// Flags for `coel up`, after `--`. The service also uses coel.toml, remembered settings and the current COEL_* variables.
         #[arg(last = true, value_name = "FLAGS")]
         flags: Vec<OsString>,
     },
-    /// Say whether the service is installed and runs.
+    /// Show whether the service is installed and running.
     Status {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Stop the service and remove its unit file. The data folder stays.
+    /// Stop the service and remove its unit file. The data folder is kept.
     Uninstall {
         #[command(flatten)]
         scope: Scope,
@@ -52,7 +53,7 @@ pub enum Service {
 /// Whose service it is.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Scope {
-    /// The machine's, which runs while nobody is logged in, instead of this user's. For root; the node runs as the owner of the data folder.
+    /// Use a system service instead of a user service. Requires root; the node runs as the owner of the data folder.
     #[arg(long)]
     system: bool,
 }
@@ -81,17 +82,21 @@ fn unit(scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure
     let up = ["coel".into(), "up".into(), "--data".into(), data.clone().into()];
     let Cli { command, .. } = Cli::try_parse_from(up.into_iter().chain(flags.iter().cloned()))
         .map_err(|error| Failure::usage(error.to_string().trim_start_matches("error: ").trim_end()))?;
-    let super::Command::Up { new: false, node, .. } = command else {
+    let up = if let super::Command::Up(up) = command { Some(*up) } else { None };
+    let Some(Up { new: false, node, model, .. }) = up else {
         return Err(Failure::usage(
-            "a service goes on with a mesh: create it once with `coel up --new`, and leave --new out",
+            "a service cannot use --new; create the mesh once with `coel up --new`, then install the service",
         ));
     };
-    let key = node.api_key.clone();
+    if let Some(folder) = model.filter(|model| Path::new(model).is_relative() && Path::new(model).is_dir()) {
+        return Err(Failure::usage(format!("--model {folder}: a service needs an absolute path")));
+    }
+    let key = node.args.api_key.clone();
     node.resolve(&data).map_err(Failure::usage)?;
     if key.is_some() {
         // Every user of the machine can read what systemd starts, and with which variables.
         return Err(Failure::usage(format!(
-            "an API key does not belong in a unit file; write `api_key = \"...\"` into {}, and leave --api-key and COEL_API_KEY out",
+            "an API key must not be stored in a unit file; set `api_key = \"...\"` in {} instead of --api-key or COEL_API_KEY",
             data.join(FILE_NAME).display()
         )));
     }
@@ -112,10 +117,8 @@ impl Scope {
     fn install(self, unit: &Unit) -> Result<(), Failure> {
         let path = self.path()?;
         if !Log::exists(&unit.data) {
-            let message = format!(
-                "{}; the service is for that folder, unless --data names another",
-                RunError::NoMesh(unit.data.clone())
-            );
+            let message =
+                format!("{}; select the folder of the service with --data", RunError::NoMesh(unit.data.clone()));
             return Err(failed(message));
         }
         // Of the service as it was, if there was one.
@@ -134,12 +137,12 @@ impl Scope {
             out,
             "{}",
             match self.system {
-                true => "The node is started now, and whenever the machine is.",
+                true => "The node has been started, and will start at boot.",
                 false =>
-                    "The node is started now, and whenever you log in. `loginctl enable-linger` has it run without that.",
+                    "The node has been started, and will start when you log in. Use `loginctl enable-linger` to start it at boot.",
             }
         )?;
-        Ok(writeln!(out, "Its log: {}", self.journal())?)
+        Ok(writeln!(out, "Logs: {}", self.journal())?)
     }
 
     fn status(self) -> Result<(), Failure> {
@@ -148,7 +151,7 @@ impl Scope {
         let says = |question| self.ask(&[question, UNIT]).map_or_else(|failure| failure.message, |(_, answer)| answer);
         let mut out = std::io::stdout();
         writeln!(out, "{} is {} and {}", path.display(), says("is-enabled"), says("is-active"))?;
-        Ok(writeln!(out, "Its log: {}", self.journal())?)
+        Ok(writeln!(out, "Logs: {}", self.journal())?)
     }
 
     fn uninstall(self) -> Result<(), Failure> {
@@ -156,20 +159,20 @@ impl Scope {
         self.systemctl(&["disable", "--now", UNIT])?;
         std::fs::remove_file(&path)?;
         self.systemctl(&["daemon-reload"])?;
-        Ok(writeln!(std::io::stdout(), "stopped the node and removed {}; its data folder stays", path.display())?)
+        Ok(writeln!(std::io::stdout(), "stopped the node and removed {}; its data folder is kept", path.display())?)
     }
 
     /// Where the unit file belongs, if systemd runs here.
     fn path(self) -> Result<PathBuf, Failure> {
         if !Path::new("/run/systemd/system").is_dir() {
-            let message = "systemd does not run on this machine. Have what starts programs here run `coel up`; \
-                           `coel service install --print` shows how systemd would";
+            let message = "systemd is not running on this machine. Configure your service manager to run `coel up`; \
+                           `coel service install --print` shows the equivalent unit";
             return Err(failed(message));
         }
         let folder = match self.system {
             true => PathBuf::from("/etc/systemd"),
             false => user_folder("XDG_CONFIG_HOME", ".config")
-                .ok_or_else(|| failed("this user has no home folder (HOME) for a unit file; --system needs none"))?
+                .ok_or_else(|| failed("HOME is not set, so a user service cannot be installed; use --system"))?
                 .join("systemd"),
         };
         Ok(folder.join(if self.system { "system" } else { "user" }).join(UNIT))
@@ -179,7 +182,7 @@ impl Scope {
         let path = self.path()?;
         match path.exists() {
             true => Ok(path),
-            false => Err(failed(format!("there is no {}; `coel service install` makes it", path.display()))),
+            false => Err(failed(format!("{} does not exist; create it with `coel service install`", path.display()))),
         }
     }
 

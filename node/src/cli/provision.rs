@@ -1,0 +1,252 @@
+//! Gets a running node to serve the model that `coel run` or `coel up --model` names.
+//!
+//! Invariant: a model that the mesh serves is neither downloaded nor imported again.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use coel_cloud::{Location, LocationError};
+use tokio::time::sleep;
+
+use super::console::note;
+use super::print::Progress;
+use super::{Failure, client, interruptible, until_interrupted};
+use crate::control::{ControlError, Request, ask};
+use crate::service::ModelInfo;
+use crate::status::Status;
+
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// How long a node that has just started may take to hear from the leader. Elections take up to 3 s.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time without progress after which the reason is shown.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
+/// Time without progress after which waiting ends, if the node reports a problem. The leader may still replan.
+const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same without a reported problem. Starting a GPU can take minutes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A model as the user named it.
+#[derive(Debug, PartialEq)]
+pub enum WantedModel {
+    /// An absolute path.
+    Folder(PathBuf),
+    Remote(Location),
+    /// Neither of these, so it can only be the name of the served model.
+    Name(String),
+}
+
+/// Whether the wanted model is the served one, judging by names alone.
+#[derive(Debug, PartialEq)]
+enum Match {
+    Same,
+    Different,
+    Unknown,
+}
+
+impl WantedModel {
+    /// An existing folder wins over a Hub name.
+    pub fn parse(text: &str) -> Result<Self, Failure> {
+        if Path::new(text).is_file() {
+            return Err(Failure::usage(format!(
+                "{text} is a file; expected a folder with config.json and *.safetensors"
+            )));
+        }
+        let location = match Location::from_argument(text) {
+            Err(LocationError::Unknown(_)) => return Ok(Self::Name(text.to_owned())),
+            location => location.map_err(Failure::usage)?,
+        };
+        match location.folder() {
+            None => Ok(Self::Remote(location)),
+            Some(folder) if folder.is_dir() => Ok(Self::Folder(std::path::absolute(folder)?)),
+            Some(_) => Err(Failure::new(format!("{text}: no such folder"))),
+        }
+    }
+
+    /// Fails for a bare name, which says nothing about where the weights are.
+    pub fn check_obtainable(&self) -> Result<(), Failure> {
+        if let Self::Name(name) = self { Err(unknown_model(name)) } else { Ok(()) }
+    }
+
+    fn compare(&self, served: &ModelInfo) -> Match {
+        match self {
+            Self::Name(name) if ModelInfo::find(std::slice::from_ref(served), Some(name)).is_some() => Match::Same,
+            Self::Name(_) => Match::Different,
+            Self::Remote(location)
+                if location.is_on_hub() && served.name.parse().is_ok_and(|name: Location| name.is_on_hub()) =>
+            {
+                match (location.name().eq_ignore_ascii_case(&served.name), location.to_string().contains('@')) {
+                    (false, _) => Match::Different,
+                    (true, false) => Match::Same,
+                    (true, true) => Match::Unknown,
+                }
+            }
+            Self::Remote(_) | Self::Folder(_) => Match::Unknown,
+        }
+    }
+}
+
+impl fmt::Display for WantedModel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Folder(folder) => write!(f, "{}", folder.display()),
+            Self::Remote(location) => f.write_str(location.to_string().trim_start_matches("hf://")),
+            Self::Name(name) => f.write_str(name),
+        }
+    }
+}
+
+/// The status of the node on `data`.
+pub async fn status(data: &Path) -> Result<Status, ControlError> {
+    ask(data, &Request::Status, |_, _, _| ()).await
+}
+
+/// The model that the mesh serves, or is about to.
+pub fn served_model(status: &Status) -> Option<&ModelInfo> {
+    status.model.as_ref().or(status.models.first())
+}
+
+/// Registers `wanted` unless the mesh has it, and waits until the node serves it. Returns the model and the API's address.
+///
+/// Unless it `gives_up`, it waits for as long as it takes: nodes that join later may bring the missing memory.
+pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<(ModelInfo, String), Failure> {
+    let status = interruptible(settled_status(data)).await?;
+    let ready = || interruptible(wait_until_ready(data, gives_up));
+    let Some(served) = served_model(&status) else {
+        let model = register(data, wanted).await?;
+        ready().await?;
+        return Ok((model, status.api));
+    };
+    let found = wanted.compare(served);
+    if found == Match::Different {
+        return Err(Failure::new(format!(
+            "this mesh serves '{}', and a mesh serves one model only. To run '{wanted}', use another data folder: --data DIR",
+            served.name
+        )));
+    }
+    ready().await?;
+    // A pull compares files and samples of the weights, and transfers nothing once the node knows what it holds.
+    match wanted {
+        WantedModel::Folder(folder) => {
+            send(data, &Request::Pull { location: folder.clone().into(), name: None }).await?;
+        }
+        WantedModel::Remote(location) if found == Match::Unknown => {
+            client::pull_model(location.clone(), data, None).await?;
+        }
+        WantedModel::Remote(_) | WantedModel::Name(_) => {}
+    }
+    Ok((served.clone(), status.api))
+}
+
+async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failure> {
+    match wanted {
+        WantedModel::Folder(folder) => {
+            note(format_args!("Importing {wanted}"));
+            send(data, &Request::Import { dir: folder.clone(), name: None }).await
+        }
+        WantedModel::Remote(location) => {
+            note(format_args!("Pulling {wanted}"));
+            client::pull_model(location.clone(), data, None).await
+        }
+        WantedModel::Name(name) => Err(unknown_model(name)),
+    }
+}
+
+async fn send(data: &Path, request: &Request) -> Result<ModelInfo, Failure> {
+    let mut progress = Progress::new();
+    until_interrupted(async { Ok(ask(data, request, |what, done, total| progress.set(what, done, total)).await?) })
+        .await
+}
+
+fn unknown_model(name: &str) -> Failure {
+    Failure::usage(format!(
+        "unknown model '{name}': expected a checkpoint folder, a Hugging Face name (ORG/NAME) or a URL"
+    ))
+}
+
+/// The status once the node can tell whether the mesh has a model.
+async fn settled_status(data: &Path) -> Result<Status, Failure> {
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    loop {
+        let status = status(data).await?;
+        if served_model(&status).is_some() || status.leader.is_some() || Instant::now() > deadline {
+            return Ok(status);
+        }
+        sleep(POLL_PERIOD).await;
+    }
+}
+
+async fn wait_until_ready(data: &Path, gives_up: bool) -> Result<(), Failure> {
+    let mut progress = Progress::new();
+    let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
+    loop {
+        let status = status(data).await?;
+        let readiness = &status.readiness;
+        if readiness.ready {
+            return Ok(());
+        }
+        let now = Some((readiness.bytes_held, readiness.coverage));
+        if reached != now {
+            (reached, since) = (now, Instant::now());
+        }
+        if gives_up && since.elapsed() >= timeout(&status) {
+            return Err(Failure::new(format!(
+                "the model cannot be served: {readiness}\nTo add machines, keep this node running with `coel up` and see `coel invite`"
+            )));
+        }
+        if since.elapsed() < EXPLAIN_AFTER {
+            progress.set("loading weights, bytes", readiness.bytes_held, readiness.bytes_assigned);
+        } else if explained != reached {
+            (progress, explained) = (Progress::new(), reached);
+            note(format_args!("Not ready yet: {readiness}"));
+        }
+        sleep(POLL_PERIOD).await;
+    }
+}
+
+/// How long a node in this state may make no progress.
+fn timeout(status: &Status) -> Duration {
+    let stores_only = status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only);
+    // Before the trunk is loaded, the planner may only be waiting for this node.
+    let has_problem = status.readiness.problem.is_some() || (status.planner.is_some() && status.device.is_some());
+    match (stores_only, has_problem) {
+        (true, _) => Duration::ZERO,
+        (false, true) => PROBLEM_TIMEOUT,
+        (false, false) => STALL_TIMEOUT,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_existing_folder_wins_over_a_hub_name() {
+        // Tests run in the crate's folder.
+        let folder = std::path::absolute("src/cli").unwrap();
+        assert_eq!(WantedModel::parse("src/cli").unwrap(), WantedModel::Folder(folder));
+        assert_eq!(WantedModel::parse("src/other").unwrap(), WantedModel::Remote("hf://src/other".parse().unwrap()));
+        for (text, cause) in [("./absent", "no such folder"), ("src/lib.rs", "is a file"), ("tiny", "ORG/NAME")] {
+            let failure = WantedModel::parse(text).and_then(|model| model.check_obtainable()).unwrap_err();
+            assert!(failure.message.contains(cause), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn names_decide_only_where_they_are_unambiguous() {
+        for (wanted, served, expected) in [
+            ("org/model", "Org/Model", Match::Same),
+            ("https://huggingface.co/org/model", "org/model", Match::Same),
+            ("model", "org/model", Match::Same),
+            ("org/other", "org/model", Match::Different),
+            ("other", "org/model", Match::Different),
+            ("org/model@v2", "org/model", Match::Unknown),
+            ("org/model", "renamed", Match::Unknown),
+            ("s3://bucket/model", "model", Match::Unknown),
+            ("src", "src", Match::Unknown),
+        ] {
+            let served = ModelInfo { id: "00".into(), name: served.into() };
+            assert_eq!(WantedModel::parse(wanted).unwrap().compare(&served), expected, "{wanted} {served:?}");
+        }
+    }
+}

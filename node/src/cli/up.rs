@@ -1,0 +1,219 @@
+//! `coel up` and `coel join`: runs a node in this process, and records its settings once it has started.
+
+use std::path::Path;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use coel_store::Log;
+use tokio::sync::oneshot;
+use tracing::warn;
+
+use super::console::note;
+use super::provision::{self, WantedModel};
+use super::{Failure, interruptible};
+use crate::config::{DataArgs, FILE_NAME, NodeArgs, Settings, Size, StartArgs, Startup};
+use crate::control::{ControlError, NodeFile};
+use crate::mesh::admission::invite::Invite;
+use crate::runtime::{self, Origin, RunError, Shutdown};
+
+/// A node that fails this soon counts as a failed start: budgets are checked against the model only once it listens.
+const STARTUP_PERIOD: Duration = Duration::from_secs(30);
+/// How long to wait for a process that holds the data folder and does not accept commands yet.
+const OTHER_START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+
+/// `coel up`.
+#[derive(Debug, Args)]
+pub struct Up {
+    /// Create a mesh with this node as its first member.
+    #[arg(long)]
+    pub new: bool,
+    /// Serve this model: a checkpoint folder, or a Hugging Face name such as ORG/NAME[@REVISION].
+    ///
+    /// Downloads it unless the mesh has it. Creates a mesh if the data folder is empty, and uses the running node if there is one.
+    #[arg(long, env = "COEL_MODEL", value_name = "MODEL")]
+    pub model: Option<String>,
+    #[command(flatten)]
+    data: DataArgs,
+    #[command(flatten)]
+    pub node: StartArgs,
+}
+
+/// How long a node that a command starts keeps running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifetime {
+    /// Until a signal stops it.
+    UntilStopped,
+    /// Until the command's work is done. Ctrl-C is left to that work.
+    Command,
+}
+
+impl Up {
+    pub fn run(self) -> Result<(), Failure> {
+        let flags = self.node.flags.clone();
+        let startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
+        let Some(model) = self.model.filter(|model| !model.is_empty()) else {
+            return serve(&startup, if self.new { Origin::New } else { Origin::Existing });
+        };
+        let (model, data) = (WantedModel::parse(&model)?, &startup.config.data);
+        let provide = async |gives_up| {
+            let (model, api) = provision::provide(data, &model, gives_up).await?;
+            note(format_args!("Serving {} at {api}/v1", model.name));
+            Ok(())
+        };
+        block_on(async {
+            if !self.new && uses_running_node(data, &flags).await? {
+                return provide(true).await;
+            }
+            let origin = if self.new { Origin::New } else { origin_for(&model, data)? };
+            with_node(&startup, origin, Lifetime::UntilStopped, provide(false)).await
+        })
+    }
+}
+
+/// `coel join`.
+pub fn join(invite: Option<String>, data: &Path, node: StartArgs) -> Result<(), Failure> {
+    let invite =
+        invite.filter(|line| !line.is_empty()).map_or_else(|| NodeArgs::invite_on(data), |line| Ok(Some(line)));
+    let none =
+        "which mesh? Pass the output of `coel invite` as an argument, in COEL_INVITE, or as `invite` in coel.toml";
+    let invite: Invite =
+        invite.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(none))?.parse().map_err(Failure::usage)?;
+    serve(&node.resolve(data).map_err(Failure::usage)?, Origin::Join(invite))
+}
+
+fn serve(startup: &Startup, origin: Origin) -> Result<(), Failure> {
+    block_on(with_node(startup, origin, Lifetime::UntilStopped, async { Ok(()) }))
+}
+
+/// Runs a command that may start a node.
+pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    // The compute thread does the work; these threads only move bytes.
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let outcome = runtime.block_on(command);
+    // Blocking file work that is still running must not hold up the end.
+    runtime.shutdown_timeout(Duration::from_secs(2));
+    outcome
+}
+
+/// Whether another process runs a node on `data`, to which `flags` then do not apply. Waits for one that is starting.
+pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Failure> {
+    let deadline = Instant::now() + OTHER_START_TIMEOUT;
+    loop {
+        match provision::status(data).await {
+            Ok(_) => break,
+            Err(ControlError::NotRunning(_)) => match runtime::lock(data) {
+                Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),
+                Err(RunError::InUse(_)) => tokio::time::sleep(POLL_PERIOD).await,
+                _ => return Ok(false),
+            },
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if !flags.is_empty() {
+        note(format_args!("A node is already running on {}; ignoring {flags}", data.display()));
+    }
+    Ok(true)
+}
+
+/// How to start a node for `model`. A mesh is created only in a folder that has no trace of another one.
+pub fn origin_for(model: &WantedModel, data: &Path) -> Result<Origin, Failure> {
+    if runtime::has_mesh(data) {
+        return Ok(Origin::Existing);
+    }
+    if NodeArgs::invite_on(data).map_err(Failure::usage)?.is_some() {
+        let file = data.join(FILE_NAME);
+        return Err(Failure::new(format!("{} has an invite; run `coel join` first", file.display())));
+    }
+    if runtime::had_mesh(data) {
+        return Err(RunError::NoMesh(data.to_owned()).into());
+    }
+    model.check_obtainable()?;
+    Ok(Origin::New)
+}
+
+/// Starts a node and runs `work` once it listens. The node stops if `work` fails.
+pub async fn with_node(
+    startup: &Startup,
+    origin: Origin,
+    lifetime: Lifetime,
+    work: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    if !startup.restored.is_empty() {
+        note(format_args!("Remembered settings: {} (undo with --reset NAME or --reset all)", startup.restored));
+    }
+    startup.notes.iter().for_each(note);
+    let shutdown = Shutdown { on_interrupt: lifetime == Lifetime::UntilStopped, ..Shutdown::default() };
+    let stop = shutdown.requested.clone();
+    let (listening, listens) = oneshot::channel();
+    let mut node = pin!(run_node(startup, origin, lifetime, shutdown, listening));
+    let work = async {
+        // Without a sender the node has ended, and its result is taken below.
+        let listens = async { Ok(listens.await.is_ok()) };
+        let is_up = if lifetime == Lifetime::Command { interruptible(listens).await } else { listens.await };
+        if is_up? { work.await } else { Ok(()) }
+    };
+    let worked = tokio::select! {
+        biased;
+        ended = &mut node => {
+            ended?;
+            return if lifetime == Lifetime::Command { Err(Failure::new("the node was stopped")) } else { Ok(()) };
+        }
+        worked = work => worked,
+    };
+    if worked.is_err() || lifetime == Lifetime::Command {
+        stop.cancel();
+    }
+    // If the node failed, that is also why the work did.
+    node.await?;
+    worked
+}
+
+/// Runs the node, and keeps its remembered settings those of the last successful start.
+async fn run_node(
+    startup: &Startup,
+    origin: Origin,
+    lifetime: Lifetime,
+    shutdown: Shutdown,
+    listening: oneshot::Sender<()>,
+) -> Result<(), RunError> {
+    let data = &startup.config.data;
+    let remember = |settings: &Settings| {
+        if let Err(error) = settings.write(data) {
+            warn!(%error, "cannot save the settings; pass them again at the next start");
+        }
+    };
+    let (is_restart, creates) = (Log::exists(data), matches!(origin, Origin::New));
+    let mut started = None;
+    let outcome = runtime::run_until(startup.config.clone(), origin, shutdown, |file| {
+        remember(&startup.next);
+        started = Some(Instant::now());
+        if creates {
+            note(format_args!("Created a mesh in {}; `coel invite` lets other machines join it.", data.display()));
+        }
+        announce(startup, file, lifetime);
+        let _ = listening.send(());
+    })
+    .await;
+    // A first start has nothing to go back to but defaults, which could exceed the budgets that were asked for.
+    if outcome.is_err() && is_restart && started.is_some_and(|at| at.elapsed() < STARTUP_PERIOD) {
+        remember(&startup.previous);
+    }
+    outcome
+}
+
+fn announce(startup: &Startup, node: &NodeFile, lifetime: Lifetime) {
+    let (config, limits) = (&startup.config, &startup.config.limits);
+    let NodeFile { name, api, peer_id, .. } = node;
+    note(match lifetime {
+        Lifetime::UntilStopped => {
+            format!("{name} is up: {api} ({peer_id}), with its data in {}", config.data.display())
+        }
+        Lifetime::Command => format!("{name} is up at {api} until this command exits; use `coel up` to keep serving."),
+    });
+    let vram = limits.vram_bytes.map(|bytes| format!(" (GPU {})", Size(bytes))).unwrap_or_default();
+    let disk = limits.disk_bytes.map_or("unlimited".into(), |bytes| Size(bytes).to_string());
+    let kv = if config.kv_tokens_is_default() { "automatic".into() } else { format!("{} tokens", limits.kv_tokens) };
+    note(format_args!("Budgets: memory {}{vram}, disk {disk}, KV cache {kv}", Size(limits.memory_bytes)));
+}

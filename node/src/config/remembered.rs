@@ -1,0 +1,121 @@
+//! The settings that a node remembers between starts, in `settings.json` of its data folder.
+//!
+//! Values are stored as they were typed and parsed again as flags, so every flag of [`NodeArgs`] is covered.
+//! Invariant: the file holds no secret.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use coel_store::replace_file;
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigError, NodeArgs};
+
+const FILE_NAME: &str = "settings.json";
+const SECRETS: [&str; 1] = ["api_key"];
+
+/// Values of flags, by their key in `coel.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Settings(BTreeMap<String, Vec<String>>);
+
+/// The flags of [`NodeArgs`], without their environment variables.
+fn parser() -> Command {
+    NodeArgs::augment_args(Command::new("coel").no_binary_name(true)).mut_args(|arg| arg.env(None))
+}
+
+/// The keys that can be remembered.
+pub(super) fn keys() -> Vec<String> {
+    let parser = parser();
+    let keys = parser.get_arguments().map(|arg| arg.get_id().as_str());
+    keys.filter(|key| !SECRETS.contains(key)).map(str::to_owned).collect()
+}
+
+/// `--kv-tokens` for `kv_tokens`.
+pub(super) fn flag(key: &str) -> String {
+    format!("--{}", key.replace('_', "-"))
+}
+
+impl Settings {
+    /// The values in `matches` that come from one of `sources`.
+    pub(super) fn given(matches: &ArgMatches, sources: &[ValueSource]) -> Self {
+        let given = keys().into_iter().filter_map(|key| {
+            matches.value_source(&key).filter(|source| sources.contains(source))?;
+            let values = matches.get_raw(&key)?.map(|value| value.to_string_lossy().into_owned()).collect();
+            Some((key, values))
+        });
+        Self(given.collect())
+    }
+
+    /// Reads those of the data folder. Keys that only a later release knows are skipped.
+    pub(super) fn read(data: &Path) -> Result<Self, ConfigError> {
+        let read = match std::fs::read(data.join(FILE_NAME)) {
+            Ok(bytes) => serde_json::from_slice::<Self>(&bytes).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(error.to_string()),
+        };
+        let known = keys();
+        Ok(read.map_err(|why| invalid(data, &why))?.without(|key| !known.iter().any(|known| known == key)))
+    }
+
+    /// Replaces those of the data folder, atomically.
+    pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
+        if Self::read(data).is_ok_and(|stored| stored == *self) {
+            return Ok(());
+        }
+        replace_file(&data.join(FILE_NAME), &serde_json::to_vec_pretty(self)?)
+    }
+
+    /// Parses settings that were read from `data`.
+    pub(super) fn parse(&self, data: &Path) -> Result<NodeArgs, ConfigError> {
+        let words = self.0.iter().flat_map(|(key, values)| values.iter().map(|value| format!("{}={value}", flag(key))));
+        let parsed = parser().try_get_matches_from(words).and_then(|matches| NodeArgs::from_arg_matches(&matches));
+        parsed.map_err(|error| {
+            invalid(data, error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: "))
+        })
+    }
+
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.0.contains_key(key)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn without(mut self, is_dropped: impl Fn(&str) -> bool) -> Self {
+        self.0.retain(|key, _| !is_dropped(key));
+        self
+    }
+
+    /// These settings, and those of `below` for all other keys.
+    pub(super) fn over(self, mut below: Self) -> Self {
+        below.0.extend(self.0);
+        below
+    }
+}
+
+fn invalid(data: &Path, why: &str) -> ConfigError {
+    let message = format!("{why}; `--reset all` discards the remembered settings");
+    ConfigError::File { path: data.join(FILE_NAME), message }
+}
+
+/// As a command line: `--memory 8GiB --name "the attic" --store-only`.
+impl fmt::Display for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parser = parser();
+        let is_switch =
+            |key: &str| parser.get_arguments().any(|arg| arg.get_id() == key && arg.is_require_equals_set());
+        let words = self.0.iter().map(|(key, values)| match (flag(key), values.join(",")) {
+            (flag, value) if is_switch(key) && value == "true" => flag,
+            (flag, value) if is_switch(key) => format!("{flag}={value}"),
+            (flag, value) if value.is_empty() || value.contains([' ', '*']) => format!("{flag} {value:?}"),
+            (flag, value) => format!("{flag} {value}"),
+        });
+        f.write_str(&words.collect::<Vec<_>>().join(" "))
+    }
+}

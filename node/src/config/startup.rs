@@ -1,0 +1,319 @@
+//! Combines the layers of a node's configuration. Highest first: flags, `COEL_*`, `coel.toml`, remembered settings, defaults.
+//!
+//! Invariants: only flags and variables are remembered, so a key deleted from `coel.toml` stays deleted; and a remembered
+//! value gives way where it conflicts with a higher layer. Nothing is written here.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Deref;
+use std::path::Path;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use coel_model::serve::device::Device;
+
+use super::remembered::{Settings, flag, keys};
+use super::{Config, ConfigError, FILE_NAME, NodeArgs, PEER_PORT, data_folder, default_listen};
+use crate::http;
+
+/// The value of `--reset` that stands for every setting.
+const ALL: &str = "all";
+
+/// [`NodeArgs`] as a command received them, and `--reset`.
+#[derive(Debug, Clone)]
+pub(crate) struct StartArgs {
+    pub args: NodeArgs,
+    /// The values given on the command line.
+    pub flags: Settings,
+    /// The values given there or in the environment.
+    given: Settings,
+    reset: Vec<String>,
+}
+
+/// A [`Config`], and what a node needs to know about the origin of its values.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeConfig {
+    pub config: Config,
+    kv_tokens_is_default: bool,
+}
+
+/// Everything that one start of a node needs.
+#[derive(Debug)]
+pub(crate) struct Startup {
+    pub config: NodeConfig,
+    /// What was remembered before this start.
+    pub previous: Settings,
+    /// The remembered settings that apply to it.
+    pub restored: Settings,
+    /// What to remember once it has succeeded.
+    pub next: Settings,
+    /// Changes made to remembered settings, for the user.
+    pub notes: Vec<String>,
+    api_is_default: bool,
+    listen_is_default: bool,
+}
+
+impl Args for StartArgs {
+    fn augment_args(command: Command) -> Command {
+        let help = "Forget remembered settings: flag names such as `memory,store-only`, or `all`";
+        let details = "A node remembers the flags and COEL_* variables of its last successful starts, except the API key. \
+                       Flags, variables and coel.toml override remembered values.";
+        let reset = Arg::new("reset").long("reset").env("COEL_RESET").value_name("NAME").value_delimiter(',');
+        let reset = reset.action(ArgAction::Append).value_parser(reset_key).help_heading(super::NODE);
+        NodeArgs::augment_args(command).arg(reset.help(help).long_help(format!("{help}\n\n{details}")))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for StartArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self {
+            args: NodeArgs::from_arg_matches(matches)?,
+            flags: Settings::given(matches, &[ValueSource::CommandLine]),
+            given: Settings::given(matches, &[ValueSource::CommandLine, ValueSource::EnvVariable]),
+            reset: matches.get_many("reset").into_iter().flatten().cloned().collect(),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+fn reset_key(name: &str) -> Result<String, String> {
+    let (key, keys) = (name.trim_start_matches('-').replace('-', "_"), keys());
+    match key == ALL || keys.contains(&key) {
+        true => Ok(key),
+        false => Err(format!("expected {ALL} or one of {}", keys.join(", ").replace('_', "-"))),
+    }
+}
+
+impl StartArgs {
+    /// The configuration of the node on `data`.
+    pub fn resolve(self, data: &Path) -> Result<Startup, ConfigError> {
+        let Self { args, given, reset, .. } = self;
+        let data = data_folder(data)?;
+        let (file, file_keys) = NodeArgs::from_file_with_keys(&data.join(FILE_NAME))?;
+        let explicit = NodeArgs {
+            // `over` cannot tell `false` from absent.
+            store_only: if given.has("store_only") { args.store_only } else { file.store_only },
+            strict_api: if given.has("strict_api") { args.strict_api } else { file.strict_api },
+            ..args.over(file)
+        };
+
+        let resets_all = reset.iter().any(|key| key == ALL);
+        let previous = Settings::read(&data).or_else(|error| resets_all.then(Settings::default).ok_or(error))?;
+        let is_replaced =
+            |key: &str| resets_all || given.has(key) || reset.iter().chain(&file_keys).any(|other| other == key);
+        let restored = previous.clone().without(is_replaced);
+        let conflicts = conflicts(&restored.parse(&data)?, &explicit);
+        let restored = restored.without(|key| conflicts.iter().any(|(dropped, _)| *dropped == key));
+        let dropped = |(key, other): &(&str, &str)| {
+            format!("Dropped the remembered {}, which conflicts with {other}.", flag(key))
+        };
+        let mut notes: Vec<_> = conflicts.iter().map(dropped).collect();
+
+        let mut args = explicit.over(restored.parse(&data)?);
+        if let Some(api) =
+            args.api.filter(|api| restored.has("api") && http::check_bind(*api, args.api_key.as_deref()).is_err())
+        {
+            args.api = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, api.port())));
+            notes.push(format!(
+                "The remembered --api {api} needs an API key, and keys are not remembered: serving on 127.0.0.1 only. \
+                 Pass --api-key, or set `api_key` in {}.",
+                data.join(FILE_NAME).display()
+            ));
+        }
+        Ok(Startup {
+            api_is_default: args.api.is_none(),
+            listen_is_default: args.listen.is_empty(),
+            config: NodeConfig { kv_tokens_is_default: args.kv_tokens.is_none(), config: args.check(data)? },
+            next: given.over(restored.clone()),
+            previous,
+            restored,
+            notes,
+        })
+    }
+}
+
+/// The remembered keys that cannot be combined with `explicit`, each with the setting that displaces it.
+fn conflicts(remembered: &NodeArgs, explicit: &NodeArgs) -> Vec<(&'static str, &'static str)> {
+    let is_cpu = |args: &NodeArgs| args.device.as_ref().is_some_and(|device| matches!(device.parse(), Ok(Device::Cpu)));
+    let rules = [
+        (remembered.vram.is_some() && is_cpu(explicit), "vram", "--device cpu"),
+        (remembered.vram.is_some() && explicit.store_only, "vram", "--store-only"),
+        (explicit.vram.is_some() && is_cpu(remembered), "device", "--vram"),
+        (explicit.vram.is_some() && remembered.store_only, "store_only", "--vram"),
+    ];
+    rules.into_iter().filter_map(|(applies, key, other)| applies.then_some((key, other))).collect()
+}
+
+impl Startup {
+    /// Replaces default ports that another process holds with free ones, for this start only.
+    pub fn avoid_taken_ports(&mut self) {
+        let config = &mut self.config.config;
+        let peers = (Ipv4Addr::UNSPECIFIED, PEER_PORT);
+        let mut taken = Vec::new();
+        if self.listen_is_default && (TcpListener::bind(peers).is_err() || UdpSocket::bind(peers).is_err()) {
+            config.listen = default_listen(0);
+            taken.push(PEER_PORT);
+        }
+        if self.api_is_default && TcpListener::bind(config.api).is_err() {
+            taken.push(config.api.port());
+            config.api.set_port(0);
+        }
+        self.notes.extend(taken.iter().map(|port| format!("Port {port} is in use; using a free port instead.")));
+    }
+}
+
+impl NodeConfig {
+    /// Whether `limits.kv_tokens` is the default, which the node may raise, rather than the user's choice.
+    pub fn kv_tokens_is_default(&self) -> bool {
+        self.kv_tokens_is_default
+    }
+}
+
+impl Deref for NodeConfig {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
+/// Takes every value as chosen by the user.
+impl From<Config> for NodeConfig {
+    fn from(config: Config) -> Self {
+        Self { config, kv_tokens_is_default: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::KV_TOKENS;
+
+    struct Folder(tempfile::TempDir);
+
+    impl Folder {
+        fn new() -> Self {
+            Self(tempfile::tempdir().unwrap())
+        }
+
+        fn write(&self, file: &str, text: &str) {
+            std::fs::write(self.0.path().join(file), text).unwrap();
+        }
+
+        fn resolve(&self, flags: &str) -> Result<Startup, String> {
+            let command = StartArgs::augment_args(Command::new("up").no_binary_name(true));
+            let matches = command.mut_args(|arg| arg.env(None)).try_get_matches_from(flags.split_whitespace());
+            let args = StartArgs::from_arg_matches(&matches.map_err(|error| error.to_string())?).unwrap();
+            args.resolve(self.0.path()).map_err(|error| error.to_string())
+        }
+
+        /// A successful start.
+        #[track_caller]
+        fn start(&self, flags: &str) -> Startup {
+            let startup = self.resolve(flags).unwrap();
+            startup.next.write(self.0.path()).unwrap();
+            startup
+        }
+    }
+
+    #[test]
+    fn every_flag_survives_a_restart() {
+        let flags = "--name laptop --listen /ip4/127.0.0.1/tcp/0,/ip4/127.0.0.1/udp/0/quic-v1 --announce /dns4/a.test/tcp/1 \
+                     --peer /ip4/127.0.0.1/tcp/9 --mdns false --relay false --load-threshold 3 --upload-limit 12.5MB/s \
+                     --api 127.0.0.1:0 --api-name a.test --cors http://a.test --strict-api --memory 63963137 --vram 1GiB \
+                     --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1 \
+                     --priority normal --gate-bias 0.5,1 --quality int8";
+        let folder = Folder::new();
+        let (first, second) = (folder.start(flags), folder.start(""));
+        assert_eq!(format!("{:?}", first.config), format!("{:?}", second.config));
+        let missing: Vec<_> = keys().into_iter().filter(|key| !second.restored.has(key)).collect();
+        assert!(missing.is_empty(), "{missing:?}");
+        assert_eq!(folder.start(&second.restored.to_string()).next, first.next, "they are shown as flags");
+    }
+
+    #[test]
+    fn remembered_settings_are_the_lowest_layer() {
+        let folder = Folder::new();
+        folder.start("--name laptop --memory 61MiB --disk 1GiB --quality int8");
+        folder.write(FILE_NAME, "memory = '70MiB'\nkv_tokens = 128\nwire = 'bf16'");
+        let startup = folder.start("--disk 2GiB");
+        let limits = startup.config.limits;
+        assert_eq!((limits.memory_bytes, limits.disk_bytes), (70 << 20, Some(2 << 30)));
+        assert_eq!(startup.restored.to_string(), "--name laptop");
+        folder.write(FILE_NAME, "");
+        assert_eq!(folder.start("").restored.to_string(), "--disk 2GiB --name laptop", "deleted keys stay deleted");
+    }
+
+    #[test]
+    fn settings_can_be_undone() {
+        let folder = Folder::new();
+        folder.start("--name laptop --disk 1GiB --kv-tokens 99 --store-only --strict-api");
+        let startup = folder.start("--reset disk,kv-tokens --strict-api=false");
+        assert_eq!((startup.config.limits.disk_bytes, startup.config.http.strict), (None, false));
+        assert_eq!(folder.start("").restored.to_string(), "--name laptop --store-only --strict-api=false");
+        assert_eq!(folder.start("--reset all --kv q8").next.to_string(), "--kv q8");
+        folder.write(FILE_NAME, "store_only = true");
+        assert!(!folder.start("--store-only=false").config.store_only);
+        assert!(folder.resolve("--reset memroy").unwrap_err().contains("memory"));
+    }
+
+    #[test]
+    fn the_default_kv_cache_is_not_remembered_as_a_choice() {
+        let folder = Folder::new();
+        let kv = |flags| {
+            let config = folder.start(flags).config;
+            (config.limits.kv_tokens, config.kv_tokens_is_default())
+        };
+        let expected = [true, true, false, false, true].map(|is_default| (KV_TOKENS, is_default));
+        assert_eq!(["", "", "--kv-tokens 4096", "", "--reset kv-tokens"].map(kv), expected);
+    }
+
+    #[test]
+    fn a_public_address_falls_back_to_loopback_without_its_key() {
+        let folder = Folder::new();
+        folder.start("--api 0.0.0.0:8000 --api-key hunter2");
+        assert!(!std::fs::read_to_string(folder.0.path().join("settings.json")).unwrap().contains("hunter2"));
+        let startup = folder.start("");
+        assert_eq!(startup.config.api.to_string(), "127.0.0.1:8000");
+        assert!(startup.notes[0].contains("--api-key"), "{:?}", startup.notes);
+        assert_eq!(folder.start("--api-key hunter2").config.api.to_string(), "0.0.0.0:8000");
+        assert!(folder.resolve("--api 0.0.0.0:8000").unwrap_err().contains("--api-key"));
+    }
+
+    #[test]
+    fn a_remembered_value_gives_way_to_a_conflicting_one() {
+        for (before, now, remembered) in [
+            ("--vram 1GiB --device cuda:0", "--device cpu", "--device cpu"),
+            ("--vram 1GiB", "--store-only", "--store-only"),
+            ("--device cpu --store-only", "--vram 1GiB", "--vram 1GiB"),
+        ] {
+            let folder = Folder::new();
+            folder.start(before);
+            let startup = folder.start(now);
+            assert_eq!(startup.next.to_string(), remembered);
+            assert!(startup.notes[0].contains(now.split(' ').next().unwrap()), "{:?}", startup.notes);
+        }
+    }
+
+    #[test]
+    fn a_damaged_file_is_named_and_can_be_discarded() {
+        for text in ["{\"memory\":", "{\"memory\": [\"much\"]}"] {
+            let folder = Folder::new();
+            folder.write("settings.json", text);
+            let error = folder.resolve("").unwrap_err();
+            assert!(error.contains("settings.json") && error.contains("--reset all"), "{error}");
+            folder.start("--reset all");
+            assert!(folder.start("").restored.is_empty());
+        }
+        let folder = Folder::new();
+        folder.write("settings.json", "{\"from_a_later_release\": [\"1\"], \"name\": [\"laptop\"]}");
+        assert_eq!(folder.start("").config.name, "laptop");
+    }
+}
