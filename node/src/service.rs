@@ -208,6 +208,11 @@ pub trait Service: Send + Sync + 'static {
     /// Models that can be named in a request.
     fn models(&self) -> Vec<ModelInfo>;
 
+    /// Most tokens of a prompt and its completion together on this node, once the model is known here.
+    fn max_model_len(&self, _model: &str) -> Option<usize> {
+        None
+    }
+
     /// Whether a request would be served now, and if not, how far it is.
     fn readiness(&self) -> Readiness;
 

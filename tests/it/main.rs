@@ -10,6 +10,7 @@ mod checkpoints;
 mod commands;
 mod copies;
 mod decoders;
+mod defaults;
 mod downloads;
 mod failover;
 mod full_disk;

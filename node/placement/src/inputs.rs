@@ -265,13 +265,16 @@ impl Unplaceable {
     }
 }
 
-/// Whether the other members could hold every expert without `node`.
+/// Whether the other members could hold every expert without `node`, if need be beside smaller trunks.
 ///
 /// # Errors
 /// [`Unplaceable`].
 pub fn can_spare(facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
     let gone = facts.down().into_iter().chain([node]).collect();
-    facts.could_place(&gone, facts.state.precisions).map_err(|why| why.prefixed("without this node"))
+    facts
+        .with_smallest_trunks()
+        .could_place(&gone, facts.state.precisions)
+        .map_err(|why| why.prefixed("without this node"))
 }
 
 /// Whether every expert could be held at these precisions.

@@ -54,6 +54,7 @@ pub mod size;
 mod speed;
 mod table;
 mod traffic;
+mod trunks;
 mod unavailable;
 mod upgrade;
 mod written;

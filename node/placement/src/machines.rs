@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 
 use coel_model::tools::trace::RouteTrace;
-use coel_store::{Bounds, NodeId, Preference};
+use coel_store::{Bounds, NodeId, Precision, Preference};
 
 use super::inputs::candidate;
 use super::proposal::traffic_of;
 use super::speed::round_trip_s;
+use super::trunks::{Choices, choose};
 use super::{
     Current, Evidence, ExpectedLoss, JudgedBy, Load, Outlook, PlannerInput, Popularity, Proposal, Speeds, Traffic,
 };
@@ -70,8 +71,13 @@ fn with_input<T>(
 ) -> Result<T, String> {
     let traffic = trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
     let nodes: BTreeMap<NodeId, &Machine> = (1..).map(NodeId).zip(machines).collect();
-    let too_small = machines.iter().filter_map(|machine| {
-        let error = machine.check(model, sizes, machines.len()).err()?;
+    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
+    let loss = ExpectedLoss::new(popularity.clone(), Vec::new());
+    let choices =
+        |Machine { limits, .. }: &Machine| Choices::new(sizes, limits, limits.disk_bytes, machines.len(), Bounds::AUTO);
+    let trunks = choose(sizes, &loss, &machines.iter().map(choices).collect::<Vec<_>>());
+    let too_small = machines.iter().zip(&trunks).filter_map(|(machine, trunk)| {
+        let error = machine.check(model, sizes, *trunk).err()?;
         Some(format!("{}: {error}", machine.name))
     });
     let too_small: Vec<String> = too_small.collect();
@@ -79,25 +85,24 @@ fn with_input<T>(
         return Err(too_small.join("\n"));
     }
     let offers: BTreeMap<NodeId, Offer> =
-        nodes.iter().map(|(&node, machine)| (node, machine.offer(sizes, machines.len()))).collect();
+        nodes.iter().zip(trunks).map(|((&node, machine), trunk)| (node, sizes.offer(&machine.limits, trunk))).collect();
     let candidates: Vec<_> =
         offers.iter().map(|(&node, offer)| candidate(sizes, node, offer, false, Bounds::AUTO)).collect();
     let trunk_bytes = |offer: &Offer| offer.trunk.map_or(0, |trunk| sizes.trunk_bytes_read(trunk));
     let homes: BTreeMap<NodeId, u64> = offers.iter().map(|(&node, offer)| (node, trunk_bytes(offer))).collect();
-    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
     let evidence = Evidence {
         assumed: Traffic::assumed(&popularity, sizes.experts().keys().copied(), sizes.experts_per_token()),
         traffic: traffic.iter().flat_map(|traffic| nodes.keys().map(|&node| (node, traffic.clone()))).collect(),
         load: Load { trunk_bytes: homes.clone(), ..Load::default() }
             .with_answers(answers, &nodes.keys().copied().collect::<Vec<_>>()),
-        popularity: popularity.clone(),
+        popularity,
         speeds: speeds(&nodes).of_model(sizes),
     };
     Ok(plan(&PlannerInput {
         experts: sizes.experts(),
         candidates: &candidates,
         current: &Current::new(),
-        loss: &ExpectedLoss::new(popularity, Vec::new()),
+        loss: &loss,
         evidence: &evidence,
         homes: &homes,
         preference: Preference::Exact,
@@ -105,25 +110,9 @@ fn with_input<T>(
 }
 
 impl Machine {
-    fn check(&self, model: &str, sizes: &ModelSizes, machines: usize) -> Result<(), crate::budget::TooSmall> {
+    fn check(&self, model: &str, sizes: &ModelSizes, trunk: Precision) -> Result<(), crate::budget::TooSmall> {
         sizes.check_memory(model, &self.limits)?;
-        let trunk = sizes.trunk_precision(&self.limits, self.limits.disk_bytes, machines);
         self.limits.disk_bytes.map_or(Ok(()), |disk_bytes| sizes.check_disk(model, disk_bytes, trunk))
-    }
-
-    /// What its node would offer to a mesh of so many.
-    fn offer(&self, sizes: &ModelSizes, machines: usize) -> Offer {
-        let limits = &self.limits;
-        let trunk = sizes.trunk_precision(limits, limits.disk_bytes, machines);
-        Offer {
-            memory_bytes: sizes.memory_bytes(limits, trunk),
-            disk_bytes: limits.disk_bytes,
-            kv_tokens: limits.kv_tokens as u64,
-            kv: Some(limits.kv),
-            accepts: limits.experts,
-            trunk: Some(trunk),
-            ..Offer::default()
-        }
     }
 }
 

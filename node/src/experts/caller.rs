@@ -120,7 +120,8 @@ async fn drive(
     let layer = call.layer;
     let experts = call.routes.iter().flatten().map(|route| route.expert).collect();
     let mut mesh = ReplicaWatch::new(&handles.view, loaded, layer, experts);
-    let call = LayerCall::new(model.meta.id, call, mesh.replicas_to_ask(arrangement)).rounded(handles.wire);
+    let call = LayerCall::new(model.meta.id, call, mesh.replicas_to_ask(arrangement))
+        .rounded(handles.view.resolve_wire(handles.wire));
     let mut running = Running { call, hosts };
     let mut pending = FuturesUnordered::<BoxFuture<'static, CallInput>>::new();
     let mut input = CallInput::Start;

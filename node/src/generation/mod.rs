@@ -174,7 +174,8 @@ impl Generator {
             let served = state.models.get(&model.meta.id).map_or("another model", |model| model.name.as_str());
             return Err(ServiceError::NotReady(format!("the mesh serves '{served}' only")));
         }
-        Ok(model)
+        // A later import may have added tokenizer or template files.
+        Ok(LoadedModel { meta: self.node.view.model_meta(named).unwrap_or(model.meta), ..model })
     }
 
     async fn begin(&self, request: GenerateRequest) -> Result<Vec<mpsc::Receiver<Event>>, ServiceError> {
@@ -190,13 +191,14 @@ impl Generator {
                  another node"
             ))
         })?;
+        let starts_text = matches!(request.prompt, Prompt::Chat(_)) && request.form.is_none();
         let Encoded { tokens: prompt, thinking } = self.encoding.encode(model.meta.clone(), request.prompt).await?;
-        let pool = model.meta.sizes.kv_tokens(self.node.kv_tokens);
+        let pool = model.engine.kv_tokens();
         let context = model.meta.config.max_position_embeddings;
         if prompt.len() < context && prompt.len() >= pool {
             return Err(ServiceError::ContextExceeded(format!(
                 "the prompt has {} tokens, but this node keeps a KV cache of {pool}; shorten it or restart the node with a \
-                     larger --kv-tokens",
+                     larger --memory or --kv-tokens",
                 prompt.len()
             )));
         }
@@ -214,7 +216,8 @@ impl Generator {
         let sequence = |answer: usize| {
             let mut params = params.clone();
             params.sampling.seed = params.sampling.seed.wrapping_add(answer as u64);
-            Sequence::new(prompt.clone(), params, context.min(pool), model.meta.text.tokenizer.clone()).map_err(invalid)
+            let sequence = Sequence::new(prompt.clone(), params, context.min(pool), model.meta.text.tokenizer.clone());
+            sequence.map(|sequence| if starts_text { sequence.starting_text() } else { sequence }).map_err(invalid)
         };
         let sequences = (0..request.answers).map(sequence).collect::<Result<Vec<_>, _>>()?;
         let guide = Guide::new(model.meta.clone(), &self.encoding, request.form, thinking).await?;
@@ -228,7 +231,7 @@ impl Generator {
         for sequence in sequences {
             let (events, receiver) = mpsc::channel(EVENTS_BEHIND_MAX);
             let GeneratorHandles { gate_biased, quality, .. } = self.node;
-            let usage = Usage { gate_biased, quality, ..Usage::default() };
+            let usage = Usage { gate_biased, quality: self.node.view.resolve_wire(quality), ..Usage::default() };
             let (node, waits) = (self.node.clone(), ExpertWait::default());
             let span = info_span!("request", prompt_tokens = sequence.prompt().len());
             let (model, guide) = (model.clone(), guide.clone());
@@ -363,7 +366,7 @@ impl Generation {
                 Ok(advanced) => return Ok(advanced),
                 Err(EngineError::Source(SourceError::Unavailable { layer, experts, why })) => (layer, experts, why),
                 Err(EngineError::Source(SourceError::Missing(why))) => return Err(ServiceError::MissingExperts(why)),
-                Err(error) => return Err(internal(&error)),
+                Err(error) => return Err(engine_error(&error)),
             };
             info!(why, "waiting for experts");
             let _waiting = Counted::new(&self.node.metrics.answers_waiting);
@@ -394,7 +397,9 @@ impl Generation {
         self.node.metrics.rows_remote.inc_by(advanced.pairs_elsewhere);
         let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| ids::to_store_precision(p)).collect();
         let class_of = |precisions: &BTreeSet<Precision>| self.model.class(precisions);
-        count(&mut self.usage, advanced, &local, self.model.trunk, class_of);
+        // The trunk may have been replaced since the request began.
+        let trunk = self.node.loaded.model().map_or(self.model.trunk, |model| model.trunk);
+        count(&mut self.usage, advanced, &local, trunk, class_of);
     }
 }
 
@@ -434,6 +439,16 @@ fn invalid(error: SequenceError) -> ServiceError {
     }
 }
 
+fn engine_error(error: &EngineError) -> ServiceError {
+    match error {
+        EngineError::TooLong { wanted, limit } => ServiceError::ContextExceeded(format!(
+            "the request needs {wanted} tokens, but this node's KV cache has shrunk to {limit} to make room for experts; shorten it, or \
+             reserve more with --kv-tokens"
+        )),
+        error => internal(error),
+    }
+}
+
 fn internal(error: &dyn std::fmt::Display) -> ServiceError {
     ServiceError::Internal(error.to_string())
 }
@@ -446,6 +461,13 @@ impl Service for Generator {
 
     fn readiness(&self) -> Readiness {
         self.node.readiness.now()
+    }
+
+    fn max_model_len(&self, model: &str) -> Option<usize> {
+        let meta = self.node.view.model_meta(self.node.view.state().model(model)?.0)?;
+        let configured = || meta.sizes.kv_tokens(self.node.kv_tokens);
+        let pool = self.node.loaded.model().map_or_else(configured, |model| model.engine.kv_tokens());
+        Some(pool.min(meta.config.max_position_embeddings))
     }
 
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {

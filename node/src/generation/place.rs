@@ -9,7 +9,7 @@ use coel_model::text::sequence::Sequence;
 use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tracing::debug;
 
-use super::{Counted, End, Generation, Queue, internal};
+use super::{Counted, End, Generation, Queue, engine_error};
 
 /// Tokens that a client may be behind. Besides these, up to some thousand are in the buffers of the connection.
 const TOKENS_BEHIND_MAX: usize = 64;
@@ -31,7 +31,7 @@ impl Generation {
         sequence: &Sequence,
     ) -> Result<Place<'a>, End> {
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
-        let session = self.model.engine.open_session(sequence.tokens_max()).map_err(|error| internal(&error))?;
+        let session = self.model.engine.open_session(sequence.tokens_max()).map_err(|error| engine_error(&error))?;
         Ok(Place { session, _running: running, admitted })
     }
 

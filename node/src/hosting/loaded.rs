@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
 use coel_store::{ExpertId, Precision};
 use tokio::sync::watch;
@@ -63,6 +64,8 @@ struct Inner {
     paged: watch::Sender<Arc<BTreeSet<ExpertId>>>,
     reservations: Reservations,
     progress: watch::Sender<LoadProgress>,
+    grows_kv: bool,
+    wire: WireMode,
 }
 
 impl WeakLoaded {
@@ -73,6 +76,20 @@ impl WeakLoaded {
 }
 
 impl Loaded {
+    /// Nothing is loaded yet. With `grows_kv`, the KV pool takes the memory that the placement leaves.
+    pub(crate) fn new(grows_kv: bool, wire: WireMode) -> Self {
+        Self(Arc::new(Inner { grows_kv, wire, ..Inner::default() }))
+    }
+
+    /// How this node was told to round its expert calls.
+    pub(crate) fn wire(&self) -> WireMode {
+        self.0.wire
+    }
+
+    pub(super) fn grows_kv(&self) -> bool {
+        self.0.grows_kv
+    }
+
     /// A handle that does not keep the engine alive.
     pub fn downgrade(&self) -> WeakLoaded {
         WeakLoaded(Arc::downgrade(&self.0))

@@ -16,6 +16,7 @@ mod discard;
 mod disk_room;
 mod experts;
 pub mod gate_bias;
+mod kv_pool;
 mod loaded;
 mod paging;
 mod progress;
@@ -24,6 +25,7 @@ mod reservations;
 mod slicing;
 pub mod steps;
 mod storing;
+mod trunk;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +34,7 @@ use coel_model::serve::device::Device;
 use coel_model::serve::engine::{Engine, EngineOptions};
 use coel_model::serve::expert_source::ExpertSource;
 use coel_store::{BlobId, Blobs, Command, ExpertId, Model, ModelId, Precision, State};
-use futures::stream;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, Semaphore};
 use tracing::{Instrument, info, info_span, warn};
 
@@ -257,12 +258,16 @@ impl Hosting {
             let why = "this node has loaded another model; restart it";
             return Err(HostingError::load(format!("the model {id}"), why));
         }
+        self.obtain(state, id, registered).await?;
+        self.reconsider_trunk(state, &model).await;
         let Some(assigned) = steps::assigned(state, id, node.view.node()) else {
-            return Ok(());
+            return self.swap_trunk(state, model, &HeldExperts::new()).await.map(drop);
         };
         for expert in steps::to_drop(&assigned, &node.loaded.held()) {
             self.drop_expert(&model, expert).await?;
         }
+        self.fit_kv_pool(&model, &assigned).await?;
+        let model = self.swap_trunk(state, model, &assigned).await?;
         self.make_disk_room(&model.meta, 0).await;
         self.count(&model.meta, &assigned);
 
@@ -342,9 +347,8 @@ impl Hosting {
         // Offered together with the trunk: a node that has everything needs no room to receive it.
         self.take_inventory(&meta).await;
         let disk_bytes = limits.disk_bytes.filter(|_| !node.offer.get().has_all_of(id));
-        // Decided once: with other members around another choice may be better, but not worth loading it anew.
-        let decide = || meta.sizes.trunk_precision(limits, disk_bytes, state.members.len());
-        let precision = node.offer.trunk().unwrap_or_else(decide);
+        let decided = node.offer.trunk().or_else(|| node.view.facts().trunk_precision(limits));
+        let precision = decided.unwrap_or_else(|| meta.sizes.trunk_precision(limits, disk_bytes, state.members.len()));
         let name = &registered.name;
         let fits = meta
             .sizes
@@ -365,28 +369,14 @@ impl Hosting {
         }
         // Before anything is planned with this node: a device that does not start gets no experts, and a plan knows how fast it is.
         let Some(engine) = self.engine(&meta, precision).await? else { return Ok(None) };
-        node.offer.set_trunk(precision);
+        match is_gpu(&engine) {
+            true => node.offer.fix_trunk(precision),
+            false => node.offer.set_trunk(precision),
+        }
         self.count(&meta, &HeldExperts::new());
-        let bytes = meta.sizes.trunk_bytes(precision);
-        let reserved = node.loaded.reservations().take_anyway(bytes);
-        let parts: Vec<_> = meta.manifest.trunk.iter().map(|part| WantedPart::trunk(part, precision)).collect();
-        // Parts arrive while others are read. With little room on the disk, each has to make room for the next.
-        let ahead = if self.disk_is_tight(bytes) { 0 } else { parts.len() };
-        let fetched: Vec<_> = parts[..ahead].iter().map(|part| self.hold(part, state, &meta)).collect();
-        let fetched = stream::iter(fetched).buffer_unordered(self.fetches_max()).try_collect::<()>();
-        let read = async {
-            let mut trunk = Vec::new();
-            for part in &parts {
-                trunk.push(self.get(part, state, &meta).await?);
-            }
-            Ok(trunk)
-        };
-        let ((), trunk) = tokio::try_join!(fetched, read)?;
-        engine.load_trunk(trunk).await.map_err(|error| HostingError::load("the trunk", error))?;
-        drop(reserved);
+        self.load_trunk(state, &meta, &engine, precision).await?;
         self.started.lock().await.take();
         engine.set_source(node.remote_experts.clone());
-        info!(model = name, device = engine.class(), trunk = %Size(bytes), %precision, "trunk loaded");
         node.offer.set_memory(meta.sizes.memory_bytes(limits, precision));
         let model = LoadedModel { meta, engine, trunk: precision };
         node.loaded.set_model(model.clone());
@@ -418,9 +408,14 @@ impl Hosting {
                 .fail(format!("--vram {vram}: the GPU does not start, see the log; fix that, or start without --vram"));
             return Ok(None);
         }
+        self.begin_kv_pool(meta, &engine, precision).await?;
         node.offer.set_speed(engine.measure_speed().await.map_err(failed)?.into());
         Ok(Some(started.insert(engine).clone()))
     }
+}
+
+fn is_gpu(engine: &Engine) -> bool {
+    matches!(engine.device(), Device::Cuda(_) | Device::Vulkan(_))
 }
 
 /// How far a pass has come.

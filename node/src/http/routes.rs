@@ -151,7 +151,7 @@ async fn metrics(State(app): State<App>) -> Response {
 
 async fn models(State(app): State<App>) -> Response {
     let models = app.service.models();
-    let data: Vec<_> = models.iter().map(|model| describe(model, public_id(model, &models), app.started)).collect();
+    let data: Vec<_> = models.iter().map(|model| describe(&app, model, public_id(model, &models))).collect();
     Json(json!({ "object": "list", "data": data })).into_response()
 }
 
@@ -159,7 +159,7 @@ async fn model(State(app): State<App>, Path(asked): Path<String>) -> Result<Resp
     let models = app.service.models();
     let model =
         ModelInfo::find(&models, Some(&asked)).ok_or_else(|| unknown_model(&app, Dialect::Chat, &asked, &models))?;
-    Ok(Json(describe(model, &asked, app.started)).into_response())
+    Ok(Json(describe(&app, model, &asked)).into_response())
 }
 
 /// The id shown to clients: the model's name, unless it is empty or another model has the same.
@@ -168,12 +168,13 @@ pub(super) fn public_id<'a>(model: &'a ModelInfo, all: &[ModelInfo]) -> &'a str 
     if model.name.is_empty() || same > 1 { &model.id } else { &model.name }
 }
 
-fn describe(model: &ModelInfo, id: &str, created: u64) -> serde_json::Value {
+fn describe(app: &App, model: &ModelInfo, id: &str) -> serde_json::Value {
     json!({
         "id": id,
         "object": "model",
-        "created": created,
+        "created": app.started,
         "owned_by": "coel",
+        "max_model_len": app.service.max_model_len(&model.id),
         "coel": { "id": model.id, "name": model.name },
     })
 }

@@ -120,6 +120,7 @@ impl OwnOffer {
             kv_tokens: limits.kv_tokens as u64,
             kv: Some(limits.kv),
             accepts: limits.experts,
+            trunk_accepts: Some(limits.trunk),
             ..Offer::default()
         };
         Self {
@@ -159,6 +160,11 @@ impl OwnOffer {
     /// Sets that precision.
     pub fn set_trunk(&self, trunk: Precision) {
         self.change(|offer| offer.trunk = Some(trunk));
+    }
+
+    /// Sets that precision for as long as this process runs.
+    pub(crate) fn fix_trunk(&self, trunk: Precision) {
+        self.change(|offer| (offer.trunk, offer.trunk_accepts) = (Some(trunk), None));
     }
 
     /// Says that this node computes nothing.

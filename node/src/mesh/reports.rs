@@ -90,7 +90,7 @@ impl OwnMeasurements {
             written: own.written.tokens(now) as u32,
             busy_percent: (own.written.busy(now) * 100.0) as u8,
             round_trip_us: self.view.round_trips_us(),
-            wire: self.wire,
+            wire: self.view.resolve_wire(self.wire),
             ways: (self.ways)(),
             speed: (self.speed)(),
         }

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coel_gossip::{Handle, PeerId, PeerView};
+use coel_model::nn::rounding::WireMode;
+use coel_model::nn::wire_costs::WireCosts;
 use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, Slice, State};
 use tokio::sync::watch;
 
@@ -233,6 +235,24 @@ impl MeshView {
         let model = known.map(|meta| model_facts(&meta));
         let reports = self.reports.borrow().clone();
         MeshFacts { node: self.node(), leader: self.leader(), members: self.members(&state), state, model, reports }
+    }
+
+    /// The model without its tensors, if this node knows it.
+    pub(crate) fn model_meta(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
+        self.registry.get(id)
+    }
+
+    /// What each wire precision costs the model that is served, if it was calibrated.
+    pub(crate) fn wire_costs(&self) -> Option<WireCosts> {
+        WireCosts::from_map(&model_to_serve(&self.state())?.1.details.wire_kl)
+    }
+
+    /// `mode` with a KL budget replaced by the precision that it allows the model that is served.
+    pub(crate) fn resolve_wire(&self, mode: WireMode) -> WireMode {
+        match mode {
+            WireMode::Budget(_) => self.wire_costs().unwrap_or_else(WireCosts::assumed).resolve(mode),
+            mode => mode,
+        }
     }
 
     /// What each home has measured, as far as this node has asked for it.

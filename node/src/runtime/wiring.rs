@@ -7,7 +7,7 @@ use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::{mpsc, watch};
 
 use crate::cloud::CloudModels;
-use crate::config::{Config, Priority};
+use crate::config::{NodeConfig, Priority};
 use crate::control::commands::CommandHandles;
 use crate::dashboard::Dashboard;
 use crate::dashboard::stats::OwnStats;
@@ -38,7 +38,7 @@ const COMPLAINTS_MAX: usize = 64;
 
 /// What the tasks of a node are built on.
 pub(super) struct Node {
-    pub config: Config,
+    pub config: NodeConfig,
     pub gossip: Handle,
     pub log: Log,
     pub blobs: Arc<Blobs>,
@@ -71,14 +71,19 @@ pub(super) struct Parts {
 pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     let Node { config, gossip, log, blobs, newcomer, lifecycle } = node;
     let limits = config.limits;
-    let (metrics, loaded, imports) = (Arc::new(Metrics::default()), Loaded::default(), Imports::default());
+    let (metrics, loaded, imports) =
+        (Arc::new(Metrics::default()), Loaded::new(config.kv_tokens_is_default(), config.quality), Imports::default());
     let (offer, leader_report) = (OwnOffer::new(&limits), Arc::new(watch::Sender::new(LeaderReport::default())));
     if config.store_only {
         offer.set_store_only();
     }
     let cloud = CloudModels::new(config.data.join("cloud"));
+    metrics.watch_cloud({
+        let cloud = cloud.clone();
+        move || cloud.bytes_read()
+    });
     let (fetcher, downloads) = Fetcher::new(gossip.clone(), blobs.clone(), metrics.clone(), Arc::new(cloud.clone()));
-    let registry = ModelRegistry::new(fetcher.clone(), blobs.clone());
+    let registry = ModelRegistry::new(fetcher.clone(), blobs.clone()).with_data_dir(config.data.clone());
     let parts = PartStore::new(blobs.clone(), fetcher.clone());
     let view = MeshView::new(log.clone(), gossip.clone(), offer.clone(), registry.clone());
     let repairs = RepairHandles {

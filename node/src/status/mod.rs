@@ -9,6 +9,7 @@ mod warnings;
 
 use std::collections::BTreeMap;
 
+use coel_model::nn::rounding::WireMode;
 use coel_model::serve::ledger::Ledger;
 use coel_store::{Bounds, ExpertId, NodeId, Precision, Preference};
 use serde::{Deserialize, Serialize};
@@ -230,7 +231,28 @@ pub struct OwnStatus {
     /// Answers of this home that wait for experts whose hosts are away.
     #[serde(default)]
     pub answers_waiting: u64,
+    /// Tokens that the KV pool holds, once the trunk is loaded.
+    #[serde(default)]
+    pub kv_tokens: Option<usize>,
+    /// How this node rounds its expert calls, and what that costs.
+    #[serde(default)]
+    pub wire: WireStatus,
 }
+
+/// The wire precision of a node's expert calls.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WireStatus {
+    /// The mode in use. A KL budget appears as the precision that it allows this model.
+    pub mode: WireMode,
+    /// Its KL divergence on this model where every expert is remote; `None` if the model was not calibrated.
+    pub kl_nats: Option<f32>,
+    /// The same for every precision, by name.
+    pub costs: BTreeMap<String, f32>,
+}
+
+// The log accepts finite costs only.
+impl Eq for WireStatus {}
 
 /// One replica of an expert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

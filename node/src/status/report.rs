@@ -9,7 +9,7 @@ use coel_gossip::{Liveness, Path, PeerView};
 use coel_store::{Blobs, Member, NodeId, Placement, State, cbor};
 
 use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
-use super::{Ages, Counts, NodeStatus, OwnStatus, ReadinessView, ReplicaStatus, Status, expert_key};
+use super::{Ages, Counts, NodeStatus, OwnStatus, ReadinessView, ReplicaStatus, Status, WireStatus, expert_key};
 use crate::budget::Limits;
 use crate::hosting::Loaded;
 use crate::ids;
@@ -225,6 +225,7 @@ impl StatusView {
 
     fn own(&self) -> OwnStatus {
         let (metrics, held) = (&self.metrics, self.loaded.held());
+        let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
         OwnStatus {
             experts: held.len(),
             precisions: Counts::of(held.values().copied()),
@@ -242,6 +243,12 @@ impl StatusView {
             rows_remote: metrics.rows_remote.get(),
             rows_served: metrics.rows_served.get(),
             answers_waiting: metrics.answers_waiting.get().cast_unsigned(),
+            kv_tokens: self.loaded.model().map(|model| model.engine.kv_tokens()),
+            wire: WireStatus {
+                mode,
+                kl_nats: costs.map(|costs| costs.nats(mode)),
+                costs: costs.map(|costs| costs.to_map()).unwrap_or_default(),
+            },
         }
     }
 }

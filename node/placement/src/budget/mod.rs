@@ -12,6 +12,7 @@ mod limits;
 mod offer;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use coel_model::budget::footprint::Footprint;
 use coel_model::kernels::kv::KvPrecision;
@@ -38,6 +39,11 @@ pub use offer::Offer;
 pub const RUNNING_MAX: usize = 32;
 /// Experts a node loads at once.
 pub const LOADS_MAX: usize = 4;
+/// A KV pool grows to the model's context, within these bounds: a short context still serves several requests, and a very long one
+/// does not take all memory.
+const KV_TOKENS_GROWN: RangeInclusive<usize> = 32_768..=131_072;
+/// It grows in steps, so that small changes of the placement do not resize it.
+const KV_TOKENS_STEP: usize = 4096;
 
 /// Name of the trunk part that is the embedding table (`coel_model::weights::parts`). It stays in the machine's memory, also with a GPU.
 const EMBEDDINGS: &str = "embeddings";
@@ -279,7 +285,7 @@ impl ModelSizes {
 
     /// What fits `memory_bytes` beside a KV cache of `kv_tokens`, for each precision the trunk may have.
     pub fn fits(&self, memory_bytes: u64, kv_tokens: usize) -> Vec<Fit> {
-        let trunks = Precision::ALL.into_iter().filter(|p| self.trunk.iter().any(|part| part.bytes(*p).is_some()));
+        let trunks = Precision::ALL.into_iter().filter(|trunk| self.has_trunk_at(*trunk));
         let fit = |trunk| {
             let fixed_bytes = self.fixed_bytes(kv_tokens, trunk);
             let experts = Precision::ALL.map(|precision| {
@@ -293,23 +299,33 @@ impl ModelSizes {
         trunks.map(fit).collect()
     }
 
-    /// The precision at which a node holds the trunk: the most exact one accepted with which the fixed part fits where it must be,
-    /// and leaves room for the node's share of the experts at the fewest bits, in memory and on a disk that is to receive it; else
-    /// the least exact one accepted. `disk_bytes` is `None` where the disk has no bound or holds the model already.
-    pub fn trunk_precision(&self, limits: &Limits, disk_bytes: Option<u64>, nodes: usize) -> Precision {
-        let (fixed_budget, memory_bytes) = (limits.fixed_budget().1, limits.memory_bytes);
-        let share = self.experts_bytes(Precision::Q4) / nodes.max(1) as u64;
-        let fits = |&precision: &Precision| {
-            let fixed = self.fixed_bytes_with(limits.kv_tokens, limits.kv, precision);
-            let on_disk = self.disk_fixed_bytes(precision) + self.largest_expert_bytes(Precision::Exact) + share;
-            fixed <= fixed_budget
-                && fixed + share <= memory_bytes
-                && disk_bytes.is_none_or(|disk_bytes| on_disk <= disk_bytes)
-        };
-        let mut accepted = Precision::ALL.into_iter().rev().filter(|precision| limits.trunk.has(*precision));
-        let chosen = accepted.find(fits).unwrap_or(limits.trunk.lowest());
-        let sliced = self.trunk.iter().any(|part| part.bytes(chosen).is_some());
-        if sliced { chosen } else { Precision::Exact }
+    /// Whether the trunk exists at this precision.
+    pub(crate) fn has_trunk_at(&self, precision: Precision) -> bool {
+        self.trunk.iter().any(|part| part.bytes(precision).is_some())
+    }
+
+    /// What a node with these limits offers once it holds the trunk at this precision.
+    pub(crate) fn offer(&self, limits: &Limits, trunk: Precision) -> Offer {
+        Offer {
+            memory_bytes: self.memory_bytes(limits, trunk),
+            disk_bytes: limits.disk_bytes,
+            kv_tokens: limits.kv_tokens as u64,
+            kv: Some(limits.kv),
+            accepts: limits.experts,
+            trunk: Some(trunk),
+            ..Offer::default()
+        }
+    }
+
+    /// The KV pool of a node that grows it beyond `limits.kv_tokens` into the memory that `expert_bytes` leave. Room for exchanging
+    /// an expert stays free.
+    pub fn grown_kv_tokens(&self, limits: &Limits, trunk: Precision, expert_bytes: u64) -> usize {
+        let taken = expert_bytes + self.largest_expert_bytes(Precision::Exact);
+        let spare =
+            self.expert_room(limits, trunk).saturating_sub(taken) / self.footprint.kv_bytes_per_token(limits.kv);
+        let most = self.context_tokens.clamp(*KV_TOKENS_GROWN.start(), *KV_TOKENS_GROWN.end());
+        let more = spare.min(most as u64) as usize / KV_TOKENS_STEP * KV_TOKENS_STEP;
+        self.kv_tokens((limits.kv_tokens + more).min(most).max(limits.kv_tokens))
     }
 
     /// Bytes that machine memory below a GPU holds besides experts that lie there: the embedding table, experts being loaded, and

@@ -56,8 +56,8 @@ fn a_small_disk_takes_the_trunk_at_fewer_bits() {
     let chosen = |disk: Option<u64>| sizes.trunk_precision(&limits(), disk, 1);
     // Beside the manifest, the experts at Q4 and an exchange.
     let beside = 10 + 4 * 50 + 160;
-    let least = [(None, Precision::Exact), (Some(1000), Precision::Exact), (Some(999), Precision::Q8)];
-    for (trunk, precision) in least.into_iter().chain([(Some(500), Precision::Q8), (Some(499), Precision::Q4)]) {
+    let least = [(None, Precision::Exact), (Some(1440), Precision::Exact), (Some(999), Precision::Q8)];
+    for (trunk, precision) in least.into_iter().chain([(Some(590), Precision::Q8), (Some(499), Precision::Q4)]) {
         assert_eq!(chosen(trunk.map(|trunk: u64| trunk + beside)), precision, "{trunk:?}");
     }
 }

@@ -1,0 +1,240 @@
+//! The precision of each node's trunk, chosen together with that of the experts.
+//!
+//! Every node holds a trunk, and what it takes is lost to the experts of the whole mesh. Trunks are as exact as they can be while
+//! every expert still fits once exactly. Otherwise a trunk is upgraded where that saves more expected loss than the expert upgrades
+//! that it displaces. The result depends on budgets and not on the placement, so nodes agree on it without a log entry.
+
+use std::sync::Arc;
+
+use coel_store::{Bounds, NodeId, Precision};
+
+use super::planner::exchange_bytes;
+use super::{ExpectedLoss, MeshFacts, Popularity};
+use crate::budget::{Limits, ModelSizes, Offer};
+
+/// Loss of a quantized trunk over that of as many bytes of a token's experts. On Granite 3.1 1B, Q4 costs 0.09 nats for a trunk of
+/// 126 M weights and 0.05 for 302 M weights of experts.
+const TRUNK_SENSITIVITY: f64 = 4.0;
+
+/// What one node can do.
+#[derive(Debug, Clone)]
+pub(crate) struct Choices {
+    /// The trunks that it can hold, ascending, each with the bytes that are left for experts. Never empty.
+    trunks: Vec<(Precision, u64)>,
+    /// The precisions at which it may hold experts.
+    accepts: Option<Bounds>,
+}
+
+impl Choices {
+    /// Of a node among `nodes`, while the mesh wants these precisions. `disk_bytes` is `None` where the disk has no bound or holds the
+    /// model already.
+    pub(crate) fn new(
+        sizes: &ModelSizes,
+        limits: &Limits,
+        disk_bytes: Option<u64>,
+        nodes: usize,
+        wanted: Bounds,
+    ) -> Self {
+        let share = sizes.experts_bytes(Precision::Q4) / nodes.max(1) as u64;
+        let fits = |trunk: &Precision| {
+            let on_disk = sizes.disk_fixed_bytes(*trunk) + sizes.largest_expert_bytes(Precision::Exact) + share;
+            sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1
+                && disk_bytes.is_none_or(|disk_bytes| on_disk <= disk_bytes)
+        };
+        let mut accepted =
+            Precision::ALL.into_iter().filter(|trunk| limits.trunk.has(*trunk) && sizes.has_trunk_at(*trunk));
+        let lowest = accepted.next().unwrap_or(Precision::Exact);
+        let room = |trunk| {
+            let offer = Offer { disk_bytes, ..sizes.offer(limits, trunk) };
+            (trunk, sizes.offered_room(&offer, false, wanted).0)
+        };
+        Self {
+            trunks: [lowest].into_iter().chain(accepted.filter(fits)).map(room).collect(),
+            accepts: limits.experts.and(wanted),
+        }
+    }
+}
+
+/// The trunk of each of `nodes`.
+pub(crate) fn choose(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<Precision> {
+    let chosen = choose_indices(sizes, loss, nodes);
+    nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].0).collect()
+}
+
+fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<usize> {
+    let highest: Vec<usize> = nodes.iter().map(|node| node.trunks.len() - 1).collect();
+    if holds_exactly(sizes, nodes, &highest) {
+        return highest;
+    }
+    let upgrades = ExpertUpgrades::new(sizes, loss, nodes);
+    let read = sizes.trunk_bytes_read(Precision::Exact) as f64;
+    let active = (sizes.pairs_per_token() * sizes.largest_expert_bytes(Precision::Exact)).max(1) as f64;
+    // A trunk serves the requests of its own node only.
+    let weight = TRUNK_SENSITIVITY * read / active / nodes.len() as f64;
+    let trunk_loss = Precision::ALL
+        .map(|precision| weight * sizes.experts().keys().map(|expert| loss.of(*expert, precision)).sum::<f64>());
+    let mut chosen = vec![0; nodes.len()];
+    for to in [Precision::Q8, Precision::Exact] {
+        for (index, node) in nodes.iter().enumerate() {
+            let Some(next) =
+                node.trunks.iter().position(|(trunk, _)| *trunk == to).filter(|next| *next > chosen[index])
+            else {
+                continue;
+            };
+            let mut raised = chosen.clone();
+            raised[index] = next;
+            let (Some(before), Some(after)) = (upgrades.spare(nodes, &chosen), upgrades.spare(nodes, &raised)) else {
+                continue;
+            };
+            let saved = trunk_loss[node.trunks[chosen[index]].0 as usize] - trunk_loss[to as usize];
+            if saved >= upgrades.displaced(after, before.saturating_sub(after)) {
+                chosen = raised;
+            }
+        }
+    }
+    chosen
+}
+
+/// Whether every expert fits once exactly beside the `chosen` trunks.
+fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> bool {
+    let each = sizes.largest_expert_bytes(Precision::Exact).max(1);
+    let exact =
+        nodes.iter().zip(chosen).filter(|(node, _)| node.accepts.is_some_and(|accepts| accepts.has(Precision::Exact)));
+    exact.map(|(node, index)| node.trunks[*index].1 / each * each).fold(0, u64::saturating_add)
+        >= sizes.experts_bytes(Precision::Exact)
+}
+
+/// What the planner does with memory beyond one replica of each expert at the fewest bits.
+struct ExpertUpgrades {
+    floor_bytes: u64,
+    largest_bytes: u64,
+    exchange_bytes: u64,
+    /// Second replicas of hot experts, which come before any upgrade.
+    replica_bytes: u64,
+    /// Bytes and loss saved per byte, the best first.
+    steps: Vec<(u64, f64)>,
+}
+
+impl ExpertUpgrades {
+    fn new(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Self {
+        let accepted = || nodes.iter().filter_map(|node| node.accepts);
+        let floor = accepted().map(Bounds::lowest).min().unwrap_or(Precision::Q4);
+        let ceiling = accepted().map(Bounds::highest).max().unwrap_or(Precision::Exact);
+        let mut hot = loss.popularity().hot(sizes.experts().keys().copied());
+        hot.retain(|_| nodes.len() > 1);
+        let mut steps = Vec::new();
+        for (&expert, bytes) in sizes.experts() {
+            let forms: Vec<_> = bytes.sensible().filter(|form| (floor..=ceiling).contains(form)).collect();
+            for (&from, &to) in forms.iter().zip(forms.iter().skip(1)) {
+                let more = (bytes.nearest(to) - bytes.nearest(from)) * (1 + u64::from(hot.contains(&expert)));
+                steps.push((more, (loss.of(expert, from) - loss.of(expert, to)) / more as f64));
+            }
+        }
+        steps.sort_by(|a, b| b.1.total_cmp(&a.1));
+        Self {
+            floor_bytes: sizes.experts_bytes(floor),
+            largest_bytes: sizes.largest_expert_bytes(floor).max(1),
+            exchange_bytes: exchange_bytes(sizes.experts()),
+            replica_bytes: hot.iter().map(|expert| sizes.experts()[expert].nearest(floor)).sum(),
+            steps,
+        }
+    }
+
+    /// Bytes left once every expert is held beside the `chosen` trunks; `None` if they do not all fit.
+    fn spare(&self, nodes: &[Choices], chosen: &[usize]) -> Option<u64> {
+        let room =
+            nodes.iter().zip(chosen).map(|(node, index)| node.trunks[*index].1.saturating_sub(self.exchange_bytes));
+        let whole_experts = room.map(|room| room / self.largest_bytes * self.largest_bytes);
+        whole_experts.fold(0, u64::saturating_add).checked_sub(self.floor_bytes)
+    }
+
+    /// The loss that `bytes` more would save where `spare` bytes are spent already.
+    fn displaced(&self, spare: u64, bytes: u64) -> f64 {
+        let start = spare.saturating_sub(self.replica_bytes);
+        let (end, mut at) = (start.saturating_add(bytes), 0);
+        let each = self.steps.iter().map(|(step, density)| {
+            at += step;
+            at.min(end).saturating_sub((at - step).max(start)) as f64 * density
+        });
+        each.sum()
+    }
+}
+
+impl ModelSizes {
+    /// The precision at which a node holds the trunk in a mesh of `nodes` like itself, where nothing was measured of the experts.
+    /// `disk_bytes` is `None` where the disk has no bound or holds the model already.
+    pub fn trunk_precision(&self, limits: &Limits, disk_bytes: Option<u64>, nodes: usize) -> Precision {
+        let alike = vec![Choices::new(self, limits, disk_bytes, nodes, Bounds::AUTO); nodes.max(1)];
+        choose(self, &ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()), &alike)[0]
+    }
+}
+
+impl MeshFacts {
+    /// Whether every member that counts for [`trunk_precision`](Self::trunk_precision) has said what it offers.
+    pub fn knows_all_offers(&self) -> bool {
+        self.members_with_trunks()
+            .iter()
+            .all(|node| self.members.get(node).is_some_and(|member| member.offer.is_some()))
+    }
+
+    /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
+    /// node that is leaving. A member that is down counts until its experts were placed elsewhere. One whose offer is not known
+    /// counts as this node does.
+    pub fn trunk_precision(&self, limits: &Limits) -> Option<Precision> {
+        let (registered, model) = self.served()?;
+        let offer = |node| self.members.get(&node).and_then(|member| member.offer.as_deref());
+        let members = self.members_with_trunks();
+        let choices = |&node: &NodeId| {
+            let limits = offer(node).filter(|_| node != self.node).map_or(*limits, limits_of);
+            let disk_bytes = limits.disk_bytes.filter(|_| offer(node).is_none_or(|offer| !offer.has_all_of(model.id)));
+            Choices::new(&model.sizes, &limits, disk_bytes, members.len(), self.state.precisions)
+        };
+        let nodes: Vec<_> = members.iter().map(choices).collect();
+        let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
+        let own = members.iter().position(|node| *node == self.node)?;
+        Some(choose(&model.sizes, &loss, &nodes)[own])
+    }
+
+    fn members_with_trunks(&self) -> Vec<NodeId> {
+        let (down, placement) = (self.down(), self.state.placement.as_ref());
+        let is_given_up =
+            |node| down.contains(&node) && placement.is_some_and(|placement| placement.of(node).next().is_none());
+        let only_stores = |node| {
+            self.members.get(&node).and_then(|member| member.offer.as_ref()).is_some_and(|offer| offer.store_only)
+        };
+        let members = self
+            .state
+            .members
+            .iter()
+            .filter(|&(&node, member)| !member.leaving && !is_given_up(node) && !only_stores(node));
+        members.map(|(&node, _)| node).collect()
+    }
+
+    /// The same facts once every node that can has gone down to its smallest trunk.
+    pub(crate) fn with_smallest_trunks(&self) -> Self {
+        let mut facts = self.clone();
+        let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
+        for offer in facts.members.values_mut().filter_map(|member| member.offer.as_mut()) {
+            let smallest = offer.trunk_accepts.map(Bounds::lowest).filter(exists);
+            Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.unwrap_or(now));
+        }
+        facts
+    }
+}
+
+/// The limits of another node, as far as its offer tells.
+fn limits_of(offer: &Offer) -> Limits {
+    Limits {
+        memory_bytes: offer.memory_bytes,
+        vram_bytes: None,
+        offload_bytes: None,
+        disk_bytes: offer.disk_bytes,
+        kv_tokens: offer.kv_tokens as usize,
+        kv: offer.kv.unwrap_or_default(),
+        experts: offer.accepts,
+        trunk: offer.trunk_accepts.or(offer.trunk.map(Bounds::only)).unwrap_or(Bounds::AUTO),
+    }
+}
+
+#[cfg(test)]
+mod tests;

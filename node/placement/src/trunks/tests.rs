@@ -1,0 +1,83 @@
+use coel_model::weights::config::ModelConfig;
+use coel_store::manifest::FORMAT;
+use coel_store::{BlobEntry, ExpertId, Manifest, PartEntry, Slices};
+
+use super::*;
+use Precision::{Exact, Q4, Q8};
+
+const MIB: u64 = 1 << 20;
+
+/// The sizes of Granite 3.1 1B.
+fn granite() -> ModelSizes {
+    let config = r#"{"model_type": "granitemoe", "hidden_size": 1024, "intermediate_size": 512, "num_hidden_layers": 24,
+        "num_attention_heads": 16, "num_key_value_heads": 8, "num_local_experts": 32, "num_experts_per_tok": 8,
+        "vocab_size": 49155, "max_position_embeddings": 131072, "tie_word_embeddings": true}"#;
+    let blob = |bytes| BlobEntry { bytes, ..BlobEntry::default() };
+    let slices = |weights: u64| Slices {
+        exact: blob(2 * weights),
+        base: Some(blob(weights * 9 / 16)),
+        refine: Some(blob(weights / 2)),
+    };
+    let manifest = Manifest {
+        format: FORMAT,
+        architecture: "Test".into(),
+        files: Vec::new(),
+        trunk: vec![PartEntry { name: "head".into(), slices: slices(120 * MIB) }],
+        experts: (0..768).map(|index| (ExpertId::new(index / 32, index % 32), slices(3 * MIB / 2))).collect(),
+    };
+    ModelSizes::of_manifest(&manifest, 0, &ModelConfig::parse(config).unwrap())
+}
+
+/// A node with so much memory for weights, besides its KV cache and buffers.
+fn node(sizes: &ModelSizes, weights_mib: u64) -> Limits {
+    let memory_bytes = sizes.fixed_bytes(4096, Q4) - sizes.trunk_bytes(Q4) + weights_mib * MIB;
+    limits_of(&Offer { memory_bytes, kv_tokens: 4096, ..Offer::default() })
+}
+
+fn trunks(weights_mib: &[u64], wanted: Bounds) -> Vec<Precision> {
+    let sizes = granite();
+    let choices = |mib: &u64| Choices::new(&sizes, &node(&sizes, *mib), None, weights_mib.len(), wanted);
+    let loss = ExpectedLoss::new(Popularity::new(vec![vec![9; 32]; 24]), Vec::new());
+    choose(&sizes, &loss, &weights_mib.iter().map(choices).collect::<Vec<_>>())
+}
+
+// Trunk: 67.5, 127.5 and 240 MiB. Experts: 648, 1224 and 2304 MiB.
+
+#[test]
+fn memory_goes_to_the_trunk_and_the_experts_by_loss_per_byte() {
+    for (mib, trunk) in
+        [(700, Q4), (770, Q4), (780, Q8), (900, Q8), (1400, Q8), (1470, Exact), (2000, Exact), (2544, Exact)]
+    {
+        assert_eq!(trunks(&[mib], Bounds::AUTO), [trunk], "{mib} MiB");
+    }
+}
+
+#[test]
+fn a_small_node_is_exact_where_the_mesh_has_the_memory() {
+    assert_eq!(trunks(&[2544, 241], Bounds::AUTO), [Exact, Exact]);
+    assert_eq!(trunks(&[2544, 239], Bounds::AUTO), [Exact, Q8], "an exact trunk does not fit at all");
+}
+
+#[test]
+fn no_trunk_is_exact_while_experts_are_at_q4() {
+    for mib in (400..750).step_by(25) {
+        assert_eq!(trunks(&[mib; 3], Bounds::AUTO), [Q8; 3], "{mib} MiB");
+    }
+}
+
+#[test]
+fn memory_that_experts_may_not_use_goes_to_the_trunk_and_the_reverse() {
+    assert_eq!(trunks(&[900], Bounds::only(Q4)), [Exact]);
+    assert_eq!(trunks(&[2500], Bounds::only(Exact)), [Q8]);
+}
+
+#[test]
+fn the_kv_cache_grows_into_what_experts_leave() {
+    let sizes = granite();
+    let tokens = |mib, experts_mib: u64| sizes.grown_kv_tokens(&node(&sizes, mib), Exact, experts_mib * MIB);
+    // 4,096 tokens take 192 MiB, and 3 MiB stay free for exchanging an expert.
+    assert_eq!([2544, 2738, 2739].map(|mib| tokens(mib, 2304)), [4096, 4096, 8192]);
+    assert_eq!(tokens(2544, 950), 32_768);
+    assert_eq!(tokens(2544, 9000), 4096, "a node that pages has nothing left");
+    assert_eq!(tokens(60_000, 2304), 131_072);
+}

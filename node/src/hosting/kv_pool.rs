@@ -1,0 +1,64 @@
+//! Sizes the KV pool of a node that was not given `--kv-tokens`.
+//!
+//! The placement counts on the configured minimum, and the pool takes what the placement leaves. It shrinks before weights are
+//! loaded into that memory, so it never costs precision or a replica.
+
+use coel_model::serve::engine::Engine;
+use coel_store::Precision;
+use tracing::info;
+
+use super::{HeldExperts, Hosting, HostingError, LoadedModel, is_gpu};
+use crate::config::Size;
+use crate::registry::ModelMeta;
+
+impl Hosting {
+    /// Sizes the pool before any placement is known, from memory that no placement can need. A GPU keeps this size, and grows
+    /// only within `--vram`.
+    pub(super) async fn begin_kv_pool(
+        &self,
+        meta: &ModelMeta,
+        engine: &Engine,
+        trunk: Precision,
+    ) -> Result<(), HostingError> {
+        let (limits, sizes) = (&self.node.limits, &meta.sizes);
+        let is_bounded = !is_gpu(engine) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
+        let tokens = match self.node.loaded.grows_kv() && is_bounded {
+            true => sizes.grown_kv_tokens(limits, trunk, sizes.experts_bytes(limits.experts.highest())),
+            false => sizes.kv_tokens(limits.kv_tokens),
+        };
+        resize(engine, tokens).await
+    }
+
+    /// Gives the pool the memory that the `assigned` experts and the offered trunk leave.
+    pub(super) async fn fit_kv_pool(&self, model: &LoadedModel, assigned: &HeldExperts) -> Result<(), HostingError> {
+        let (node, engine) = (&self.node, &model.engine);
+        if !node.loaded.grows_kv() || is_gpu(engine) {
+            return Ok(());
+        }
+        let trunk = model.trunk.max(node.offer.trunk().unwrap_or(model.trunk));
+        let tokens = match engine.offload_stats().budget_bytes {
+            0 => model.meta.sizes.grown_kv_tokens(&node.limits, trunk, self.peak_expert_bytes(model, assigned)),
+            _ => model.meta.sizes.kv_tokens(node.limits.kv_tokens),
+        };
+        // A resize recomputes running requests, so growth waits for a later pass.
+        let is_idle = engine.activity().pages_used == 0;
+        match tokens < engine.kv_tokens() || (tokens > engine.kv_tokens() && is_idle) {
+            true => resize(engine, tokens).await,
+            false => Ok(()),
+        }
+    }
+
+    /// The most that experts take on the way from those held to those `assigned`, once the others are dropped.
+    pub(super) fn peak_expert_bytes(&self, model: &LoadedModel, assigned: &HeldExperts) -> u64 {
+        let (sizes, held) = (&model.meta.sizes, self.node.loaded.held());
+        let now = assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
+        now.sum::<u64>().max(assigned.iter().map(|(expert, at)| sizes.expert_bytes(*expert, *at)).sum())
+    }
+}
+
+async fn resize(engine: &Engine, tokens: usize) -> Result<(), HostingError> {
+    engine.resize_kv(tokens).await.map_err(|error| HostingError::load("the KV cache", error))?;
+    let max_model_len = tokens.min(engine.config().max_position_embeddings);
+    info!(tokens, size = %Size(engine.memory().kv_bytes_reserved), max_model_len, "KV cache");
+    Ok(())
+}
