@@ -34,7 +34,7 @@ impl LocalModel {
         show: impl FnMut(&Emitted),
     ) -> Result<Generation, LocalError> {
         let prompt = self.text.chat_prompt(&vec![Message::user(prompt)].into())?;
-        self.generate(prompt, params, show)
+        self.run(self.sequence(prompt, params)?.starting_text(), show)
     }
 
     /// Continues `prompt`; `show` sees every step as it happens.
@@ -42,10 +42,17 @@ impl LocalModel {
         &self,
         prompt: Vec<u32>,
         params: GenerateParams,
-        mut show: impl FnMut(&Emitted),
+        show: impl FnMut(&Emitted),
     ) -> Result<Generation, LocalError> {
+        self.run(self.sequence(prompt, params)?, show)
+    }
+
+    fn sequence(&self, prompt: Vec<u32>, params: GenerateParams) -> Result<Sequence, LocalError> {
         let context = self.engine.config().max_position_embeddings;
-        let mut sequence = Sequence::new(prompt, params, context, self.text.tokenizer.clone())?;
+        Ok(Sequence::new(prompt, params, context, self.text.tokenizer.clone())?)
+    }
+
+    fn run(&self, mut sequence: Sequence, mut show: impl FnMut(&Emitted)) -> Result<Generation, LocalError> {
         let mut session = self.engine.open_session(sequence.tokens_max())?;
         let (mut text, mut other_classes) = (String::new(), Vec::new());
         let want = sequence.top().map_or(Want::Last, Want::Top);

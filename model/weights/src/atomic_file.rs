@@ -23,6 +23,9 @@ impl TemporaryFile {
     /// Creates `name` in `dir`, under a temporary name.
     pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
         let path = dir.join(format!("{name}.partial"));
+        if name.contains('/') {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        }
         let file = File::create(&path)?;
         Ok(Self { path, file: Some(BufWriter::with_capacity(BUFFER_BYTES, file)), hasher: blake3::Hasher::new() })
     }

@@ -1,13 +1,45 @@
-//! Which files of a checkpoint folder, other than weights, belong to the model.
+//! The files of a checkpoint other than its weights.
+//!
+//! [`FILES`] are hashed into a model's id, so that list never changes. The [extra files](is_extra) also affect
+//! tokenization and chat rendering, but not the id: a checkpoint keeps its id when coel learns to read more of it.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files beside the weights that belong to a model, if present, in this order.
+/// The files that are part of a model's id, if present, in this order.
 pub const FILES: [&str; 5] =
     ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
 
-/// The files of `dir` that belong to a model beside its weights, as (name, path).
+/// The extra files that have a fixed name.
+pub const EXTRA_FILES: [&str; 3] = ["special_tokens_map.json", "added_tokens.json", "chat_template.json"];
+
+/// The subfolder with named chat templates, each in `NAME.jinja`.
+pub const TEMPLATE_DIR: &str = "additional_chat_templates";
+
+/// Whether `name`, relative to the checkpoint's folder, is read but is not part of the model's id. Such a name never
+/// leads out of the folder.
+pub fn is_extra(name: &str) -> bool {
+    EXTRA_FILES.contains(&name) || template_name(name).is_some()
+}
+
+/// `NAME` of `additional_chat_templates/NAME.jinja`.
+pub fn template_name(file: &str) -> Option<&str> {
+    let name = file.strip_prefix(TEMPLATE_DIR)?.strip_prefix('/')?.strip_suffix(".jinja")?;
+    let is_plain = !name.is_empty() && !name.contains(|c: char| matches!(c, '/' | '\\') || c.is_control());
+    is_plain.then_some(name)
+}
+
+/// The files of `dir` that belong to a model beside its weights, as (name, path): [`FILES`], then the extra files. A
+/// name may begin with [`TEMPLATE_DIR`], so create its parent before writing a copy.
 pub fn files_beside(dir: &Path) -> Vec<(String, PathBuf)> {
-    let present = FILES.iter().map(|name| (name.to_string(), dir.join(name)));
-    present.filter(|(_, path)| path.is_file()).collect()
+    let entries = fs::read_dir(dir.join(TEMPLATE_DIR)).into_iter().flatten().flatten();
+    let templates = entries.filter_map(|entry| Some(format!("{TEMPLATE_DIR}/{}", entry.file_name().to_str()?)));
+    let mut templates: Vec<_> = templates.filter(|name| is_extra(name)).collect();
+    templates.sort();
+    let names = FILES.into_iter().chain(EXTRA_FILES).map(str::to_owned).chain(templates);
+    names
+        .map(|name| (dir.join(&name), name))
+        .filter(|(path, _)| path.is_file())
+        .map(|(path, name)| (name, path))
+        .collect()
 }

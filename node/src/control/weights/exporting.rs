@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use coel_model::tools::assembly::{Assembly, INDEX, expected, pieces};
 use coel_model::weights::config::ModelConfig;
 use coel_model::weights::matrix::DType;
+use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, kinds};
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Slice, free_disk_bytes, replace_file};
 
@@ -79,6 +80,9 @@ async fn describing_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, Strin
         };
         files.push((file.name.clone(), bytes));
     }
+    let extra = stock.state.models.get(&stock.model).into_iter().flat_map(|model| &model.details.files);
+    files
+        .extend(extra.filter(|(name, _)| is_extra(name)).map(|(name, text)| (name.clone(), text.clone().into_bytes())));
     files.sort_by_key(|(name, _)| name == "config.json");
     Ok(files)
 }
@@ -272,11 +276,14 @@ impl Target {
         let index = assembly.index.iter().map(|index| (INDEX, index));
         let small = describing.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
         let small: BTreeMap<&str, &Vec<u8>> = small.collect();
-        let own = assembly.files.iter().map(|file| file.name.as_str()).chain(small.keys().copied()).collect();
+        let top_level = small.keys().filter_map(|name| name.split('/').next());
+        let own = assembly.files.iter().map(|file| file.name.as_str()).chain(top_level).collect();
         let found = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(fault(dir))?;
         let found = found.into_iter().map(|entry| entry.file_name().to_string_lossy().into_owned());
+        let nested = small.keys().filter(|name| name.contains('/') && dir.join(name).exists());
+        let found = found.map(|name| (!is_own(&name, &own), name)).chain(nested.map(|name| (false, name.to_string())));
         let differs = |name: &str| small.get(name).is_some_and(|bytes| !has_content(&dir.join(name), bytes));
-        if let Some(stranger) = found.into_iter().find(|name| !is_own(name, &own) || differs(name)) {
+        if let Some((_, stranger)) = found.into_iter().find(|(is_foreign, name)| *is_foreign || differs(name)) {
             return Err(occupied(dir, &stranger));
         }
         let (mut missing, mut is_fresh, mut files) = (0, true, Vec::new());
@@ -381,7 +388,8 @@ impl Target {
         for (name, bytes) in index.chain(files.iter().map(|(name, bytes)| (name.as_str(), bytes))) {
             // This makes the names in the folder durable too.
             let path = self.dir.join(name);
-            replace_file(&path, bytes).map_err(|error| explain(&path, &error))?;
+            let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
+            parent.and_then(|()| replace_file(&path, bytes)).map_err(|error| explain(&path, &error))?;
         }
         Ok(())
     }
