@@ -1,8 +1,8 @@
 //! What an answer is made of: thoughts, text, and calls of tools, told apart while it grows.
 //!
 //! Families write calls in their own ways: Qwen and most others as JSON between `<tool_call>` and `</tool_call>` (the form
-//! of Hermes), Qwen's coders as tags there, or with only the end of that marker, Mistral as a list after `[TOOL_CALLS]`, some as
-//! JSON alone. They cannot be confused, so one parser reads all.
+//! of Hermes), Qwen's coders as tags there, or with only the end of that marker, Mistral as a list after `[TOOL_CALLS]`, Granite as
+//! a list after `<|tool_call|>` or `<tool_call>`, some as JSON alone. They cannot be confused, so one parser reads all.
 //! The invariants: a call names a tool that there is, and is told once it is complete, unless calls are to be told
 //! [early](AnswerParser::tell_early); what only looks like one is text, to the character; and all parts together are the answer,
 //! apart from markers and the white space around them.
@@ -34,7 +34,10 @@ pub enum Part {
 
 const THOUGHT: (&str, &str) = ("<think>", "</think>");
 /// How a call begins and ends; what ends by itself has no marker.
-const CALLS: [(&str, &str); 3] = [("<tool_call>", "</tool_call>"), ("[TOOL_CALLS]", ""), (FUNCTION.0, "")];
+const CALLS: [(&str, &str); 4] =
+    [("<tool_call>", "</tool_call>"), (LIST_MARKERS[0], ""), (LIST_MARKERS[1], ""), (FUNCTION.0, "")];
+/// What Mistral and Granite write before a JSON list of calls.
+pub(crate) const LIST_MARKERS: [&str; 2] = ["[TOOL_CALLS]", "<|tool_call|>"];
 /// The form that is told early.
 const HERMES: usize = 0;
 /// How a call in tags begins and ends, and each of its arguments.
@@ -43,7 +46,22 @@ const PARAMETER: (&str, &str) = ("<parameter=", "</parameter>");
 /// Names of tokens that steer no model but mark the parts of an answer: they are shown, whatever the tokenizer says of them.
 pub const MARKERS: [&str; 5] = [THOUGHT.0, THOUGHT.1, CALLS[0].0, CALLS[0].1, CALLS[1].0];
 /// What JSON alone begins with if it is a call, apart from white space.
-const BARE: &str = "{\"name\":\"";
+const BARE: [&str; 4] = [r#"{"name":""#, r#"{"arguments":"#, r#"[{"name":""#, r#"[{"arguments":"#];
+
+/// Whether a token marks a part of an answer, so that the parser has to see it even if it is special.
+pub(crate) fn is_marker(token: &str) -> bool {
+    MARKERS.contains(&token) || LIST_MARKERS.contains(&token)
+}
+
+/// The format in which calls are written for a model: in its history, and where a call is required.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) enum CallFormat {
+    /// Each call is a JSON object between `<tool_call>` and `</tool_call>`.
+    #[default]
+    Hermes,
+    /// This marker, then a JSON list of all calls.
+    List(&'static str),
+}
 
 /// Why a text does not begin with a call.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -153,7 +171,7 @@ impl AnswerParser {
                 } else {
                     self.held = begun.to_owned();
                 }
-                self.state = if !self.tools.is_empty() && self.held.trim_start().starts_with('{') {
+                self.state = if !self.tools.is_empty() && self.held.trim_start().starts_with(['{', '[']) {
                     State::Bare
                 } else {
                     State::Text
@@ -226,7 +244,8 @@ impl AnswerParser {
                     self.state = State::Arguments(Object::default());
                     return true;
                 }
-                let (calls, end) = if close.is_empty() {
+                // A list ends by itself.
+                let (calls, end) = if close.is_empty() || body.trim_start().starts_with('[') {
                     match self.calls(body) {
                         Some((calls, length)) => (Some(calls), start + length),
                         None if self.is_incomplete(body) => return false,
@@ -249,8 +268,8 @@ impl AnswerParser {
                 true
             }
             State::Bare => {
-                let written: String = self.held.chars().filter(|c| !c.is_whitespace()).take(BARE.len()).collect();
-                if BARE.starts_with(&written) {
+                let written = || self.held.chars().filter(|c| !c.is_whitespace());
+                if BARE.iter().any(|start| start.chars().zip(written()).all(|(expected, found)| expected == found)) {
                     return false;
                 }
                 self.state = State::Text;

@@ -15,6 +15,7 @@ use llguidance::toktrie::{ApproximateTokEnv, SimpleVob, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory, panic_utils};
 use serde_json::{Value, json};
 
+use crate::text::answer::CallFormat;
 use crate::text::tokenizer::Tokenizer;
 
 /// A longer form is refused.
@@ -33,7 +34,7 @@ pub enum Form {
     Regex(String),
     /// A context-free grammar in the dialect of Lark that `llguidance` reads.
     Lark(String),
-    /// One call or several of these tools, in the form of Hermes.
+    /// One call or several of these tools, in the model's format if that is known, and otherwise in that of Hermes.
     Calls {
         /// Names and schemas of the arguments.
         tools: Vec<(String, Value)>,
@@ -104,6 +105,15 @@ impl Grammars {
 
     /// The beginning of an answer of this form.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
+        self.constrain_with(form, CallFormat::default)
+    }
+
+    /// The same, with tool calls in the given format.
+    pub(crate) fn constrain_with(
+        &self,
+        form: &Form,
+        format: impl FnOnce() -> CallFormat,
+    ) -> Result<Constraint, GrammarError> {
         let bytes = form.length();
         if bytes > FORM_BYTES_MAX {
             return Err(GrammarError(format!("it has {bytes} bytes, and {FORM_BYTES_MAX} are the most")));
@@ -112,7 +122,7 @@ impl Grammars {
             Form::Json(schema) => TopLevelGrammar::from_json_schema(spaced(schema)),
             Form::Regex(regex) => TopLevelGrammar::from_regex(regex),
             Form::Lark(grammar) => TopLevelGrammar::from_lark(grammar.clone()),
-            Form::Calls { tools, several } => TopLevelGrammar::from_lark(calls(tools, *several)),
+            Form::Calls { tools, several } => TopLevelGrammar::from_lark(calls(tools, *several, format())),
         };
         // Schemas come from anywhere, and a fault of their compiler is theirs alone.
         let compile = || Matcher::new(panic_utils::catch_unwind(AssertUnwindSafe(|| self.0.create_parser(grammar))));
@@ -174,15 +184,18 @@ fn spaced(schema: &Value) -> Value {
 }
 
 /// The grammar of calls. Each tool's arguments are a schema of their own, whose references stay valid.
-fn calls(tools: &[(String, Value)], several: bool) -> String {
+fn calls(tools: &[(String, Value)], several: bool, format: CallFormat) -> String {
+    let literal = |text: &str| Value::from(text).to_string();
+    let (open, separator, close) = match format {
+        CallFormat::Hermes => (literal("<tool_call>\n"), "\n</tool_call>\n<tool_call>\n", "\n</tool_call>"),
+        CallFormat::List(marker) => (format!("{} \" \"? \"[\"", literal(marker)), ", ", "]"),
+    };
     let names: Vec<_> = (0..tools.len()).map(|index| format!("call_{index}")).collect();
-    let any = names.join(" | ");
-    let more = if several { " (\"\\n\" call)*" } else { "" };
-    let mut grammar = format!("start: call{more}\ncall: {any}\n");
+    let more = if several { format!("({} call)*", literal(separator)) } else { String::new() };
+    let mut grammar = format!("start: {open} call {more} {}\ncall: {}\n", literal(close), names.join(" | "));
     for (name, (tool, schema)) in names.iter().zip(tools) {
-        let open = format!("<tool_call>\n{{\"name\": {}, \"arguments\": ", Value::from(tool.as_str()));
-        let (open, close) = (Value::from(open), Value::from("}\n</tool_call>"));
-        grammar.push_str(&format!("{name}: {open} args_{name} {close}\nargs_{name}: %json {}\n", spaced(schema)));
+        let head = literal(&format!("{{\"name\": {}, \"arguments\": ", literal(tool)));
+        grammar.push_str(&format!("{name}: {head} args_{name} \"}}\"\nargs_{name}: %json {}\n", spaced(schema)));
     }
     grammar
 }

@@ -13,13 +13,17 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use chrono::{Local, NaiveDateTime};
 use serde_json::Value;
 
 use crate::text::{
     chat::{ChatError, ChatTemplate, Conversation},
     grammar::{Constraint, Form, GrammarError, Grammars},
     sampling::{SamplingParams, SamplingPreferences},
-    tokenizer::{Tokenizer, TokenizerError},
+    tokenizer::{
+        Tokenizer, TokenizerError,
+        config::{Files, TokenizerConfig},
+    },
 };
 use coel_weights::{checkpoint::Checkpoint, config::ModelConfig};
 
@@ -70,12 +74,13 @@ impl TextModel {
 
     /// From the contents of the files [`Checkpoint::files`] lists, by name.
     pub fn from_files(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
-        let file = |name: &str| files.get(name).map(Vec::as_slice);
-        let tokenizer_json = file("tokenizer.json").ok_or(TextError::Missing { file: "tokenizer.json" })?;
-        let tokenizer_config = file("tokenizer_config.json");
+        let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
+        let tokenizer_json = files.get("tokenizer.json").ok_or(TextError::Missing { file: "tokenizer.json" })?;
+        let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
         let mut ends = config.eos_token_id.clone();
         let mut sampling = SamplingPreferences::default();
-        if let Some(json) = file("generation_config.json") {
+        // Older checkpoints keep these settings in config.json.
+        if let Some(json) = files.get("generation_config.json").or(files.get("config.json")) {
             let json: Value = serde_json::from_slice(json).map_err(TextError::GenerationConfig)?;
             let ids = json.get("eos_token_id");
             let many = ids.and_then(Value::as_array).into_iter().flatten();
@@ -83,9 +88,9 @@ impl TextModel {
             ends.extend(all.filter_map(|id| u32::try_from(id).ok()));
             sampling = preferences(&json);
         }
-        let tokenizer = Tokenizer::from_bytes(tokenizer_json, tokenizer_config)?.with_eos_tokens(ends);
+        let tokenizer = Tokenizer::load(tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(ends);
         let tokenizer = tokenizer.within(config.vocab_size)?;
-        let chat = ChatTemplate::from_files(file("chat_template.jinja"), tokenizer_config)?;
+        let chat = ChatTemplate::load(&files, &tokenizer_config)?;
         Ok(Self::new(tokenizer, chat, sampling))
     }
 
@@ -96,13 +101,35 @@ impl TextModel {
     /// The beginning of an answer of this form. It may take a while: run it where that holds up nobody.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
         let grammars = self.grammars.get_or_init(|| Grammars::new(&self.tokenizer));
-        grammars.as_ref().map_err(Clone::clone)?.constrain(form)
+        grammars.as_ref().map_err(Clone::clone)?.constrain_with(form, || self.chat.call_format())
     }
 
     /// A conversation as the model was trained to read it, ending where the assistant's answer begins: text for
     /// [`Tokenizer::encode_prompt`], without special tokens added.
     pub fn render(&self, conversation: &Conversation) -> Result<String, ChatError> {
-        self.chat.render(&conversation.map(|text| self.tokenizer.plain(text)), true)
+        self.render_at(conversation, Local::now().naive_local())
+    }
+
+    /// A template can complete a special token's name around a fragment of it, so fragments need breaks too. But
+    /// fragments are common (`name` is part of `<filename>`), and a break changes how a template trims, sorts and compares
+    /// them. So those breaks are used only if the prompt has other control tokens without them.
+    pub(crate) fn render_at(&self, conversation: &Conversation, now: NaiveDateTime) -> Result<String, ChatError> {
+        let tokenizer = &self.tokenizer;
+        let exact = conversation.map(|text| tokenizer.break_names(text));
+        let prompt = self.chat.render_at(&exact, true, now)?;
+
+        // The template must still find the keys and options that it asks for.
+        let guard =
+            |text: &str| if self.chat.mentions(text) { tokenizer.break_names(text) } else { tokenizer.plain(text) };
+        let Conversation { messages, tools, variables } = conversation;
+        let options = Conversation { messages: Vec::new(), tools: tools.clone(), variables: variables.clone() };
+        let messages = messages.iter().map(|message| message.map(&|text| tokenizer.plain(text))).collect();
+        let guarded = Conversation { messages, ..options.map(guard) };
+        if guarded == exact {
+            return Ok(prompt);
+        }
+        let guarded = self.chat.render_at(&guarded, true, now)?;
+        Ok(if tokenizer.control_names(&prompt).eq(tokenizer.control_names(&guarded)) { prompt } else { guarded })
     }
 
     /// The tokens of a conversation, ending where the assistant's answer begins.
@@ -112,11 +139,11 @@ impl TextModel {
 }
 
 /// What `generation_config.json` says of sampling. A value outside its range is passed over: it would refuse every
-/// request.
+/// request. `do_sample: false` means greedy, whatever the temperature.
 fn preferences(json: &Value) -> SamplingPreferences {
     let number = |name: &str| json.get(name).and_then(Value::as_f64).map(|number| number as f32);
     let all = SamplingPreferences {
-        temperature: number("temperature"),
+        temperature: if json["do_sample"] == false { Some(0.0) } else { number("temperature") },
         top_p: number("top_p"),
         top_k: json.get("top_k").and_then(Value::as_u64).map(|count| count as usize),
         min_p: number("min_p"),
@@ -135,4 +162,4 @@ fn preferences(json: &Value) -> SamplingPreferences {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -143,6 +143,14 @@ impl Sequence {
         })
     }
 
+    /// Decodes the completion as a text of its own, as a chat reply is: without the space that SentencePiece puts before
+    /// the first word. Call it before the first step.
+    #[must_use]
+    pub fn starting_text(mut self) -> Self {
+        self.detokenizer = Detokenizer::new(self.tokenizer.clone());
+        self
+    }
+
     /// The prompt's tokens.
     pub fn prompt(&self) -> &[u32] {
         &self.tokens[..self.prompt_tokens]

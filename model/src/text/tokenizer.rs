@@ -11,19 +11,20 @@
 //! It deliberately does not know the model: [`Tokenizer::within`] is told the vocabulary size, and
 //! [`Tokenizer::with_eos_tokens`] the end-of-text ids of `config.json`.
 
+pub(crate) mod config;
 mod decoder;
 mod detokenizer;
 
 use std::collections::BTreeSet;
 
 use aho_corasick::AhoCorasick;
-use serde::{Deserialize, de::Error};
-use serde_json::Value;
+use serde::de::Error;
 use tokenizers::{AddedToken, Model, OffsetType, PreTokenizer, TruncationDirection};
 
 pub use detokenizer::Detokenizer;
 
-use crate::text::answer::MARKERS;
+use crate::text::answer::is_marker;
+use config::{CONFIG, TokenizerConfig};
 use decoder::TokenDecoder;
 
 /// Ids above this are refused before a table of that length is allocated; the largest vocabularies in use
@@ -34,7 +35,7 @@ const TOKEN_ID_MAX: u32 = (1 << 24) - 1;
 const TOOL_RESULTS: [&str; 2] = ["<tool_response>", "</tool_response>"];
 /// Stands inside the names of special tokens that people write, until these are no longer looked for. Unicode keeps this
 /// character out of texts; where a prompt has it all the same, it is dropped.
-const BREAK: char = '\u{fdd0}';
+pub(crate) const BREAK: char = '\u{fdd0}';
 
 /// Why a tokenizer cannot be used, or a text not be encoded.
 #[derive(Debug, thiserror::Error)]
@@ -83,32 +84,22 @@ pub struct Tokenizer {
     leading_spaces: usize,
 }
 
-/// What is read here of `tokenizer_config.json`; the chat template in it is read by `chat`.
-#[derive(Deserialize)]
-struct ConfigFile {
-    eos_token: Option<Value>,
-}
-
-/// A special token's name, which older files spell as an object with the properties of an added token.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum NamedToken {
-    Text(String),
-    Added { content: String },
-}
-
-/// The text of the special token that `tokenizer_config.json` gives as `field`.
-pub(crate) fn token_text(field: &str, token: &Value) -> Result<String, serde_json::Error> {
-    match NamedToken::deserialize(token) {
-        Ok(NamedToken::Text(text) | NamedToken::Added { content: text }) => Ok(text),
-        Err(_) => Err(serde_json::Error::custom(format!("{field} is {token}, which names no token"))),
-    }
-}
-
 impl Tokenizer {
     /// Reads `tokenizer.json` and, where the checkpoint has it, `tokenizer_config.json`, which names the
-    /// end-of-text token.
+    /// end-of-text token and may add tokens.
     pub fn from_bytes(tokenizer_json: &[u8], tokenizer_config: Option<&[u8]>) -> Result<Self, TokenizerError> {
+        let config = TokenizerConfig::read(&tokenizer_config.map(|bytes| (CONFIG, bytes)).into_iter().collect());
+        let config =
+            config.map_err(|error| TokenizerError::MalformedConfig(serde_json::Error::custom(error.reason)))?;
+        Self::load(tokenizer_json, &config, usize::MAX)
+    }
+
+    /// The tokens of `config` are added as long as their ids are below `vocab_size`.
+    pub(crate) fn load(
+        tokenizer_json: &[u8],
+        config: &TokenizerConfig,
+        vocab_size: usize,
+    ) -> Result<Self, TokenizerError> {
         let decoder = TokenDecoder::from_tokenizer_json(tokenizer_json)?;
         let mut encoder = tokenizers::Tokenizer::from_bytes(tokenizer_json)
             .map_err(|error| TokenizerError::Unsupported(error.to_string()))?;
@@ -116,15 +107,17 @@ impl Tokenizer {
         // padded.
         encoder.with_padding(None);
         encoder.with_truncation(None).map_err(|error| TokenizerError::Malformed(error.to_string()))?;
+        add_declared_tokens(&mut encoder, config, vocab_size)?;
 
         let (bytes, ends) = token_table(&encoder, &decoder)?;
         let added = encoder.get_added_tokens_decoder();
-        let hidden = |token: &AddedToken| token.special && !MARKERS.contains(&token.content.as_str());
+        let hidden = |token: &AddedToken| token.special && !is_marker(&token.content);
         let special = added.iter().filter(|(_, token)| hidden(token)).map(|(id, _)| *id).collect();
         let steers = |token: &&AddedToken| token.special || TOOL_RESULTS.contains(&token.content.as_str());
         let names = added.values().filter(steers).map(|token| token.content.clone());
         let (names, special_names) = searched(names.collect())?;
-        let eos = named_eos(&encoder, tokenizer_config)?.into_iter().collect();
+        let eos = config.named().filter(|(name, _)| *name == "eos_token");
+        let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token)).collect();
         Ok(Self { encoder, bytes, ends, special, special_names, names, eos, leading_spaces: decoder.leading_spaces() })
     }
 
@@ -157,19 +150,7 @@ impl Tokenizer {
     /// `text` as part of a chat: [`encode_prompt`](Self::encode_prompt) finds no special token in it, only the characters
     /// that it shows.
     pub fn plain(&self, text: &str) -> String {
-        let mut plain = String::with_capacity(text.len());
-        let mut copied = 0;
-        // Overlapping, since what is left of one name may be another.
-        let mut starts: Vec<_> = self.special_names.find_overlapping_iter(text).map(|found| found.start()).collect();
-        starts.sort_unstable();
-        starts.dedup();
-        for start in starts {
-            let first = text[start..].chars().next().map_or(0, char::len_utf8);
-            plain.push_str(&text[copied..start + first]);
-            plain.push(BREAK);
-            copied = start + first;
-        }
-        plain.push_str(&text[copied..]);
+        let mut plain = self.break_names(text);
         // A template may write the rest of a name around it.
         let (text, cuts) = (text.as_bytes(), |name: &str| 1..name.len());
         let ends_name = |name: &String| cuts(name).any(|at| text.starts_with(&name.as_bytes()[at..]));
@@ -183,6 +164,28 @@ impl Tokenizer {
             plain.push(BREAK);
         }
         plain
+    }
+
+    /// The part of [`plain`](Self::plain) that covers the names that are whole in `text`. Other texts stay unchanged.
+    pub(crate) fn break_names(&self, text: &str) -> String {
+        let mut plain = String::with_capacity(text.len());
+        let mut copied = 0;
+        // Overlapping, since what is left of one name may be another.
+        let mut starts: Vec<_> = self.special_names.find_overlapping_iter(text).map(|found| found.start()).collect();
+        starts.sort_unstable();
+        starts.dedup();
+        for start in starts {
+            let first = text[start..].chars().next().map_or(0, char::len_utf8);
+            plain.push_str(&text[copied..start + first]);
+            plain.push(BREAK);
+            copied = start + first;
+        }
+        plain + &text[copied..]
+    }
+
+    /// The names of the control tokens in a prompt, in order.
+    pub(crate) fn control_names<'a>(&'a self, prompt: &'a str) -> impl Iterator<Item = &'a str> {
+        self.special_names.find_overlapping_iter(prompt).map(|found| &prompt[found.range()])
     }
 
     /// The tokens of a prompt, of which special tokens are those that are not in [`plain`](Self::plain) texts.
@@ -312,19 +315,25 @@ fn token_table(encoder: &tokenizers::Tokenizer, decoder: &TokenDecoder) -> Resul
     Ok((bytes, ends))
 }
 
-fn named_eos(encoder: &tokenizers::Tokenizer, config: Option<&[u8]>) -> Result<Option<u32>, TokenizerError> {
-    let Some(config) = config else { return Ok(None) };
-    let config: ConfigFile = serde_json::from_slice(config).map_err(TokenizerError::MalformedConfig)?;
-    let Some(token) = config.eos_token else { return Ok(None) };
-    let name = token_text("eos_token", &token).map_err(TokenizerError::MalformedConfig)?;
-    let id = encoder.token_to_id(&name);
-    if id.is_none() {
-        tracing::warn!(
-            name,
-            "tokenizer_config.json names an eos_token that tokenizer.json does not contain; it ends no text"
-        );
+/// Adds the tokens that only `config` declares. As in transformers, a new token takes the next free id.
+fn add_declared_tokens(
+    encoder: &mut tokenizers::Tokenizer,
+    config: &TokenizerConfig,
+    vocab_size: usize,
+) -> Result<(), TokenizerError> {
+    let present = encoder.get_added_tokens_decoder();
+    let after_added = present.keys().max().map_or(0, |id| *id as usize + 1);
+    let mut free_ids = after_added.max(encoder.get_vocab_size(false))..vocab_size;
+    let fits = |token: &AddedToken| encoder.token_to_id(&token.content).is_some() || free_ids.next().is_some();
+    let (tokens, beyond): (Vec<_>, Vec<_>) = config.missing(present.values()).into_iter().partition(fits);
+    if let Some(first) = beyond.first() {
+        let (first, count) = (first.content.as_str(), beyond.len());
+        tracing::warn!(first, count, "the tokenizer's configuration declares tokens beyond vocab_size; they stay text");
     }
-    Ok(id)
+    if !tokens.is_empty() {
+        encoder.add_tokens(tokens).map_err(|error| TokenizerError::Unsupported(error.to_string()))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

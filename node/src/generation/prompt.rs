@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coel_model::text::chat::{ChatError, Conversation};
+use coel_model::text::chat::Conversation;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::internal;
@@ -93,11 +93,8 @@ fn encode(meta: &ModelMeta, prompt: Prompt) -> Result<Encoded, ServiceError> {
         }
         Prompt::Text(text) => ("prompt", text, true),
         Prompt::Chat(conversation) => {
-            let rendered = meta.text.render(&conversation).map_err(|error| match error {
-                ChatError::NoTemplate => fault("messages", error.to_string()),
-                error if error.is_callers_fault() => fault("messages", error.to_string()),
-                error => internal(&error),
-            })?;
+            // A template that fails on every chat is refused at import, so a failure here depends on the request.
+            let rendered = meta.text.render(&conversation).map_err(|error| fault("messages", error.to_string()))?;
             // Templates add to each message.
             fits(rendered.len(), meta)?;
             ("messages", rendered, false)

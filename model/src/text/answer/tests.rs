@@ -105,6 +105,21 @@ fn calls_are_read_in_every_familys_form() {
 }
 
 #[test]
+fn granite_lists_are_read_without_a_closing_tag() {
+    let list =
+        r#"[{"arguments": {"city": "Boston"}, "name": "weather"}, {"name": "weather", "arguments": {"city": "Rome"}}]"#;
+    let calls = [weather("Boston"), weather("Rome")];
+    for (open, close) in [("<tool_call>", ""), ("<|tool_call|>", "\n"), ("<tool_call>\n", "\n</tool_call>"), ("", "")] {
+        check(&format!("{open}{list}{close}"), &calls);
+        check_early(&format!("{open}{list}{close}"), &calls);
+    }
+    check(&format!("<tool_call>{list} Done."), &[&calls[..], &[text(" Done.")]].concat());
+    for answer in ["[1, 2]", "[link](url)", r#"[{"name": "Ann"}]"#, r#"<tool_call>[{"name": "unknown"}]</tool_call>"#] {
+        check(answer, &[text(answer)]);
+    }
+}
+
+#[test]
 fn a_call_without_its_end_is_one_if_it_is_complete() {
     check(r#"<tool_call>{"name": "weather", "arguments": {"city": "Paris"}}"#, &[weather("Paris")]);
     let cut = r#"<tool_call>{"name": "weather", "arguments": {"ci"#;

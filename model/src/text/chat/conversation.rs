@@ -36,7 +36,8 @@ pub struct Conversation {
     pub messages: Vec<Message>,
     /// Descriptions of the tools that the assistant may call, in OpenAI's form.
     pub tools: Vec<Value>,
-    /// Variables of the template besides those that every template is given, such as `enable_thinking`.
+    /// Variables of the template besides those that every template is given, such as `enable_thinking` and
+    /// `documents`. `chat_template` selects one of the checkpoint's templates by name.
     pub variables: Map<String, Value>,
 }
 
@@ -50,7 +51,7 @@ impl Message {
     }
 
     /// The message with `change` made to everything in it that its author wrote.
-    fn map(&self, change: &impl Fn(&str) -> String) -> Self {
+    pub(crate) fn map(&self, change: &impl Fn(&str) -> String) -> Self {
         let call = |call: &ToolCall| ToolCall {
             id: change(&call.id),
             name: change(&call.name),

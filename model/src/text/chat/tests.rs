@@ -91,9 +91,9 @@ fn python_idioms_of_real_templates_work() {
         {%- set ns.count = ns.count + 1 %}{{ '[' ~ m.get('role').upper() ~ ':' + m.content.split('|')[-1]\
         + ']' }}{% endfor -%}\
         {{ ns.count }}{% if system is defined %}{{ system }}{% endif %}{% if tools is none %}!{% endif %}\
-        {%- if strftime_now is defined %}{{ strftime_now('%d') }}{% endif %}";
+        {%- if strftime_now is defined %}{{ strftime_now('%Y') | length }}{% endif %}";
     let messages = [Message::new("system", " S "), Message::user("x|y"), Message::new("assistant", "z")];
-    check(jinja, &messages, "[USER:y][ASSISTANT:z]2S!");
+    check(jinja, &messages, "[USER:y][ASSISTANT:z]2S!4");
 
     let error = template(jinja).render(&said(&messages[2..]), true).unwrap_err();
     assert!(matches!(&error, ChatError::Refused(message) if message == "roles must alternate"), "{error}");
@@ -222,6 +222,74 @@ fn a_template_without_tools_is_told_in_words() {
         "Sun?\n[assistant]<tool_call>\n{\"name\":\"weather\",\"arguments\":{\"city\":\"Paris\",\"at\":\"noon\"}}\n\
          </tool_call>\n[user]<tool_response>\nyes\n</tool_response>\n<tool_response>\nno\n</tool_response>\nSo?\n"
     );
+}
+
+#[test]
+fn a_template_that_lists_tools_gets_only_its_calls_as_text() {
+    let jinja = |instruction: &str| {
+        format!(
+            "{instruction}{{{{ tools[0].function.name }}}}\n\
+             {{% for m in messages %}}[{{{{ m.role }}}}]{{{{ m.content }}}}{{% endfor %}}"
+        )
+    };
+    let rendered = |instruction| template(&jinja(instruction)).render(&asked_for_the_weather(), true).unwrap();
+    assert_eq!(
+        rendered("Use <|tool_call|> for "),
+        "Use <|tool_call|> for weather\n[user]Sun?[assistant]<|tool_call|>[{\"name\": \"weather\", \"arguments\": \
+         {\"city\": \"Paris\", \"at\": \"noon\"}}][tool]yes[tool]no[user]So?"
+    );
+    assert!(rendered("").starts_with("weather\n[user]Sun?[assistant]<tool_call>\n{\"name\":\"weather\""));
+}
+
+#[test]
+fn a_template_that_only_mentions_tool_calls_gets_the_fallback() {
+    let jinja = "{# tools, tool_calls #}{% for m in messages %}{{ m.content }}{% endfor %}";
+    let rendered = template(jinja).render(&asked_for_the_weather(), true).unwrap();
+    assert!(rendered.contains("<tools>") && rendered.contains("<tool_response>"), "{rendered}");
+}
+
+#[test]
+fn a_template_that_needs_arguments_as_text_gets_them() {
+    let jinja = "{{ tools[0].function.name }}{% for m in messages %}{{ m.content }}\
+        {% for call in m.tool_calls %}{{ '[TOOL_CALLS] [' + call.function.arguments + ']' }}{% endfor %}{% endfor %}";
+    let template = template(jinja);
+    let expected = r#"weatherSun?[TOOL_CALLS] [{"city": "Paris", "at": "noon"}]yesnoSo?"#;
+    assert_eq!(template.render(&asked_for_the_weather(), true).unwrap(), expected);
+    assert_eq!(template.call_format(), CallFormat::List("[TOOL_CALLS]"));
+}
+
+#[test]
+fn the_trial_fails_only_if_no_chat_renders() {
+    let error = template("{{ messages | unheard_of }}").trial_render().unwrap_err();
+    assert!(error.to_string().contains("unheard_of"), "{error}");
+    for usable in ["{{ raise_exception('audio only') }}", "{{ tools[0].function.name }}", "x"] {
+        template(usable).trial_render().unwrap();
+    }
+    configured(json!({})).unwrap().trial_render().unwrap();
+}
+
+#[test]
+fn a_template_cannot_allocate_beyond_its_fuel() {
+    for call in ["'x'.ljust(N)", "'x' | center(N)", "'a\nb' | indent(N)", "[1] | tojson(indent=N)"] {
+        let jinja = format!("{{{{ {} }}}}", call.replace('N', "10 ** 12"));
+        assert!(refused(&template(&jinja)).contains("fuel"), "{call}");
+    }
+}
+
+#[test]
+fn a_panic_of_the_engine_is_an_error() {
+    let jinja = "{% for i in [1, 2] %}{% with %}{% continue %}{% endwith %}{% endfor %}";
+    assert!(refused(&template(jinja)).contains("engine has failed"));
+}
+
+proptest::proptest! {
+    #[test]
+    fn no_template_source_panics(source in r#"(\{\{|\{%|%\}|\}\}|for |in |raw|items|1e|\\U|[-a é~%+|.:,()\[\]{}'"\\#]){0,24}"#) {
+        if let Ok(template) = ChatTemplate::from_files(Some(source.as_bytes()), None) {
+            let rendered = template.render(&said(&[Message::user("Hi")]), true);
+            proptest::prop_assert!(!rendered.is_err_and(|error| error.to_string().contains("engine has failed")));
+        }
+    }
 }
 
 #[test]

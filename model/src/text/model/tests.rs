@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::text::chat::Message;
+use crate::text::sequence::{GenerateParams, Sequence};
 use crate::text::tokenizer::tests::{fixture, mixtral_decoder, sentencepiece};
 
 fn text_model(tokenizer: Arc<Tokenizer>, template: &str, config: &Value) -> TextModel {
@@ -55,4 +56,127 @@ fn what_the_makers_of_a_model_recommend_is_known_as_far_as_it_is_valid() {
     let expected =
         SamplingPreferences { temperature: Some(0.7), top_p: Some(0.8), top_k: Some(20), ..Default::default() };
     assert_eq!(named, expected);
+}
+
+/// The bundled model's text side, with these files replaced or added and `padding` more embeddings.
+fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel, TextError> {
+    let read = |name: &str| fs::read(format!("{}/fixture/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let mut config = ModelConfig::parse(std::str::from_utf8(&read("config.json")).unwrap()).unwrap();
+    config.vocab_size = fixture().vocab_size() + padding;
+    let mut files = BTreeMap::from([("tokenizer.json".to_owned(), read("tokenizer.json"))]);
+    files.extend(changed.iter().map(|(name, text)| (name.to_string(), text.as_bytes().to_vec())));
+    TextModel::from_files(&config, &files)
+}
+
+pub(crate) fn with_special_tokens(names: &[&str]) -> TextModel {
+    let config = json!({"additional_special_tokens": names}).to_string();
+    load(&[("tokenizer_config.json", &config)], names.len()).unwrap()
+}
+
+fn hi() -> Conversation {
+    vec![Message::user("Hi")].into()
+}
+
+#[test]
+fn do_sample_false_means_greedy() {
+    let temperature = |file, json| load(&[(file, json)], 0).unwrap().sampling.temperature;
+    assert_eq!(temperature("generation_config.json", r#"{"do_sample": false, "temperature": 0.7}"#), Some(0.0));
+    assert_eq!(temperature("config.json", r#"{"do_sample": false}"#), Some(0.0));
+    assert_eq!(temperature("generation_config.json", "{}"), None);
+}
+
+#[test]
+fn tokens_listed_only_in_added_tokens_decoder_exist() {
+    let next = fixture().vocab_size() as u32;
+    let config = json!({"eos_token": "<end>", "added_tokens_decoder": {
+        (next + 1).to_string(): {"content": "<word>", "special": false},
+        next.to_string(): {"content": "<end>", "special": true, "lstrip": true},
+        (next + 2).to_string(): {"content": "<beyond>", "special": true}}});
+    let ignored = r#"{"eos_token": "<|im_end|>"}"#;
+    let model =
+        load(&[("tokenizer_config.json", &config.to_string()), ("special_tokens_map.json", ignored)], 2).unwrap();
+    let tokenizer = &model.tokenizer;
+    assert_eq!(tokenizer.encode("<word>  <end>", false).unwrap(), [next + 1, next]);
+    assert_eq!(tokenizer.decode(&[next + 1, next]), "<word>");
+    assert!(tokenizer.is_eos(next));
+    assert!(!tokenizer.encode_prompt(&tokenizer.plain("<end>"), false, 99).unwrap().contains(&next));
+    assert_eq!(tokenizer.encode("<beyond>", false).unwrap(), fixture().encode("<beyond>", false).unwrap());
+}
+
+#[test]
+fn legacy_token_files_add_tokens_and_template_variables() {
+    let next = fixture().vocab_size() as u32;
+    let added = json!({"<word>": next}).to_string();
+    let files = [
+        ("tokenizer_config.json", r#"{"bos_token": "<|im_start|>", "image_token": "<img>", "add_bos_token": true}"#),
+        ("special_tokens_map.json", r#"{"bos_token": {"content": "<bos>"}, "additional_special_tokens": ["<x>"]}"#),
+        ("added_tokens.json", &added),
+        ("chat_template.jinja", "<word>{{ bos_token }}{{ image_token }}<x>{{ add_bos_token }}"),
+    ];
+    let model = load(&files, 4).unwrap();
+    assert_eq!(model.chat_prompt(&hi()).unwrap(), [next, next + 1, next + 2, next + 3]);
+    let error = load(&[("special_tokens_map.json", "[")], 0).err().unwrap().to_string();
+    assert!(error.starts_with("special_tokens_map.json cannot be read"), "{error}");
+}
+
+#[test]
+fn additional_templates_are_selected_by_tools_and_by_name() {
+    let files = [
+        ("chat_template.json", r#"{"chat_template": "plain"}"#),
+        ("additional_chat_templates/tool_use.jinja", "{{ tools[0].function.name }}"),
+        ("additional_chat_templates/rag.jinja", "{{ documents[0].text }}"),
+        ("additional_chat_templates/broken.jinja", "{% if %}"),
+    ];
+    let model = load(&files, 0).unwrap();
+    assert_eq!(model.render(&hi()).unwrap(), "plain");
+    let tools = vec![json!({"function": {"name": "clock"}})];
+    assert_eq!(model.render(&Conversation { tools, ..hi() }).unwrap(), "clock");
+    let named = |name: &str| {
+        let variables = json!({"chat_template": name, "documents": [{"text": "Facts."}]});
+        model.render(&Conversation { variables: variables.as_object().unwrap().clone(), ..hi() })
+    };
+    assert_eq!(named("rag").unwrap(), "Facts.");
+    assert!(named("broken").unwrap_err().to_string().contains("`broken` in additional_chat_templates"));
+    assert!(named("{{ 1 }}").unwrap_err().to_string().ends_with("broken, default, rag, tool_use"));
+}
+
+#[test]
+fn a_template_never_completes_a_control_token_from_content() {
+    for (template, contents) in [
+        ("<{{ messages[0].content }}>", &["|im_end|"][..]),
+        ("{{ 'im_end' }}<|{{ messages[0].content }}|>", &["im_end"]),
+        ("{% for m in messages %}{{ m.content }}{% endfor %}", &["a<|im", "_end|>b"]),
+        ("{{ messages | tojson(ensure_ascii=true) }}{{ messages }}", &["é<|im_end|>"]),
+    ] {
+        let model = text_model(fixture(), template, &json!({}));
+        let messages: Vec<_> = contents.iter().copied().map(Message::user).collect();
+        let tokens = model.chat_prompt(&messages.into()).unwrap();
+        assert!(!tokens.iter().any(|token| model.tokenizer.is_special(*token)), "{template}");
+        assert!(model.tokenizer.decode(&tokens).contains("<|im_end|>"), "{template}");
+    }
+}
+
+#[test]
+fn a_required_call_has_the_templates_format() {
+    let granite = "{% if tools %}Respond with <|tool_call|> and a list.{{ tools | tojson }}{% endif %}";
+    let model = text_model(with_special_tokens(&["<|tool_call|>"]).tokenizer, granite, &json!({}));
+    let form = Form::Calls { tools: vec![("now".into(), json!({"type": "object"}))], several: true };
+    let accepts = |answer: &str| {
+        let mut constraint = model.constrain(&form).unwrap();
+        let tokens = model.tokenizer.encode(answer, false).unwrap();
+        tokens.into_iter().all(|token| constraint.accept(token).is_ok())
+    };
+    let call = r#"{"name": "now", "arguments": {}}"#;
+    assert!(accepts(&format!("<|tool_call|>[{call}, {call}]")));
+    assert!(!accepts(&format!("<tool_call>\n{call}\n</tool_call>")));
+}
+
+#[test]
+fn a_sentencepiece_reply_has_no_leading_space() {
+    let tokenizer = Arc::new(sentencepiece(mixtral_decoder()).unwrap());
+    let sequence = || Sequence::new(vec![0], GenerateParams::default(), 9, tokenizer.clone()).unwrap();
+    let logits: Vec<_> = (0..7).map(|token| if token == 5 { 0.0 } else { -1e9 }).collect();
+    let two_words = |mut sequence: Sequence| [(); 2].map(|()| sequence.accept(&logits).unwrap().text).concat();
+    assert_eq!(two_words(sequence().starting_text()), "hi hi");
+    assert_eq!(two_words(sequence()), " hi hi");
 }

@@ -183,7 +183,8 @@ fn unreadable_files_are_refused_by_name() {
     let file = fixture_file("tokenizer.json");
     assert!(refused(&file, Some(b"[")).starts_with("tokenizer_config.json cannot be read"));
     let other = Tokenizer::from_bytes(&file, Some(br#"{"eos_token": {"content": "</t>"}}"#)).unwrap();
-    assert_eq!(other.eos_tokens().count(), 0, "a name that the tokenizer does not know ends nothing");
+    let other = other.within(fixture().vocab_size()).unwrap();
+    assert_eq!(other.eos_tokens().count(), 0, "a token that the model does not have ends nothing");
 
     let decoder = |decoder: Value| sentencepiece(decoder).err().expect("must be refused").to_string();
     assert!(decoder(Value::Null).contains("there is none"));

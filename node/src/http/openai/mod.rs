@@ -234,10 +234,18 @@ fn asks_for_nothing(value: &Value) -> bool {
 /// What the chat template is told besides the messages. Templates that do not ask for a variable do not see it.
 fn template_variables(fields: &mut Fields) -> Result<Map<String, Value>, ApiError> {
     let mut variables = Map::new();
-    for name in ["enable_thinking", "reasoning_effort", "verbosity"] {
+    for name in ["enable_thinking", "reasoning_effort", "verbosity", "chat_template"] {
         if let Some(value) = fields.take(name) {
             variables.insert(name.into(), value);
         }
+    }
+    match fields.take("documents") {
+        None => {}
+        Some(Value::Array(documents)) if documents.iter().all(Value::is_object) => {
+            variables.insert("documents".into(), documents.into());
+        }
+        Some(other) if asks_for_nothing(&other) => {}
+        Some(other) => return Err(mistyped("documents", &other, "an array of objects, such as {\"text\": \"...\"}")),
     }
     match fields.take("chat_template_kwargs") {
         None => {}

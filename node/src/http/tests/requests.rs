@@ -334,6 +334,7 @@ fn a_template_gets_its_variables() {
     let [Prompt::Chat(conversation)] = &asked.prompts[..] else { panic!("{asked:?}") };
     let expected = json!({"enable_thinking": true, "a": [1], "reasoning_effort": "low"});
     assert_eq!(Value::from(conversation.variables.clone()), expected);
+    refused(json!({"documents": ["x"]}), "documents", &["an array of objects"]);
     refused(json!({"chat_template_kwargs": "x"}), "chat_template_kwargs", &["an object", "a string"]);
 }
 

@@ -1,0 +1,32 @@
+//! Jinja2's tests, where `minijinja` lacks them or answers differently.
+
+use minijinja::value::ValueKind::{Bool, Iterable, Map, Number, Plain, Seq, String, Undefined};
+use minijinja::{Environment, Value};
+
+use super::values::{Dict, Generator};
+
+pub(super) fn add_to(environment: &mut Environment<'static>) {
+    environment.add_test("iterable", is_iterable);
+    // Anything with a length and subscripts is a sequence. Slices and sums of lists are lazy in `minijinja`.
+    environment
+        .add_test("sequence", |value: &Value| is_iterable(value) && value.downcast_object_ref::<Generator>().is_none());
+    environment.add_test("number", |value: &Value| matches!(value.kind(), Number | Bool));
+    environment.add_test("mapping", |value: &Value| value.kind() == Map && !is_macro(value));
+    environment.add_test("callable", |value: &Value| matches!(value.kind(), Plain | Undefined) || is_macro(value));
+    environment.add_test("lower", |value: &Value| has_only(value, char::is_lowercase, char::is_uppercase));
+    environment.add_test("upper", |value: &Value| has_only(value, char::is_uppercase, char::is_lowercase));
+}
+
+fn is_iterable(value: &Value) -> bool {
+    matches!(value.kind(), Undefined | String | Seq | Map | Iterable)
+}
+
+/// `minijinja` exposes a macro as a map with these attributes.
+fn is_macro(value: &Value) -> bool {
+    let has = |name| value.get_attr(name).is_ok_and(|attribute| !attribute.is_undefined());
+    value.downcast_object_ref::<Dict>().is_none() && ["name", "arguments", "caller"].into_iter().all(has)
+}
+
+fn has_only(value: &Value, case: fn(char) -> bool, other_case: fn(char) -> bool) -> bool {
+    value.as_str().is_some_and(|text| text.contains(case) && !text.contains(other_case))
+}

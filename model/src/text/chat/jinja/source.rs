@@ -1,0 +1,268 @@
+//! Rewrites a Jinja2 template into one that means the same in `minijinja`, which has no hooks for tags or operators.
+//!
+//! | Jinja2 | becomes | because |
+//! |---|---|---|
+//! | `{% generation %}` | `{% with %}` | transformers' tag only marks text for training, in a scope of its own |
+//! | `a ~ b` | `a\|string ~ b\|string` | Python prints floats and containers differently |
+//! | `a % b` | `a\|_percent(b)` | `%` also formats strings |
+//! | `a + b` | `a\|_plus(b)`, if the template has markup | a string that is added to markup gets HTML-escaped |
+//! | `a['items']` | `a._subscript('items')` | a missing key falls back to the dict's method |
+//! | `for a in b, c:` | `for a in (b, c)\|_sized` | bare tuples and colons are allowed, and `loop.last` works on strings |
+//! | `'\U0001F600'` | the character | the escapes of string literals differ |
+//!
+//! Line numbers are kept. A syntax error is left as it is, for the compiler to report.
+
+use std::collections::BTreeSet;
+
+use super::filters::{PERCENT, PLUS, SIZED};
+use super::methods::{SUBSCRIPT, is_word};
+use super::values::DICT_METHODS;
+
+const KEYWORDS: [&str; 8] = ["and", "or", "not", "in", "is", "if", "elif", "else"];
+/// The operators that bind tighter than `~` and looser than a filter.
+const PRODUCTS: [&str; 5] = ["*", "/", "//", "%", "**"];
+/// The filters that return markup.
+const MARKUP: [&str; 4] = ["safe", "e", "escape", "forceescape"];
+
+pub(super) struct Adapted {
+    pub source: String,
+    /// The attribute names, the string literals that are a single word, and the fields of format strings.
+    pub words: BTreeSet<String>,
+}
+
+pub(super) fn adapt(source: &str) -> Adapted {
+    let source = source.replace("\r\n", "\n").replace('\r', "\n");
+    let mut adapted = Adapted { source: String::with_capacity(source.len()), words: BTreeSet::new() };
+    let is_markup =
+        |filter: &str| filter.trim_start().split(|c| !is_word(c)).next().is_some_and(|name| MARKUP.contains(&name));
+    let has_markup = source.split('|').skip(1).any(is_markup);
+    let mut rest = source.as_str();
+    while let Some(start) =
+        rest.match_indices('{').map(|(at, _)| at).find(|at| rest[at + 1..].starts_with(['{', '%', '#']))
+    {
+        let opening = &rest[start..start + 2];
+        let body = start + 2 + usize::from(rest[start + 2..].starts_with(['-', '+']));
+        adapted.source.push_str(&rest[..body]);
+        rest = &rest[body..];
+        let verbatim = if opening == "{#" {
+            rest.find("#}").unwrap_or(rest.len())
+        } else {
+            let tag = Tag::read(rest, if opening == "{%" { "%}" } else { "}}" });
+            rest = &rest[tag.length..];
+            let is_raw = opening == "{%" && tag.text(0) == "raw";
+            tag.write(opening == "{%", has_markup, &mut adapted);
+            if is_raw { raw_length(rest) } else { 0 }
+        };
+        adapted.source.push_str(&rest[..verbatim]);
+        rest = &rest[verbatim..];
+    }
+    adapted.source.push_str(rest);
+    adapted
+}
+
+/// The length of `text` up to its `{% endraw %}`.
+fn raw_length(text: &str) -> usize {
+    let ends = |at: &usize| text[at + 2..].trim_start_matches(['-', '+']).trim_start().starts_with("endraw");
+    text.match_indices("{%").map(|(at, _)| at).find(ends).unwrap_or(text.len())
+}
+
+struct Token<'a> {
+    /// The white space before it.
+    space: &'a str,
+    text: &'a str,
+    /// The index of the matching bracket, or its own.
+    closed_at: usize,
+}
+
+/// The tokens between the delimiters of one tag.
+struct Tag<'a> {
+    tokens: Vec<Token<'a>>,
+    /// The bytes that they cover.
+    length: usize,
+}
+
+impl<'a> Tag<'a> {
+    fn read(source: &'a str, closing: &str) -> Self {
+        let (mut tokens, mut open, mut length) = (Vec::<Token>::new(), Vec::<usize>::new(), 0);
+        loop {
+            let rest = source[length..].trim_start();
+            let is_closed = open.is_empty() && rest.strip_prefix(['-', '+']).unwrap_or(rest).starts_with(closing);
+            if is_closed || rest.is_empty() {
+                return Self { tokens, length };
+            }
+            let (space, text) = (&source[length..source.len() - rest.len()], &rest[..token_length(rest)]);
+            let index = tokens.len();
+            if matches!(text, "(" | "[" | "{") {
+                open.push(index);
+            } else if let Some(opening) = open.pop_if(|_| matches!(text, ")" | "]" | "}")) {
+                tokens[opening].closed_at = index;
+            }
+            tokens.push(Token { space, text, closed_at: index });
+            length += space.len() + text.len();
+        }
+    }
+
+    /// Empty beyond either end.
+    fn text(&self, index: usize) -> &'a str {
+        self.tokens.get(index).map_or("", |token| token.text)
+    }
+
+    /// The index after the token at `index`, or after its closing bracket.
+    fn skip(&self, index: usize) -> usize {
+        self.tokens.get(index).map_or(index, |token| token.closed_at + 1)
+    }
+
+    /// The end of the operand that begins at `start`, with its signs, subscripts, calls and filters.
+    fn operand_end(&self, start: usize) -> Option<usize> {
+        let primary = start + usize::from(matches!(self.text(start), "-" | "+"));
+        let first = self.text(primary);
+        if KEYWORDS.contains(&first) || !first.starts_with(|c| is_word(c) || "'\"([{".contains(c)) {
+            return None;
+        }
+        let mut end = self.skip(primary);
+        loop {
+            end = match self.text(end) {
+                "." | "|" => self.skip(end + 1),
+                "(" | "[" => self.skip(end),
+                next if is_string(next) && is_string(first) => end + 1,
+                _ => return Some(end),
+            };
+        }
+    }
+
+    fn write(&self, is_statement: bool, has_markup: bool, adapted: &mut Adapted) {
+        let mut texts: Vec<_> = self.tokens.iter().map(|token| python_literal(token.text)).collect();
+        for (index, token) in self.tokens.iter().enumerate() {
+            let before = self.text(index.wrapping_sub(1));
+            let word = if is_string(token.text) { token.text.trim_matches(['\'', '"']) } else { token.text };
+            if (is_string(token.text) || before == ".") && word.chars().all(is_word) {
+                adapted.words.insert(word.to_owned());
+            } else if is_string(token.text) && matches!(self.text(index + 1), "." | "|" | "%") {
+                let fields =
+                    word.split(['{', '(', '[', '.']).skip(1).filter_map(|field| field.split(|c| !is_word(c)).next());
+                adapted.words.extend(fields.map(str::to_owned));
+            }
+            let follows_operand = before.ends_with(|c| is_word(c) || "'\")]}.|".contains(c));
+            let is_first = index == usize::from(is_statement);
+            if is_first || !follows_operand || KEYWORDS.contains(&before) {
+                self.adapt_operand(index, has_markup, &mut texts);
+            } else if token.text == "[" && token.closed_at == index + 2 && is_method_name(self.text(index + 1)) {
+                texts[index] = format!(".{SUBSCRIPT}(");
+                texts[index + 2].replace_range(..1, ")");
+            }
+        }
+        if is_statement {
+            self.adapt_statement(&mut texts);
+        }
+        adapted.source.extend(self.tokens.iter().zip(&texts).flat_map(|(token, text)| [token.space, text]));
+    }
+
+    fn adapt_statement(&self, texts: &mut [String]) {
+        let mut length = self.tokens.len();
+        if self.text(length.wrapping_sub(1)) == ":" {
+            length -= 1;
+            texts[length].clear();
+        }
+        match self.text(0) {
+            "generation" => texts[0] = "with".into(),
+            "endgeneration" => texts[0] = "endwith".into(),
+            "for" => {
+                let mut outermost =
+                    std::iter::successors(Some(1), |at| Some(self.skip(*at))).take_while(|at| *at < length);
+                let Some(start) = outermost.find(|at| self.text(*at) == "in") else { return };
+                let is_end = |at: &usize| matches!(self.text(*at), "if" | "recursive") && self.text(at - 1) != ".";
+                let end = outermost.find(is_end).unwrap_or(length);
+                texts[start].push_str(" (");
+                texts[end - 1].push_str(&format!(")|{SIZED} "));
+            }
+            _ => {}
+        }
+    }
+
+    /// Rewrites the operators around the operand at `start`.
+    fn adapt_operand(&self, start: usize, has_markup: bool, texts: &mut [String]) {
+        let before = self.text(start.wrapping_sub(1));
+        // A filter would take only the last factor of a product. A signed operand begins at its sign.
+        if PRODUCTS.contains(&before) || before == "-" && self.is_sign(start - 1) {
+            return;
+        }
+        let Some(end) = self.operand_end(start) else { return };
+        let (after, is_literal) = (self.text(end), is_string(self.text(start)) && end == start + 1);
+        // Only if no operator that binds tighter takes the right operand.
+        let mut as_filter = |filter: &str, tighter: &[&str]| {
+            if let Some(last) = self.operand_end(end + 1).filter(|last| !tighter.contains(&self.text(*last))) {
+                texts[end] = format!("|{filter}(");
+                texts[last - 1].push(')');
+            }
+        };
+        if after == "%" {
+            as_filter(PERCENT, &["**", "is"]);
+        } else if after == "+" && has_markup && !matches!(before, "~" | "-") {
+            as_filter(PLUS, &[&PRODUCTS[..], &["~", "is"]].concat());
+        } else if (before == "~" || after == "~") && !is_literal && !PRODUCTS.contains(&after) && after != "is" {
+            texts[end - 1].push_str("|string");
+        }
+    }
+
+    /// Whether the `-` at `index` is unary.
+    fn is_sign(&self, index: usize) -> bool {
+        let before = self.text(index.wrapping_sub(1));
+        KEYWORDS.contains(&before) || !before.ends_with(|c| is_word(c) || "'\")]}".contains(c))
+    }
+}
+
+fn is_method_name(token: &str) -> bool {
+    is_string(token) && DICT_METHODS.contains(&token.trim_matches(['\'', '"']))
+}
+
+fn is_string(token: &str) -> bool {
+    token.starts_with(['\'', '"'])
+}
+
+/// The length of the token that `source` begins with.
+fn token_length(source: &str) -> usize {
+    let mut characters = source.char_indices();
+    let Some((_, first)) = characters.next() else { return 0 };
+    if is_string(source) {
+        while let Some((at, character)) = characters.next() {
+            if character == first {
+                return at + 1;
+            } else if character == '\\' {
+                characters.next();
+            }
+        }
+        source.len()
+    } else if is_word(first) {
+        let is_exponent_sign = |at: usize| first.is_ascii_digit() && source[..at].ends_with(['e', 'E']);
+        let ends = |&(at, c): &(usize, char)| !(is_word(c) || matches!(c, '-' | '+') && is_exponent_sign(at));
+        characters.find(ends).map_or(source.len(), |(at, _)| at)
+    } else if source.starts_with("**") || source.starts_with("//") {
+        2
+    } else {
+        first.len_utf8()
+    }
+}
+
+/// The token with the escapes that only Python knows resolved.
+fn python_literal(token: &str) -> String {
+    let (mut literal, mut rest) = (String::new(), token);
+    while let Some((before, escape)) = rest.split_once('\\') {
+        literal.push_str(before);
+        let mut after = escape.chars();
+        let letter = after.next();
+        rest = after.as_str();
+        let code = || char::from_u32(u32::from_str_radix(rest.get(..8)?, 16).ok()?);
+        match (letter, code()) {
+            (Some('U'), Some(character)) => {
+                literal.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+                rest = &rest[8..];
+            }
+            (Some('a'), _) => literal.push('\x07'),
+            (Some('v'), _) => literal.push('\x0b'),
+            (Some('/'), _) => literal.push_str("\\\\/"),
+            (Some('\n'), _) => {}
+            _ => literal.extend(['\\'].into_iter().chain(letter)),
+        }
+    }
+    literal + rest
+}

@@ -1,0 +1,111 @@
+//! Renderings against those of transformers, which `model/scripts/chat_templates.py` records.
+
+use serde::Deserialize;
+use serde_json::{Map, json};
+
+use super::*;
+use crate::text::model::tests::with_special_tokens;
+
+/// The time at which the script renders.
+const NOW: &str = "2025-03-07T09:05:02.000123";
+
+#[derive(Deserialize)]
+struct Reference {
+    chats: BTreeMap<String, Chat>,
+    templates: Vec<Case>,
+}
+
+#[derive(Deserialize)]
+struct Chat {
+    messages: Vec<Json>,
+    #[serde(default)]
+    tools: Vec<Json>,
+    #[serde(flatten)]
+    variables: Map<String, Json>,
+}
+
+#[derive(Deserialize)]
+struct Case {
+    name: String,
+    source: String,
+    /// By chat, for those that transformers renders.
+    expected: BTreeMap<String, String>,
+}
+
+impl Chat {
+    fn conversation(&self) -> Conversation {
+        let text = |value: &Json| value.as_str().map(str::to_owned);
+        let call = |call: &Json| ToolCall {
+            id: text(&call["id"]).unwrap(),
+            name: text(&call["function"]["name"]).unwrap(),
+            arguments: call["function"]["arguments"].clone(),
+        };
+        let message = |message: &Json| Message {
+            role: text(&message["role"]).unwrap(),
+            content: text(&message["content"]).unwrap(),
+            name: text(&message["name"]),
+            reasoning: text(&message["reasoning_content"]),
+            calls: message["tool_calls"].as_array().into_iter().flatten().map(call).collect(),
+            call_id: text(&message["tool_call_id"]),
+        };
+        let messages = self.messages.iter().map(message).collect();
+        Conversation { messages, tools: self.tools.clone(), variables: self.variables.clone() }
+    }
+}
+
+/// Every template must give transformers' text. So must a request, unless the template drops a part of its tool use.
+fn check(reference: &str) {
+    let Reference { chats, templates } = serde_json::from_str(reference).unwrap();
+    let now = NOW.parse().unwrap();
+    // Their fragments (`name`, `text`, `type`, `city`) are all over the chats.
+    let names = ["<filename>", "<|end_of_text|>", "<|type_string_function|>", "<|city_description_low_1|>"];
+    let mut model = with_special_tokens(&names);
+    let config = json!({"bos_token": "<s>", "eos_token": "</s>"}).to_string();
+    let (mut total, mut completed, mut wrong) = (0, 0, Vec::new());
+    for Case { name, source, expected } in templates {
+        total += expected.len();
+        model.chat = match ChatTemplate::from_files(Some(source.as_bytes()), Some(config.as_bytes())) {
+            Ok(template) => template.into(),
+            Err(error) => {
+                wrong.extend(expected.keys().map(|chat| format!("{name}, {chat}: {error}")));
+                continue;
+            }
+        };
+        for (chat, expected) in expected {
+            let conversation = chats[&chat].conversation();
+            let template = model.chat.select(&conversation).unwrap();
+            let is_complete = *model.chat.tool_support(template).adapt(&conversation) == conversation;
+            completed += usize::from(!is_complete);
+            let rendered = match is_complete {
+                true => model.render_at(&conversation, now),
+                false => template.program.render(model.chat.variables(&conversation, true), now),
+            };
+            match rendered {
+                Ok(rendered) if rendered == expected => {}
+                Ok(rendered) => wrong.push(format!("{name}, {chat}: {}", difference(&rendered, &expected))),
+                Err(error) => wrong.push(format!("{name}, {chat}: {error}")),
+            }
+        }
+    }
+    println!("{} of {total} chats render as in transformers", total - wrong.len());
+    println!("in {completed} of them the template drops tools, calls or results, which a request adds as text");
+    assert!(total > 0 && wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+fn difference(rendered: &str, expected: &str) -> String {
+    let same = rendered.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
+    let around = |text: &str| text.chars().skip(same.saturating_sub(30)).take(90).collect::<String>();
+    format!("{:?} instead of {:?}", around(rendered), around(expected))
+}
+
+#[test]
+fn minimal_templates_render_as_in_transformers() {
+    check(include_str!("reference.json"));
+}
+
+#[test]
+#[ignore = "needs the output of model/scripts/chat_templates.py in COEL_TEMPLATE_REFERENCE"]
+fn published_templates_render_as_in_transformers() {
+    let path = std::env::var("COEL_TEMPLATE_REFERENCE").expect("COEL_TEMPLATE_REFERENCE names the script's output");
+    check(&std::fs::read_to_string(path).unwrap());
+}

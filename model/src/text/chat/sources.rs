@@ -1,0 +1,73 @@
+//! Finds a checkpoint's chat templates, in the order of precedence of transformers.
+
+use std::collections::BTreeMap;
+
+use coel_weights::model_files::template_name;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{ChatError, DEFAULT};
+use crate::text::tokenizer::config::{CONFIG, Files, TokenizerConfig};
+
+const JINJA: &str = "chat_template.jinja";
+const LEGACY: &str = "chat_template.json";
+const ADDITIONAL: &str = "additional_chat_templates";
+
+pub(super) struct Source {
+    /// Where it was found.
+    pub file: &'static str,
+    pub text: String,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Configured {
+    One(String),
+    Named(Vec<Named>),
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+    template: String,
+}
+
+/// The templates by name. Unless there are none, one is called `default`.
+pub(super) fn find(files: &Files, config: &TokenizerConfig) -> Result<BTreeMap<String, Source>, ChatError> {
+    let text = |file, bytes: &[u8]| match std::str::from_utf8(bytes) {
+        Ok(text) => Ok(Source { file, text: text.to_owned() }),
+        Err(error) => Err(ChatError::Malformed { file, reason: error.to_string() }),
+    };
+    let mut sources = match (files.get(JINJA), &config.chat_template, files.get(LEGACY)) {
+        (Some(bytes), ..) => BTreeMap::from([(DEFAULT.to_owned(), text(JINJA, bytes)?)]),
+        (None, Some(value), _) => configured(CONFIG, value)?,
+        (None, None, Some(bytes)) => {
+            let json = serde_json::from_slice::<Value>(bytes);
+            let json = json.map_err(|error| ChatError::Malformed { file: LEGACY, reason: error.to_string() })?;
+            configured(LEGACY, &json["chat_template"])?
+        }
+        (None, None, None) => BTreeMap::new(),
+    };
+    for (file, bytes) in files {
+        if let Some(name) = template_name(file) {
+            sources.insert(name.to_owned(), text(ADDITIONAL, bytes)?);
+        }
+    }
+    if !sources.contains_key(DEFAULT) {
+        if sources.len() > 1 {
+            return Err(ChatError::NoDefault(sources.into_keys().collect::<Vec<_>>().join(", ")));
+        }
+        sources = sources.into_values().map(|source| (DEFAULT.to_owned(), source)).collect();
+    }
+    Ok(sources)
+}
+
+fn configured(file: &'static str, value: &Value) -> Result<BTreeMap<String, Source>, ChatError> {
+    match Configured::deserialize(value) {
+        Ok(Configured::One(text)) => Ok([(DEFAULT.to_owned(), Source { file, text })].into()),
+        Ok(Configured::Named(all)) => {
+            Ok(all.into_iter().map(|one| (one.name, Source { file, text: one.template })).collect())
+        }
+        Err(_) => Err(ChatError::Template { file, reason: "it is neither a text nor a list of named texts".into() }),
+    }
+}

@@ -1,0 +1,150 @@
+//! Finds out what a chat template does with tools, and writes the rest into the messages as text.
+//!
+//! Support is detected by rendering probe chats and looking for their parts in the output. Whatever the template
+//! renders is left to it. A template that lists no tools gets the Hermes format, which most families were trained on: tools
+//! in the system message, calls between `<tool_call>` tags, results in a user message. Results never produce two user
+//! messages in a row, since strict templates want the roles to alternate.
+
+use std::borrow::Cow;
+
+use serde_json::{Value, json};
+
+use super::jinja::json_text;
+use super::{Conversation, Message, ToolCall};
+use crate::text::answer::{CallFormat, LIST_MARKERS};
+
+const INSTRUCTIONS: &str = "You may call one or more of these functions to help with the user's request. Each line \
+    between <tools> and </tools> describes one of them as JSON:";
+const HOW_TO_CALL: &str = "To call a function, answer with its name and its arguments as a JSON object between \
+    <tool_call> and </tool_call>:\n<tool_call>\n{\"name\": \"FUNCTION\", \"arguments\": {}}\n</tool_call>";
+
+/// What the probes look for.
+const PROBE_TOOL: &str = "probe_function";
+const PROBE_ARGUMENT: &str = "probe argument";
+const PROBE_RESULT: &str = "probe result";
+
+/// What a template renders by itself.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct ToolSupport {
+    lists_tools: bool,
+    calls: Calls,
+    renders_results: bool,
+    /// How the model calls the tools that it is given.
+    pub format: CallFormat,
+}
+
+/// What a template does with an assistant's earlier calls.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+enum Calls {
+    #[default]
+    Dropped,
+    Rendered,
+    /// It needs the arguments as a JSON string, and fails on an object.
+    RenderedFromText,
+}
+
+/// A chat that offers one tool.
+pub(super) fn probe() -> Conversation {
+    let properties = json!({"query": {"type": "string", "description": "What to look up."}});
+    let function = json!({"name": PROBE_TOOL, "description": "Looks something up.",
+        "parameters": {"type": "object", "properties": properties, "required": ["query"]}});
+    Conversation { tools: vec![json!({"type": "function", "function": function})], ..vec![Message::user("Hi")].into() }
+}
+
+impl ToolSupport {
+    /// `render` gives the template's output, or nothing where it fails.
+    pub fn detect(render: impl Fn(&Conversation) -> Option<String>) -> Self {
+        let mut chat = probe();
+        let offer = render(&chat).or_else(|| {
+            chat.messages.insert(0, Message::new("system", "Be brief."));
+            render(&chat)
+        });
+        let offer = offer.unwrap_or_default();
+
+        // Mistral's templates accept only ids of nine letters and digits.
+        let id = "probe0001".to_owned();
+        let call = ToolCall { id: id.clone(), name: PROBE_TOOL.into(), arguments: json!({"query": PROBE_ARGUMENT}) };
+        chat.messages.push(Message { calls: vec![call], ..Message::new("assistant", "") });
+        let with_call = chat.clone();
+        let result = Message { name: Some(PROBE_TOOL.into()), call_id: Some(id), ..Message::new("tool", PROBE_RESULT) };
+        chat.messages.push(result);
+
+        let native = Self { lists_tools: true, renders_results: true, ..Self::default() };
+        let history = [Calls::Rendered, Calls::RenderedFromText].into_iter().find_map(|calls| {
+            let support = Self { calls, ..native };
+            let history = render(&support.adapt(&chat)).or_else(|| render(&support.adapt(&with_call)))?;
+            history.contains(PROBE_ARGUMENT).then_some((calls, history))
+        });
+        let lists_tools = offer.contains(PROBE_TOOL);
+        let opens_list =
+            |history: &str, marker| history.split(marker).skip(1).any(|call| call.trim_start().starts_with("[{"));
+        let marker = LIST_MARKERS.into_iter().filter(|_| lists_tools).find(|marker| match &history {
+            Some((_, history)) => opens_list(history, *marker),
+            None => offer.contains(marker),
+        });
+        let format = marker.map_or(CallFormat::Hermes, CallFormat::List);
+        let calls = history.map_or(Calls::Dropped, |(calls, _)| calls);
+        // A template that knows neither tools nor calls may print any role, but its model has not seen `tool`.
+        let renders_results = (lists_tools || calls != Calls::Dropped)
+            && render(&Self { calls, format, ..native }.adapt(&chat)).is_some_and(|text| text.contains(PROBE_RESULT));
+        Self { lists_tools, calls, renders_results, format }
+    }
+
+    /// The conversation, with everything that the template would drop written as text.
+    pub fn adapt(self, conversation: &Conversation) -> Cow<'_, Conversation> {
+        let describes_tools = !self.lists_tools && !conversation.tools.is_empty();
+        // The history has to agree with the instructions.
+        let support = if describes_tools { Self::default() } else { self };
+        if !describes_tools && support.calls == Calls::Rendered && support.renders_results {
+            return Cow::Borrowed(conversation);
+        }
+        let mut messages = Vec::<Message>::new();
+        let mut follows_result = false;
+        for message in &conversation.messages {
+            let is_result = message.role == "tool" && !support.renders_results;
+            let message = match is_result {
+                true => Message::user(format!("<tool_response>\n{}\n</tool_response>", message.content)),
+                false => support.with_calls(message.clone()),
+            };
+            match messages.last_mut() {
+                Some(last) if follows_result && message.role == "user" => last.content.extend(["\n", &message.content]),
+                _ => messages.push(message),
+            }
+            follows_result = is_result;
+        }
+        let mut tools = conversation.tools.clone();
+        if describes_tools {
+            let lines: String = tools.drain(..).map(|tool| format!("{tool}\n")).collect();
+            let described = format!("{INSTRUCTIONS}\n<tools>\n{lines}</tools>\n{HOW_TO_CALL}");
+            match messages.first_mut().filter(|first| first.role == "system") {
+                Some(system) => system.content.extend(["\n\n", &described]),
+                None => messages.insert(0, Message::new("system", described)),
+            }
+        }
+        Cow::Owned(Conversation { messages, tools, variables: conversation.variables.clone() })
+    }
+
+    fn with_calls(self, mut message: Message) -> Message {
+        match self.calls {
+            Calls::Rendered => {}
+            Calls::RenderedFromText => {
+                for call in message.calls.iter_mut().filter(|call| !call.arguments.is_string()) {
+                    call.arguments = json_text(&call.arguments).into();
+                }
+            }
+            Calls::Dropped if message.calls.is_empty() => {}
+            Calls::Dropped => {
+                let calls = message.calls.drain(..).map(|call| json!({"name": call.name, "arguments": call.arguments}));
+                let written = match self.format {
+                    CallFormat::List(marker) => format!("{marker}{}", json_text(&calls.collect::<Value>())),
+                    CallFormat::Hermes => {
+                        calls.map(|call| format!("<tool_call>\n{call}\n</tool_call>")).collect::<Vec<_>>().join("\n")
+                    }
+                };
+                let separator = if message.content.is_empty() { "" } else { "\n" };
+                message.content.extend([separator, &written]);
+            }
+        }
+        message
+    }
+}

@@ -1,0 +1,138 @@
+//! The tokens that a checkpoint declares outside `tokenizer.json`, read as transformers reads them.
+//!
+//! `special_tokens_map.json` and `added_tokens.json` are the older form of `added_tokens_decoder`, and count only if
+//! `tokenizer_config.json` lacks that key.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+use tokenizers::AddedToken;
+
+pub(crate) const CONFIG: &str = "tokenizer_config.json";
+const SPECIAL_TOKENS: &str = "special_tokens_map.json";
+const ADDED_TOKENS: &str = "added_tokens.json";
+
+/// These must name a token or be null. Other keys that end in `_token` may be options, as `add_bos_token` is.
+const STANDARD_NAMES: [&str; 4] = ["bos_token", "eos_token", "unk_token", "pad_token"];
+/// The order in which transformers adds missing special tokens, which decides their ids. Other names follow.
+const NAME_ORDER: [&str; 7] =
+    ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
+const EXTRA_KEYS: [&str; 2] = ["additional_special_tokens", "extra_special_tokens"];
+
+/// A checkpoint's files by name.
+pub(crate) type Files<'a> = BTreeMap<&'a str, &'a [u8]>;
+
+#[derive(Debug)]
+pub(crate) struct ConfigError {
+    pub file: &'static str,
+    pub reason: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct TokenizerConfig {
+    /// Tokens with a declared id.
+    added: BTreeMap<u64, AddedToken>,
+    /// Whether they override the tokens of `tokenizer.json`.
+    overrides: bool,
+    /// `bos_token` and the like.
+    named: Vec<(String, AddedToken)>,
+    /// Special tokens without a name.
+    extra: Vec<AddedToken>,
+    pub chat_template: Option<Value>,
+}
+
+impl TokenizerConfig {
+    pub fn read(files: &Files) -> Result<Self, ConfigError> {
+        let mut json = object(files, CONFIG)?;
+        let chat_template = json.shift_remove("chat_template").filter(|template| !template.is_null());
+        let mut config = Self { chat_template, ..Self::default() };
+        for (name, content) in class_defaults(json.get("tokenizer_class").and_then(Value::as_str).unwrap_or_default()) {
+            json.entry(*name).or_insert_with(|| (*content).into());
+        }
+        config.read_special(&json, CONFIG)?;
+        if let Some(decoder) = json.get("added_tokens_decoder").and_then(Value::as_object) {
+            let entry =
+                |(id, value): (&String, &Value)| Some((id.parse().ok()?, token(value, value["special"] == true)?));
+            (config.added, config.overrides) = (decoder.iter().filter_map(entry).collect(), true);
+        } else {
+            config.read_special(&object(files, SPECIAL_TOKENS)?, SPECIAL_TOKENS)?;
+            for (content, id) in object(files, ADDED_TOKENS)? {
+                let reason = || format!("the id of {content:?} is {id}");
+                let id = id.as_u64().ok_or_else(|| ConfigError { file: ADDED_TOKENS, reason: reason() })?;
+                let is_special = config.special().any(|token| token.content == content);
+                config.added.insert(id, AddedToken::from(content, is_special));
+            }
+        }
+        config.named.sort_by_key(|(name, _)| NAME_ORDER.iter().position(|known| known == name).unwrap_or(usize::MAX));
+        Ok(config)
+    }
+
+    fn read_special(&mut self, json: &Map<String, Value>, file: &'static str) -> Result<(), ConfigError> {
+        let extra = || EXTRA_KEYS.iter().filter_map(|key| json.get(*key));
+        self.extra.extend(extra().filter_map(Value::as_array).flatten().filter_map(|value| token(value, true)));
+        let named = json.iter().filter(|(name, _)| name.ends_with("_token"));
+        for (name, value) in named.chain(extra().filter_map(Value::as_object).flatten()) {
+            self.named.retain(|(known, _)| known != name);
+            match token(value, true) {
+                Some(token) => self.named.push((name.clone(), token)),
+                None if value.is_null() || !STANDARD_NAMES.contains(&name.as_str()) => {}
+                None => return Err(ConfigError { file, reason: format!("{name} is {value}, which names no token") }),
+            }
+        }
+        Ok(())
+    }
+
+    fn special(&self) -> impl Iterator<Item = &AddedToken> {
+        self.named.iter().map(|(_, token)| token).chain(&self.extra)
+    }
+
+    /// The special tokens that have a name, as (name, text).
+    pub fn named(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.named.iter().map(|(name, token)| (name.as_str(), token.content.as_str()))
+    }
+
+    /// The tokens to add, in order, to a tokenizer that has `present` as its added tokens.
+    pub(super) fn missing<'a>(&self, present: impl Iterator<Item = &'a AddedToken>) -> Vec<AddedToken> {
+        let mut known: BTreeMap<&str, &AddedToken> = present.map(|token| (token.content.as_str(), token)).collect();
+        let mut missing = Vec::new();
+        for token in self.added.values() {
+            if known.insert(&token.content, token).is_none_or(|known| self.overrides && known != token) {
+                let special = token.special || self.named().any(|(_, content)| content == token.content);
+                missing.push(AddedToken { special, ..token.clone() });
+            }
+        }
+        missing.extend(self.special().filter(|token| known.insert(&token.content, token).is_none()).cloned());
+        missing
+    }
+}
+
+/// The special tokens that the tokenizer classes of the supported families assume where the configuration is silent.
+fn class_defaults(class: &str) -> &'static [(&'static str, &'static str)] {
+    const END: &str = "<|endoftext|>";
+    match class.trim_end_matches("Fast") {
+        "Qwen2Tokenizer" => &[("eos_token", END), ("unk_token", END), ("pad_token", END)],
+        "GPTNeoXTokenizer" => {
+            &[("bos_token", END), ("eos_token", END), ("unk_token", END), ("pad_token", "<|padding|>")]
+        }
+        _ => &[],
+    }
+}
+
+/// Empty if the file is absent.
+fn object(files: &Files, file: &'static str) -> Result<Map<String, Value>, ConfigError> {
+    let parsed = files.get(file).map_or(Ok(Map::new()), |bytes| serde_json::from_slice(bytes));
+    parsed.map_err(|error| ConfigError { file, reason: error.to_string() })
+}
+
+/// A token given as its text, or as an object with its options.
+fn token(value: &Value, special: bool) -> Option<AddedToken> {
+    let option = |name: &str| value[name].as_bool();
+    Some(AddedToken {
+        content: value.as_str().or(value["content"].as_str())?.to_owned(),
+        single_word: option("single_word").unwrap_or(false),
+        lstrip: option("lstrip").unwrap_or(false),
+        rstrip: option("rstrip").unwrap_or(false),
+        normalized: option("normalized").unwrap_or(!special),
+        special,
+    })
+}
