@@ -1,22 +1,27 @@
 //! The models that this node knows, apart from their tensors: manifest, configuration, tokenizer, chat template.
 //!
 //! Owns [`ModelRegistry`]. Every member gets these files, small as they are: the leader plans with them, and every node can be a home.
-//! Invariants: what the registry hands out was verified against the model id; a model's entry is complete or absent. It does not
-//! know what a node loads or how much room it has.
+//! Invariants: what the registry hands out was verified against the model id, except the [extra files](ExtraFiles), which come from
+//! the log; a model's entry is complete or absent. It does not know what a node loads or how much room it has.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::ModelConfig;
+use coel_model::weights::model_files::is_extra;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelId, Precision};
-use tokio::sync::watch;
+use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelId, Precision, replace_file};
+use tokio::sync::{Mutex, watch};
 
 use crate::budget::ModelSizes;
 use crate::system::run_blocking;
 use crate::weights::fetch::{FetchError, Fetcher};
 use crate::weights::sources::BlobSource;
+
+/// The tokenizer and template files that are not part of a model's id, by name.
+pub(crate) type ExtraFiles = BTreeMap<String, String>;
 
 /// A model without its tensors.
 pub struct ModelMeta {
@@ -87,12 +92,21 @@ pub struct ModelRegistry {
     fetcher: Fetcher,
     blobs: Arc<Blobs>,
     models: Arc<watch::Sender<BTreeMap<ModelId, Arc<ModelMeta>>>>,
+    /// The extra files that each entry was built with. Importing a model again can change them.
+    extra_files: Arc<Mutex<BTreeMap<ModelId, ExtraFiles>>>,
+    data_dir: Option<PathBuf>,
 }
 
 impl ModelRegistry {
     /// An empty registry, which reads `blobs` and fetches what is not there.
     pub fn new(fetcher: Fetcher, blobs: Arc<Blobs>) -> Self {
-        Self { fetcher, blobs, models: Arc::default() }
+        Self { fetcher, blobs, models: Arc::default(), extra_files: Arc::default(), data_dir: None }
+    }
+
+    /// Keeps a copy of each model's extra files in this folder, so that it can be restored without the log.
+    #[must_use]
+    pub fn with_data_dir(self, dir: impl Into<PathBuf>) -> Self {
+        Self { data_dir: Some(dir.into()), ..self }
     }
 
     /// The model, if it is known already.
@@ -119,6 +133,19 @@ impl ModelRegistry {
         meta
     }
 
+    /// Adds a model that was built with these extra files.
+    pub(crate) async fn insert_with(&self, meta: ModelMeta, files: &ExtraFiles) -> Arc<ModelMeta> {
+        if let Some(dir) = self.data_dir.as_ref().filter(|_| !files.is_empty()) {
+            let (path, json) = (extra_files_path(dir, meta.id), serde_json::json!(files).to_string());
+            if let Err(error) = run_blocking(move || replace_file(&path, json.as_bytes())).await {
+                tracing::warn!(%error, "cannot keep a copy of the model's extra tokenizer files");
+            }
+        }
+        let mut built_with = self.extra_files.lock().await;
+        built_with.insert(meta.id, files.clone());
+        self.insert(meta)
+    }
+
     /// The model, from this node's blobs or else from `sources`.
     ///
     /// # Errors
@@ -129,7 +156,9 @@ impl ModelRegistry {
         registered: &Model,
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
-        if let Some(meta) = self.get(id) {
+        let extra = &registered.details.files;
+        let is_current = self.extra_files.lock().await.get(&id).map_or(extra.is_empty(), |files| files == extra);
+        if let Some(meta) = self.get(id).filter(|_| is_current) {
             return Ok(meta);
         }
         let blobs = self.blobs.clone();
@@ -139,15 +168,30 @@ impl ModelRegistry {
         };
         let manifest_bytes = bytes.len() as u64;
         let manifest = Manifest::decode_as(&bytes, id).map_err(|error| RegistryError::Unusable(error.to_string()))?;
-        let mut files = BTreeMap::new();
+        let named = extra.iter().filter(|(name, _)| is_extra(name));
+        let mut files: BTreeMap<_, _> = named.map(|(name, text)| (name.clone(), text.clone().into_bytes())).collect();
         for file in &manifest.files {
             let what = format!("the file {}", file.name);
             let read = self.fetcher.obtain(&what, &file.blob, sources).await?;
             files.insert(file.name.clone(), read);
         }
         let meta = ModelMeta::new(id, manifest, manifest_bytes, &files).map_err(RegistryError::Unusable)?;
-        Ok(self.insert(meta))
+        Ok(self.insert_with(meta, extra).await)
     }
+}
+
+fn extra_files_path(data_dir: &Path, id: ModelId) -> PathBuf {
+    data_dir.join(format!("model-files-{id}.json"))
+}
+
+/// The copy of a model's extra files in a data folder; empty if there is none.
+pub(crate) fn held_extra_files(data_dir: &Path, id: ModelId) -> Result<ExtraFiles, String> {
+    let path = extra_files_path(data_dir, id);
+    let read = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(ExtraFiles::new()),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+    read.map_err(|error| format!("{}: {error}; remove it, or import the checkpoint again", path.display()))
 }
 
 /// The manifest from this node's disk, if it is there and undamaged.

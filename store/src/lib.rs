@@ -54,4 +54,6 @@ pub use manifest::{BlobEntry, BlobHasher, CHUNK_BYTES, FileEntry, Manifest, Mani
 pub use precision::{Bounds, Precision, Preference};
 pub use state::apply::apply;
 pub use state::command::{Assignment, Command, Origin, Outcome, Refusal};
-pub use state::{Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, Placement, Replica, State};
+pub use state::{
+    Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, ModelDetails, Placement, Replica, State,
+};

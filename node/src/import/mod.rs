@@ -7,6 +7,7 @@
 //! which must stay where they are.
 
 mod cut;
+mod files;
 pub mod pull;
 pub mod restore;
 mod running;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use coel_model::text::model::TextModel;
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
 use coel_model::tools::survey;
-use coel_model::tools::survey::{Survey, SurveyError, SurveySource, survey};
+use coel_model::tools::survey::{Survey, SurveyError, SurveySource, WireCosts, calibrate};
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::config::ModelConfig;
 use coel_model::weights::error::LoadError;
@@ -42,11 +43,12 @@ use crate::config::Limits;
 use crate::ids;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
 use crate::placement::model_to_serve;
-use crate::registry::{ModelMeta, ModelRegistry, RegistryError};
+use crate::registry::{ExtraFiles, ModelMeta, ModelRegistry, RegistryError};
 use crate::service::ModelInfo;
 use crate::system::{run_blocking, trim_heap};
 use crate::weights::fetch::Fetcher;
 use cut::{Cut, CutError};
+use files::{Files, load_text, read_files};
 use pull::part::PartPuller;
 
 /// A step of the import, for progress: what is counted, how many are done, of how many.
@@ -139,12 +141,14 @@ pub async fn import(
 /// Registers a model whose blobs are there, under `name` if one was given.
 async fn register(
     importer: &Importer,
-    meta: ModelMeta,
+    made: Assembled,
     found: Model,
     name: Option<String>,
 ) -> Result<ModelInfo, String> {
     run_blocking(trim_heap).await;
-    let (id, model) = (meta.id, Model { name: name.unwrap_or(found.name.clone()), ..found });
+    let Assembled { meta, extra_files } = made;
+    let (id, mut model) = (meta.id, Model { name: name.unwrap_or(found.name.clone()), ..found });
+    model.details.files.clone_from(&extra_files);
     let name = model.name.clone();
     meta.sizes.check_memory(&name, &importer.limits).map_err(|short| short.to_string())?;
     // Another one may have been registered meanwhile.
@@ -152,7 +156,7 @@ async fn register(
     if let Some((other, model)) = model_to_serve(&state).filter(|(other, _)| *other != id) {
         return Err(another_model(other, &model.name, &name));
     }
-    let meta = importer.registry.insert(meta);
+    let meta = importer.registry.insert_with(meta, &extra_files).await;
     let (fetcher, seen) = (importer.fetcher.clone(), meta.clone());
     let (complete, holds) = run_blocking(move || fetcher.inventory(seen.id, &seen.manifest)).await;
     importer.offer.set_inventory(id, complete, holds);
@@ -176,17 +180,24 @@ impl Served {
     /// Whether the files that describe the model are these.
     fn has_files(&self, files: &Files) -> bool {
         let manifest = &self.meta.manifest;
-        files.len() == manifest.files.len()
-            && files.iter().all(|(name, bytes)| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes)))
+        let is_listed = |name, bytes| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
+        files::hashed(files).count() == manifest.files.len()
+            && files::hashed(files).all(|(name, bytes)| is_listed(name, bytes))
     }
 }
 
-/// The files that describe a model, by name.
-type Files = BTreeMap<String, Vec<u8>>;
+/// A model whose manifest is written, and which is not registered yet.
+struct Assembled {
+    meta: ModelMeta,
+    extra_files: ExtraFiles,
+}
 
-fn read_files(checkpoint: &Checkpoint) -> Result<Files, String> {
-    let read = |path: &Path| std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
-    checkpoint.files().into_iter().map(|(name, path)| Ok((name, read(&path)?))).collect()
+impl std::ops::Deref for Assembled {
+    type Target = ModelMeta;
+
+    fn deref(&self) -> &ModelMeta {
+        &self.meta
+    }
 }
 
 /// The model that the mesh serves. `None` where it serves nothing, or where no member has the manifest any more: then an import may
@@ -216,15 +227,17 @@ fn another_model(id: ModelId, name: &str, wanted: &str) -> String {
     )
 }
 
-fn registration(name: String, meta: &ModelMeta, found: &Survey) -> Model {
-    Model {
-        source: None,
+fn registration(name: String, meta: &ModelMeta, (found, wire): &Calibration) -> Model {
+    let mut model = Model {
         name,
         manifest_bytes: meta.manifest_bytes,
         popularity: counts(found),
         popularity_text: CALIBRATION_NAME.into(),
         sensitivity: losses(found),
-    }
+        ..Model::default()
+    };
+    model.details.wire_kl = wire.to_map();
+    model
 }
 
 /// Cuts the checkpoint into blobs and writes its manifest. Refuses at once what cannot be the model that is `served`.
@@ -234,11 +247,11 @@ fn cut(
     name: &str,
     served: Option<&Served>,
     progress: Progress<'_>,
-) -> Result<ModelMeta, String> {
+) -> Result<Assembled, String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let files = read_files(checkpoint)?;
     // Faults of these are reported before hours of cutting.
-    TextModel::from_files(checkpoint.config(), &files).map_err(|error| words(&error))?;
+    load_text(checkpoint.config(), &files, served.is_some())?;
     let blobs = &importer.blobs;
     let cut = Cut::new(checkpoint, blobs, &importer.data).map_err(|error| words(&error))?;
     if let Some(served) = served {
@@ -261,9 +274,9 @@ fn assemble(
     architecture: &str,
     files: &Files,
     parts: Vec<(PartKind, Slices)>,
-) -> Result<ModelMeta, String> {
+) -> Result<Assembled, String> {
     let put = |bytes: &[u8]| blobs.put(bytes).map_err(|error| error.to_string());
-    let listed = files.iter().map(|(name, bytes)| Ok(FileEntry { name: name.clone(), blob: put(bytes)? }));
+    let listed = files::hashed(files).map(|(name, bytes)| Ok(FileEntry { name: name.clone(), blob: put(bytes)? }));
     let mut manifest = Manifest {
         format: FORMAT,
         architecture: architecture.to_owned(),
@@ -281,7 +294,8 @@ fn assemble(
     }
     let (encoded, id) = manifest.encode().map_err(|error| error.to_string())?;
     put(&encoded)?;
-    ModelMeta::new(id, manifest, encoded.len() as u64, files)
+    let meta = ModelMeta::new(id, manifest, encoded.len() as u64, files)?;
+    Ok(Assembled { meta, extra_files: files::extra(files) })
 }
 
 /// What the log is to know of a model: as registered, or else as measured now.
@@ -298,16 +312,19 @@ fn measured(
     Ok(registration(called, meta, &surveyed(&meta.config, &meta.text, trunk, experts)?))
 }
 
-/// Measures the experts on the built-in text, layer by layer, each read once.
+/// What is measured on a model at import.
+type Calibration = (Survey, WireCosts);
+
+/// Measures the experts and the wire precisions on the built-in text, layer by layer, each read once.
 fn surveyed(
     config: &ModelConfig,
     text: &TextModel,
     trunk: &Tensors,
     experts: &mut (impl SurveySource + Send),
-) -> Result<Survey, String> {
+) -> Result<Calibration, String> {
     let tokens = text.tokenizer.encode(CALIBRATION_TEXT, true).map_err(|error| error.to_string())?;
     experts.go_on(0, config.num_hidden_layers);
-    survey(&Arc::new(config.clone()), trunk, &tokens, 0, experts).map_err(|error| match error {
+    calibrate(&Arc::new(config.clone()), trunk, &tokens, 0, experts).map_err(|error| match error {
         SurveyError::Stopped => CutError::Stopped.to_string(),
         error => error.to_string(),
     })

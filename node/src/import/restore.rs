@@ -8,7 +8,7 @@ use tracing::info;
 
 use super::Importer;
 use crate::placement::model_to_serve;
-use crate::registry::held_manifest;
+use crate::registry::{held_extra_files, held_manifest};
 use crate::service::ModelInfo;
 use crate::system::run_blocking;
 
@@ -32,7 +32,9 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
     )?;
     let held = manifest.experts.values().filter(|slices| is_held(&importer.blobs, slices)).count();
     let name = name.unwrap_or_else(|| NAME.into());
-    let model = Model { name: name.clone(), manifest_bytes, ..Model::default() };
+    let mut model = Model { name: name.clone(), manifest_bytes, ..Model::default() };
+    let data = importer.data.clone();
+    model.details.files = run_blocking(move || held_extra_files(&data, id)).await?;
     importer.registry.obtain(id, &model, &[]).await.map_err(|error| error.to_string())?;
     let registered = importer.view.propose(Command::RegisterModel { id, model }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;

@@ -29,7 +29,7 @@
 //! share a log: the version of Raft's messages ([`crate::log`]) refuses them by name until all nodes are updated.
 
 use super::command::{Assignment, Command, Origin, Outcome, Refusal};
-use super::{Invite, Member, MemberInfo, Model, Placement, Replica, State};
+use super::{Invite, Member, MemberInfo, Model, ModelDetails, Placement, Replica, State};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
 use crate::precision::Precision;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +48,8 @@ pub const ADDRESS_BYTES_MAX: usize = 512;
 pub const PEER_BYTES_MAX: usize = 128;
 /// Most invites kept. Beyond that, the one that ends first is forgotten.
 pub const INVITES_MAX: usize = 1024;
+/// Most wire precisions with a measured cost.
+const WIRE_PRECISIONS_MAX: usize = 16;
 
 /// Who may be the author of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -308,8 +310,10 @@ fn register(state: &mut State, id: ModelId, model: &Model) -> Step {
     let widest = model.popularity.iter().map(Vec::len).max().unwrap_or(0);
     at_most("experts of a layer", widest, usize::from(u16::MAX))?;
     check_sensitivity(model)?;
-    if let Some(known) = state.models.get(&id) {
+    check_details(&model.details)?;
+    if let Some(known) = state.models.get_mut(&id) {
         if known.name == model.name {
+            known.details.update(&model.details);
             return Ok(Outcome::Done);
         }
         return Err(Refusal::RegisteredAs { id, name: known.name.clone() });
@@ -319,6 +323,19 @@ fn register(state: &mut State, id: ModelId, model: &Model) -> Step {
     }
     state.models.insert(id, model.clone());
     Ok(Outcome::Done)
+}
+
+fn check_details(ModelDetails { files, wire_kl }: &ModelDetails) -> Result<(), Refusal> {
+    let bytes = files.iter().map(|(name, text)| name.len() + text.len()).sum();
+    at_most("bytes of the model's extra files", bytes, ModelDetails::FILE_BYTES_MAX)?;
+    at_most("wire precisions", wire_kl.len(), WIRE_PRECISIONS_MAX)?;
+    for (name, kl) in wire_kl {
+        at_most("bytes of a wire precision's name", name.len(), NAME_BYTES_MAX)?;
+        if !kl.is_finite() || *kl < 0.0 {
+            return Err(Refusal::Sensitivity(format!("the KL divergence of {name} is {kl}")));
+        }
+    }
+    Ok(())
 }
 
 fn check_sensitivity(model: &Model) -> Result<(), Refusal> {

@@ -144,6 +144,42 @@ pub struct Model {
     /// Where its checkpoint lies in the cloud, pinned, if it came from there: any node can go back to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// What earlier releases do not know of it.
+    #[serde(default, skip_serializing_if = "ModelDetails::is_empty")]
+    pub details: ModelDetails,
+}
+
+/// The optional parts of a registration. Earlier releases drop them when they decode an entry, so they are left out of
+/// the log's digest ([`Applied`]) and never change a command's outcome once they are within their bounds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ModelDetails {
+    /// Tokenizer and chat template files that are not in the manifest, and so not part of the model's id, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub files: BTreeMap<String, String>,
+    /// The measured KL divergence of each wire precision in nats, by its name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub wire_kl: BTreeMap<String, f32>,
+}
+
+impl ModelDetails {
+    /// The most bytes of `files`, names included. A log entry has at most 4 MiB.
+    pub const FILE_BYTES_MAX: usize = 1 << 20;
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Replaces each part that `newer` has.
+    fn update(&mut self, newer: &Self) {
+        if !newer.files.is_empty() {
+            self.files.clone_from(&newer.files);
+        }
+        if !newer.wire_kl.is_empty() {
+            self.wire_kl.clone_from(&newer.wire_kl);
+        }
+    }
 }
 
 /// Relative squared error of an expert's output by precision; none where it is exact.
@@ -384,7 +420,7 @@ mod tests {
             popularity: vec![vec![1, 2], vec![3]],
             popularity_text: "none".into(),
             sensitivity: Vec::new(),
-            source: None,
+            ..Model::default()
         };
         assert!(model.has(ExpertId::new(1, 0)) && !model.has(ExpertId::new(1, 1)));
         assert_eq!(model.experts().map(|e| e.to_string()).collect::<Vec<_>>(), ["0.0", "0.1", "1.0"]);

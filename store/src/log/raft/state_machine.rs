@@ -12,9 +12,9 @@ use super::types::{Entry, LogId, Payload, SnapshotMeta, StorageError, StoredMemb
 use crate::cbor::{self, CborError};
 use crate::disk::{Disk, WriteBatch};
 use crate::log::rollback::standing::History;
-use crate::state::State;
 use crate::state::apply::apply;
-use crate::state::command::Outcome;
+use crate::state::command::{Command, Outcome};
+use crate::state::{Model, ModelDetails, State};
 use crate::sync::lock;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
@@ -146,8 +146,15 @@ pub(in crate::log) fn apply_entry(state: &mut State, entry: &Entry) -> Result<Ou
         }
         Payload::Blank | Payload::Membership(_) => Outcome::Done,
     };
-    state.applied = state.applied.then(entry.log_id.index, &cbor::to_vec(entry)?, &cbor::to_vec(&outcome)?);
+    state.applied = state.applied.then(entry.log_id.index, &digested(entry)?, &cbor::to_vec(&outcome)?);
     Ok(outcome)
+}
+
+/// The bytes of an entry that the log's digest covers: those that every release decodes.
+fn digested(entry: &Entry) -> Result<Vec<u8>, CborError> {
+    let Payload::Normal(Command::RegisterModel { id, model }) = &entry.payload else { return cbor::to_vec(entry) };
+    let model = Model { details: ModelDetails::default(), ..model.clone() };
+    cbor::to_vec(&Entry { payload: Payload::Normal(Command::RegisterModel { id: *id, model }), ..*entry })
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -259,5 +266,20 @@ mod tests {
         assert_eq!(contents(&snapshot_bytes(&state, &history).unwrap()), Ok((state.clone(), history)));
         assert_eq!(contents(&cbor::to_vec(&state).unwrap()), Ok((state, History::default())));
         assert!(contents(&[0]).is_err());
+    }
+
+    #[test]
+    fn a_member_that_drops_model_details_has_the_same_digest() {
+        let applied = |details| {
+            let model = Model { details, ..Model::default() };
+            let payload = Payload::Normal(Command::RegisterModel { id: crate::ModelId([1; 32]), model });
+            let mut state = State::default();
+            apply_entry(&mut state, &Entry { log_id: LogId::default(), payload, author: None }).unwrap();
+            state
+        };
+        let files = [("added_tokens.json".to_owned(), "{}".to_owned())].into();
+        let (with, without) = (applied(ModelDetails { files, ..Default::default() }), applied(ModelDetails::default()));
+        assert_eq!(with.applied, without.applied);
+        assert_ne!(with.models, without.models);
     }
 }

@@ -1,0 +1,57 @@
+//! The files of a checkpoint other than its weights: those that its id covers, and the extra ones that the log carries.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use coel_model::text::model::TextModel;
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::config::ModelConfig;
+use coel_model::weights::model_files::is_extra;
+use coel_store::ModelDetails;
+use tracing::warn;
+
+use crate::registry::ExtraFiles;
+
+/// The files that describe a model, by name.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
+/// An extra file that the log cannot carry is left out, so that every node works from the same files.
+pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, String> {
+    let read = |path: &Path| std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
+    let (mut files, mut room) = (Files::new(), ModelDetails::FILE_BYTES_MAX);
+    for (name, path) in checkpoint.files() {
+        let bytes = read(&path)?;
+        if is_extra(&name) {
+            let Some(rest) = room.checked_sub(name.len() + bytes.len()).filter(|_| str::from_utf8(&bytes).is_ok())
+            else {
+                warn!(file = name, "ignored: extra tokenizer files must be UTF-8 and at most 1 MiB together");
+                continue;
+            };
+            room = rest;
+        }
+        files.insert(name, bytes);
+    }
+    Ok(files)
+}
+
+/// The files that the manifest lists.
+pub(super) fn hashed(files: &Files) -> impl Iterator<Item = (&String, &Vec<u8>)> {
+    files.iter().filter(|(name, _)| !is_extra(name))
+}
+
+/// The others.
+pub(super) fn extra(files: &Files) -> ExtraFiles {
+    let extra = files.iter().filter(|(name, _)| is_extra(name));
+    extra.map(|(name, bytes)| (name.clone(), String::from_utf8_lossy(bytes).into_owned())).collect()
+}
+
+/// Loads the tokenizer and tries the chat template. A mesh that `has_model` already is not refused for its template.
+pub(super) fn load_text(config: &ModelConfig, files: &Files, has_model: bool) -> Result<TextModel, String> {
+    let text = TextModel::from_files(config, files).map_err(|error| error.to_string())?;
+    match text.chat.trial_render() {
+        Err(error) if !has_model => Err(format!(
+            "no trial chat renders; {error}; write a working template to chat_template.jinja in the model's folder"
+        )),
+        _ => Ok(text),
+    }
+}
