@@ -1,5 +1,7 @@
 //! What a node counts, for `/metrics` and `coel status`.
 
+use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coel_model::offload::meter::OffloadStats;
@@ -28,6 +30,15 @@ struct From {
 struct PredictedLayer {
     layer: u32,
     when: &'static str,
+}
+
+/// Reads a count that is kept elsewhere.
+struct Probe(Box<dyn Fn() -> u64 + Send + Sync>);
+
+impl fmt::Debug for Probe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Probe({})", (self.0)())
+    }
 }
 
 /// The node's counters and gauges. Counters only grow while the process lives.
@@ -62,6 +73,9 @@ pub struct Metrics {
     pub bytes_wasted: Counter,
     /// Chunks that did not match the manifest, by who sent them.
     wrong_chunks: Family<From, Counter>,
+    /// Bytes received from the Hub, buckets and web servers.
+    cloud_bytes: Counter,
+    cloud_probe: OnceLock<Probe>,
     /// Bytes sent over the weight stream.
     pub bytes_sent: Counter,
     /// Damaged blobs that were replaced.
@@ -123,6 +137,8 @@ impl Default for Metrics {
             bytes_fetched: Counter::default(),
             bytes_wasted: Counter::default(),
             wrong_chunks: Family::default(),
+            cloud_bytes: Counter::default(),
+            cloud_probe: OnceLock::new(),
             bytes_sent: Counter::default(),
             blobs_repaired: Counter::default(),
             batches: Counter::default(),
@@ -148,43 +164,44 @@ impl Default for Metrics {
             ("rows_local", "(row, expert) pairs computed by this home", &metrics.rows_local),
             ("rows_remote", "(row, expert) pairs computed by peers for this home", &metrics.rows_remote),
             ("rows_served", "(row, expert) pairs computed here for other homes", &metrics.rows_served),
-            ("expert_calls_failed", "Expert calls that another replica had to take over", &metrics.expert_calls_failed),
-            ("requests", "Generations taken", &metrics.requests),
+            ("expert_calls_failed", "Expert calls that failed or timed out", &metrics.expert_calls_failed),
+            ("requests", "Generations started", &metrics.requests),
             ("requests_failed", "Generations that ended with an error", &metrics.requests_failed),
             ("tokens", "Tokens generated", &metrics.tokens),
-            ("blobs_repaired", "Damaged blobs of weights that were replaced", &metrics.blobs_repaired),
-            ("flights", "Batches that went through the layers together", &metrics.batches),
-            ("flight_sessions", "Sessions in those batches", &metrics.batch_sessions),
-            ("flight_rows", "Rows in those batches", &metrics.batch_rows),
+            ("blobs_repaired", "Corrupt weight blobs that were repaired", &metrics.blobs_repaired),
+            ("flights", "Batches computed", &metrics.batches),
+            ("flight_sessions", "Sessions, summed over batches", &metrics.batch_sessions),
+            ("flight_rows", "Rows, summed over batches", &metrics.batch_rows),
             ("prompt_tokens_cached", "Tokens found in the prefix cache", &metrics.prompt_tokens_cached),
-            ("sessions_preempted", "Answers whose KV cache was taken for older ones", &metrics.sessions_preempted),
+            ("sessions_preempted", "Sessions preempted for KV cache space", &metrics.sessions_preempted),
         ] {
             registry.register(name, help, counter.clone());
         }
         for (name, help, counter) in [
             ("expert_calls_sent", "Expert calls sent to peers", &metrics.expert_bytes_sent),
-            ("expert_calls_received", "Their replies", &metrics.expert_bytes_received),
+            ("expert_calls_received", "Expert replies received from peers", &metrics.expert_bytes_received),
             ("weights_received", "Weights fetched, verified and written", &metrics.bytes_fetched),
-            ("weights_wasted", "Weights that came twice, or wrong", &metrics.bytes_wasted),
+            ("weights_wasted", "Duplicate or corrupt weights received", &metrics.bytes_wasted),
             ("weights_sent", "Weights sent to peers", &metrics.bytes_sent),
+            ("cloud_received", "Downloaded from the Hub, buckets and web servers", &metrics.cloud_bytes),
         ] {
             registry.register_with_unit(name, help, Unit::Bytes, counter.clone());
         }
         for (name, help, gauge) in [
-            ("memory", "Trunk, experts, KV cache and buffers, as reserved", &metrics.memory_bytes),
-            ("memory_budget", "What the node may reserve", &metrics.memory_budget_bytes),
+            ("memory", "Reserved for trunk, experts, KV cache and buffers", &metrics.memory_bytes),
+            ("memory_budget", "Memory budget of the node", &metrics.memory_budget_bytes),
         ] {
             registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
         }
         for (name, help, gauge) in [
-            ("sessions_waiting", "Answers that wait for a place or for KV cache", &metrics.sessions_waiting),
-            ("answers_waiting", "Answers that wait for experts whose hosts are away", &metrics.answers_waiting),
-            ("answers_unread", "Answers that wait until their clients read on", &metrics.answers_unread),
-            ("kv_pages_used", "Pages of the KV pool that sessions have", &metrics.kv_pages_used),
-            ("kv_pages_cached", "Pages kept for sessions that begin alike", &metrics.kv_pages_cached),
+            ("sessions_waiting", "Requests waiting for a slot or KV pages", &metrics.sessions_waiting),
+            ("answers_waiting", "Requests waiting for unavailable experts", &metrics.answers_waiting),
+            ("answers_unread", "Requests paused for a slow client", &metrics.answers_unread),
+            ("kv_pages_used", "KV pages in use", &metrics.kv_pages_used),
+            ("kv_pages_cached", "Unused KV pages kept in the prefix cache", &metrics.kv_pages_cached),
             ("kv_pages", "Pages of the KV pool", &metrics.kv_pages),
             ("epoch", "Version of the placement", &metrics.epoch),
-            ("flips_last_hour", "Experts that came back to a node that had given them up", &metrics.flips),
+            ("flips_last_hour", "Experts moved back to a node within the last hour", &metrics.flips),
             ("nodes_up", "Members that are up", &metrics.nodes_up),
         ] {
             registry.register(name, help, gauge.clone());
@@ -273,8 +290,16 @@ impl Metrics {
         }
     }
 
+    /// Sets where the count of bytes received from the cloud is read.
+    pub fn watch_cloud(&self, bytes: impl Fn() -> u64 + Send + Sync + 'static) {
+        let _ = self.cloud_probe.set(Probe(Box::new(bytes)));
+    }
+
     /// The OpenMetrics text.
     pub fn text(&self) -> String {
+        if let Some(Probe(bytes)) = self.cloud_probe.get() {
+            self.cloud_bytes.inner().store(bytes(), Ordering::Relaxed);
+        }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("writing to a string cannot fail");
         text
@@ -310,9 +335,9 @@ struct Device {
 impl Device {
     fn register(&self, registry: &mut Registry) {
         for (name, help, counter) in [
-            ("tier_device_hits", "Experts needed that were on the device, where some are in host memory", &self.hits),
-            ("tier_device_raised", "Experts needed that were promoted to the GPU for it", &self.promoted),
-            ("tier_device_by_host", "Experts needed that the CPU computed", &self.on_cpu),
+            ("tier_device_hits", "Expert uses served from GPU memory under CPU offload", &self.hits),
+            ("tier_device_raised", "Expert uses that caused a promotion to the GPU", &self.promoted),
+            ("tier_device_by_host", "Expert uses computed on the CPU", &self.on_cpu),
         ] {
             registry.register(name, help, counter.clone());
         }
@@ -320,8 +345,8 @@ impl Device {
         registry.register_with_unit("tier_device_raised", help, Unit::Bytes, self.promoted_bytes.clone());
         registry.register("tier_device_experts", "Experts on the device", self.experts.clone());
         for (name, help, gauge) in [
-            ("tier_device", "What they take there", &self.bytes),
-            ("tier_device_budget", "What they may take there", &self.budget_bytes),
+            ("tier_device", "GPU memory used by experts", &self.bytes),
+            ("tier_device_budget", "GPU memory available to experts", &self.budget_bytes),
         ] {
             registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
         }
@@ -332,23 +357,19 @@ impl OffloadMetrics {
     fn register(registry: &mut Registry) -> Self {
         let offload = Self::default();
         for (name, help, counter) in [
-            ("tier_hits", "Experts on disk that were in memory when they were needed", &offload.hits),
-            ("tier_misses", "Experts on disk that had to be waited for", &offload.misses),
+            ("tier_hits", "Hits in the expert cache under disk offload", &offload.hits),
+            ("tier_misses", "Misses in the expert cache under disk offload", &offload.misses),
             ("tier_prefetched", "Experts read before they were needed", &offload.prefetched),
-            (
-                "tier_prefetch_used",
-                "Of these, needed before they had to go; the others were wasted",
-                &offload.prefetch_used,
-            ),
+            ("tier_prefetch_used", "Prefetched experts used before eviction", &offload.prefetch_used),
         ] {
             registry.register(name, help, counter.clone());
         }
         let help = "Weights of experts read from disk";
         registry.register_with_unit("tier_read", help, Unit::Bytes, offload.read_bytes.clone());
-        let help = "Time in which there was nothing to compute but what was on its way from disk";
+        let help = "Time spent waiting for experts from disk";
         registry.register_with_unit("tier_stall", help, Unit::Seconds, offload.stall_seconds.clone());
         registry.register("tier_experts", "Experts held on disk", offload.on_disk.clone());
-        let help = "Share of the experts chosen in a layer that were predicted while the one before waited: late, by its experts in memory; early, without them";
+        let help = "Prefetch recall, with (late) or without (early) the outputs of resident experts";
         registry.register("tier_recall", help, offload.recall.clone());
         offload.device.register(registry);
         offload

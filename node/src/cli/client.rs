@@ -1,7 +1,7 @@
 //! Commands that ask the node which runs on a data folder.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_cloud::Location;
@@ -10,9 +10,10 @@ use humantime::format_duration;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 
+use super::console::{note, printable};
 use super::{ClientArgs, Failure, print, until_interrupted};
 use crate::config::DataArgs;
-use crate::control::{InviteInfo, Request, ask};
+use crate::control::{InviteInfo, Request, ask, ask_with_environment};
 use crate::service::ModelInfo;
 use crate::status::Status;
 
@@ -52,37 +53,37 @@ pub async fn invites(client: ClientArgs) -> Result<(), Failure> {
         };
         vec![invite.id, invite.uses_left.to_string(), valid]
     });
-    writeln!(std::io::stdout(), "{}", print::table(&["invite", "nodes may join", "valid for"], 3, rows))?;
+    writeln!(std::io::stdout(), "{}", print::table(&["invite", "uses left", "valid for"], 3, rows))?;
     Ok(())
 }
 
 /// `coel invite revoke`.
 pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
     ask::<()>(&data.dir, &Request::Revoke { invite }, |_, _, _| ()).await?;
-    eprintln!("nobody can join with this invite any more");
+    note("Revoked the invite.");
     Ok(())
 }
 
 /// `coel leave`.
 pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     ask::<()>(&data.dir, &Request::Leave, |_, _, _| ()).await?;
-    eprintln!("left the mesh");
+    note("Left the mesh.");
     Ok(())
 }
 
 /// `coel forget`.
 pub async fn forget(node: String, data: DataArgs) -> Result<(), Failure> {
     ask::<()>(&data.dir, &Request::Forget { node: node.clone() }, |_, _, _| ()).await?;
-    eprintln!("node {node} is no member any more");
+    note(format_args!("Removed node {node}."));
     Ok(())
 }
 
 /// `coel kick`.
 pub async fn kick(node: String, data: DataArgs) -> Result<(), Failure> {
     ask::<()>(&data.dir, &Request::Kick { node: node.clone() }, |_, _, _| ()).await?;
-    eprintln!(
-        "node {node} is no member any more. It may have known the open invites, so nobody can join with these; `coel invite` makes new ones"
-    );
+    note(format_args!(
+        "Removed node {node}. All open invites were revoked, since it may have known them; `coel invite` makes new ones."
+    ));
     Ok(())
 }
 
@@ -110,32 +111,42 @@ pub async fn status(client: ClientArgs, watch: bool) -> Result<(), Failure> {
 /// `coel model import`.
 pub async fn import(dir: PathBuf, client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
     let dir = std::path::absolute(dir)?;
-    add_model(&Request::Import { dir, name }, client).await
+    print_model(&add_model(&Request::Import { dir, name }, &client.data.dir).await?, &client)
 }
 
 /// `coel model pull`.
 pub async fn pull(location: Location, client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
-    add_model(&Request::Pull { location: location.absolute()?, name }, client).await
+    print_model(&pull_model(location, &client.data.dir, name).await?, &client)
+}
+
+/// Has the node on `data` pull a model with this command's variables, and shows the progress. Prints nothing on stdout.
+pub async fn pull_model(location: Location, data: &Path, name: Option<String>) -> Result<ModelInfo, Failure> {
+    add_model(&Request::Pull { location: location.absolute()?, name }, data).await
 }
 
 /// `coel model restore`.
 pub async fn restore(client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
-    add_model(&Request::Restore { name }, client).await
+    print_model(&add_model(&Request::Restore { name }, &client.data.dir).await?, &client)
 }
 
-/// Shows how far it is, and then the model.
-async fn add_model(request: &Request, client: ClientArgs) -> Result<(), Failure> {
+/// Sends a request that registers a model, and shows its progress until it ends or is interrupted.
+async fn add_model(request: &Request, data: &Path) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
-    let adding = async {
-        let shown = |what: &str, done, total| progress.set(what, done, total);
-        Ok(ask::<ModelInfo>(&client.data.dir, request, shown).await?)
-    };
-    let model = until_interrupted(adding).await?;
-    drop(progress);
+    let shown = |what: &str, done, total| progress.set(what, done, total);
+    until_interrupted(async {
+        Ok(match request {
+            Request::Pull { .. } => ask_with_environment(data, request, shown).await?,
+            _ => ask(data, request, shown).await?,
+        })
+    })
+    .await
+}
+
+fn print_model(model: &ModelInfo, client: &ClientArgs) -> Result<(), Failure> {
     if client.output.json {
-        return print::json(&model);
+        return print::json(model);
     }
-    writeln!(std::io::stdout(), "{}  {}", model.name, model.id)?;
+    writeln!(std::io::stdout(), "{}  {}", printable(&model.name), model.id)?;
     Ok(())
 }
 
@@ -165,6 +176,6 @@ pub async fn models(client: ClientArgs) -> Result<(), Failure> {
         if status.model.as_ref() == Some(model) { "placed" } else { "registered" }
     };
     let rows = status.models.iter().map(|model| vec![model.name.clone(), placed(model).into(), model.id.clone()]);
-    writeln!(std::io::stdout(), "{}", print::table(&["model", "is", "id"], 3, rows))?;
+    writeln!(std::io::stdout(), "{}", print::table(&["model", "state", "id"], 3, rows))?;
     Ok(())
 }

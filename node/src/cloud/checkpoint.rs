@@ -10,9 +10,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use coel_cloud::{Reader, Repository};
+use coel_cloud::{File, Reader, Repository};
 use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX, weight_files};
 use coel_model::weights::error::LoadError;
+use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::FORMAT;
 use coel_model::weights::tensors::{HEADER_BYTES_MAX, TensorView};
@@ -50,6 +51,25 @@ pub struct CloudCheckpoint {
     weight_files: Vec<String>,
     /// What the content of each is known by, today and tomorrow; one of this opening where the server tells nothing apart.
     states: Vec<String>,
+    /// The path of each in the Hugging Face cache, if it was there when the checkpoint was opened.
+    cached: Vec<Option<PathBuf>>,
+    /// The files that belong to the model, weights included.
+    files: Vec<File>,
+    _folder: Option<TemporaryFolder>,
+}
+
+/// A folder that is removed when this is dropped.
+struct TemporaryFolder(PathBuf);
+
+impl Drop for TemporaryFolder {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Whether a file other than weights belongs to a model.
+pub(super) fn is_model_file(name: &str) -> bool {
+    FILES.contains(&name) || name == INDEX || is_extra(name)
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_ {
@@ -62,6 +82,21 @@ impl CloudCheckpoint {
     /// # Errors
     /// [`CloudError`].
     pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
+        Self::open_with(repository, folder, is_model_file).await
+    }
+
+    /// The same with only the `wanted` files beside the headers. The folder is removed when the checkpoint is dropped.
+    pub(super) async fn open_temporary(
+        repository: Repository,
+        folder: PathBuf,
+        wanted: fn(&str) -> bool,
+    ) -> Result<Self, CloudError> {
+        let folder = TemporaryFolder(folder);
+        let opened = Self::open_with(repository, &folder.0, wanted).await?;
+        Ok(Self { _folder: Some(folder), ..opened })
+    }
+
+    async fn open_with(repository: Repository, folder: &Path, wanted: fn(&str) -> bool) -> Result<Self, CloudError> {
         let location = repository.location().to_string();
         let bytes: BTreeMap<&str, u64> =
             repository.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
@@ -69,13 +104,18 @@ impl CloudCheckpoint {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
             _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
         }
-        for name in FILES.into_iter().chain([INDEX]).filter(|name| bytes.contains_key(name)) {
+        let wanted: Vec<&str> = bytes.keys().copied().filter(|name| wanted(name)).collect();
+        for name in wanted {
             let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
             let path = folder.join(name);
+            tokio::fs::create_dir_all(path.parent().unwrap_or(folder)).await.map_err(io_error(&path))?;
             tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
         }
-        let malformed =
-            |error: LoadError| CloudError::Checkpoint { location: location.clone(), why: in_the_cloud(&error, folder) };
+        let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
+        let malformed = |error: LoadError| CloudError::Checkpoint {
+            location: location.clone(),
+            why: in_the_cloud(&error, folder) + hint,
+        };
         let weight_files = weight_files(folder, |name| bytes.contains_key(name)).map_err(malformed)?;
         for name in &weight_files {
             // A shard that is not there is found missing below.
@@ -87,7 +127,27 @@ impl CloudCheckpoint {
         let parts = parts(&checkpoint);
         let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
         let states = weight_files.iter().map(state).collect();
-        Ok(Self { repository, checkpoint, parts, weight_files, states })
+        let mut cached = Vec::new();
+        for name in &weight_files {
+            cached.push(repository.cached(name).await?);
+        }
+        let belongs = |file: &&File| is_model_file(&file.name) || weight_files.contains(&file.name);
+        let files = repository.files().await?.iter().filter(belongs).cloned().collect();
+        Ok(Self { repository, checkpoint, parts, weight_files, states, cached, files, _folder: None })
+    }
+
+    /// The files that belong to the model, weights included.
+    pub fn files(&self) -> &[File] {
+        &self.files
+    }
+
+    pub(crate) fn repository(&self) -> &Repository {
+        &self.repository
+    }
+
+    /// For each tensor of a part, the file in the Hugging Face cache that holds it. `None` unless all are cached.
+    pub(crate) fn cached_files(&self, part: &Part) -> Option<Vec<&Path>> {
+        part.tensors.iter().map(|tensor| self.cached[tensor.file].as_deref()).collect()
     }
 
     /// Its weight files, with what the content of each is known by.

@@ -7,6 +7,7 @@
 
 pub mod checkpoint;
 mod seen;
+pub mod standalone;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -26,7 +27,7 @@ use crate::ids;
 use crate::system::run_blocking;
 use crate::weights::link::ChunkReader;
 use crate::weights::sources::Place;
-use checkpoint::{CloudCheckpoint, CloudError};
+use checkpoint::{CloudCheckpoint, CloudError, is_model_file};
 
 /// Folders in the one that is kept for the cloud.
 const HEADERS: &str = "headers";
@@ -34,14 +35,21 @@ const SEEN: &str = "seen";
 
 /// What this node knows of the cloud. Cloning is cheap; all clones are the same.
 #[derive(Clone)]
-pub struct CloudModels(Arc<Inner>);
+pub struct CloudModels {
+    node: Arc<Inner>,
+    client: Arc<Client>,
+}
+
+/// One set of endpoints and credentials, and the checkpoints that were opened with it.
+struct Client {
+    /// Or why there is none.
+    cloud: Result<Cloud, String>,
+    opened: Mutex<HashMap<Location, Opening>>,
+}
 
 struct Inner {
     /// Where headers and notes are kept.
     folder: PathBuf,
-    /// Or why there is none.
-    cloud: Result<Cloud, String>,
-    opened: Mutex<HashMap<Location, Opening>>,
     /// Where the served model came from, and where people said to read for now.
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
@@ -51,6 +59,7 @@ type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
 
 /// What a place in the cloud has of the served model.
 struct CloudModel {
+    client: Arc<Client>,
     location: Location,
     blobs: HashMap<BlobId, Origin>,
 }
@@ -68,8 +77,23 @@ impl CloudModels {
         let cloud = Cloud::new(Environment::of_process(), Limits::default()).map_err(|problem| problem.to_string());
         // Headers of earlier runs: they are read again when they are needed.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
-        let (opened, places, borrowed) = (Mutex::default(), Mutex::default(), AtomicU32::default());
-        Self(Arc::new(Inner { folder, cloud, opened, places, borrowed }))
+        let node = Arc::new(Inner { folder, places: Mutex::default(), borrowed: AtomicU32::default() });
+        Self { node, client: Arc::new(Client { cloud, opened: Mutex::default() }) }
+    }
+
+    /// The same for one command, whose variables override the node's. They are forgotten when the command ends.
+    pub(crate) fn for_command(&self, variables: &Environment) -> Self {
+        let cloud = match &self.client.cloud {
+            Ok(cloud) => cloud.for_command(variables),
+            Err(_) => Cloud::new(variables.clone(), Limits::default()),
+        };
+        let client = Client { cloud: cloud.map_err(|problem| problem.to_string()), opened: Mutex::default() };
+        Self { node: self.node.clone(), client: Arc::new(client) }
+    }
+
+    /// Bytes that this node has received from the cloud.
+    pub fn bytes_read(&self) -> u64 {
+        self.client.cloud.as_ref().map_or(0, Cloud::bytes_read)
     }
 
     /// The checkpoint at a location, opened once.
@@ -80,13 +104,13 @@ impl CloudModels {
         // Whoever wants the same one waits for it, and nobody else.
         let cell = self.opened().entry(location.clone()).or_default().clone();
         let opened = cell.get_or_try_init(|| async {
-            let cloud = self.0.cloud.as_ref().map_err(|why| CloudError::Settings(why.clone()))?;
+            let cloud = self.client.cloud.as_ref().map_err(|why| CloudError::Settings(why.clone()))?;
             // The folder of a repository in Hugging Face's cache stands for its snapshot.
             let snapshot = location.folder().map(|folder| Location::from(hub_cache::checkpoint(folder)));
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
             // A folder of its own: somebody may still read the one before.
-            let folder = self.0.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
-            Ok::<_, CloudError>(Arc::new(CloudCheckpoint::open(repository, &folder).await?))
+            let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
+            Ok::<_, CloudError>(Arc::new(CloudCheckpoint::open_temporary(repository, folder, is_model_file).await?))
         });
         opened.await.cloned()
     }
@@ -100,28 +124,28 @@ impl CloudModels {
 
     /// The weight files of a checkpoint that changed since this was last asked, which is before each pull.
     pub async fn changed(&self, checkpoint: &Arc<CloudCheckpoint>) -> Vec<String> {
-        let (folder, checkpoint) = (self.0.folder.join(SEEN), checkpoint.clone());
+        let (folder, checkpoint) = (self.node.folder.join(SEEN), checkpoint.clone());
         run_blocking(move || seen::changed(&folder, &checkpoint.location().to_string(), &checkpoint.states())).await
     }
 
     fn opened(&self) -> MutexGuard<'_, HashMap<Location, Opening>> {
-        self.0.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        self.client.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes where the served model came from. Its blobs can be read from there from now on.
     pub fn serve_from(&self, location: Location, manifest: &Manifest) {
-        self.places().insert(Place::ORIGIN, Arc::new(CloudModel::new(location, manifest)));
+        self.places().insert(Place::ORIGIN, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
     }
 
     /// The model's blobs can be read from another place too, until this is dropped.
     pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
-        let place = Place(self.0.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
-        self.places().insert(place, Arc::new(CloudModel::new(location, manifest)));
+        let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
+        self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
         BorrowedCloud { cloud: self.clone(), place }
     }
 
     fn places(&self) -> MutexGuard<'_, HashMap<Place, Arc<CloudModel>>> {
-        self.0.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.node.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, String> {
@@ -129,7 +153,8 @@ impl CloudModels {
         let Some(origin) = model.blobs.get(&entry.id) else { return Ok(None) };
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
         let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
-        let checkpoint = self.open(&model.location).await.map_err(|error| error.to_string())?;
+        let cloud = Self { client: model.client.clone(), ..self };
+        let checkpoint = cloud.open(&model.location).await.map_err(|error| error.to_string())?;
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {
@@ -138,21 +163,21 @@ impl CloudModels {
             }
         };
         read.map(Some).map_err(|error| {
-            self.forget(&model.location);
+            cloud.forget(&model.location);
             error.to_string()
         })
     }
 }
 
 impl CloudModel {
-    fn new(location: Location, manifest: &Manifest) -> Self {
+    fn new(client: Arc<Client>, location: Location, manifest: &Manifest) -> Self {
         let files = manifest.files.iter().map(|file| (file.blob.id, Origin::File(file.name.clone())));
         let part = |kind, exact: &BlobEntry| (exact.id, Origin::Part(kind));
         let trunk = manifest.trunk.iter();
         let trunk = trunk.map(|trunk| part(PartKind::Trunk { name: trunk.name.clone() }, &trunk.slices.exact));
         let experts = manifest.experts.iter();
         let experts = experts.map(|(id, slices)| part(PartKind::Expert(ids::to_model(*id)), &slices.exact));
-        Self { location, blobs: files.chain(trunk).chain(experts).collect() }
+        Self { client, location, blobs: files.chain(trunk).chain(experts).collect() }
     }
 }
 

@@ -63,10 +63,13 @@ pub struct CommandHandles {
 }
 
 /// Answers one conversation.
-pub async fn converse(mut conversation: Conversation, node: CommandHandles) {
+pub async fn converse(mut conversation: Conversation, mut node: CommandHandles) {
     let Some(request) = conversation.request().await else {
         return;
     };
+    if let Some(variables) = conversation.environment() {
+        node.importer.cloud = node.importer.cloud.for_command(variables);
+    }
     let is_change =
         !matches!(request, Request::Status | Request::Clocks | Request::Invites | Request::Plan { .. } | Request::Stop);
     if is_change && let Err(duplicate) = node.view.gossip().confirmed().await {

@@ -1,7 +1,8 @@
 //! How a command on this machine talks to the running node: JSON lines over a Unix socket beside the data.
 //!
 //! One request per connection; the node answers with any number of [`Reply::Progress`] lines and one last [`Reply::Done`] or
-//! [`Reply::Failed`]. The socket's file permissions (owner only) are its access control. [`commands`] carries requests out.
+//! [`Reply::Failed`]. A request that reads from the cloud carries the command's variables for it, which may hold secrets and are never
+//! stored or logged. The socket's file permissions (owner only) are its access control. [`commands`] carries requests out.
 
 pub mod commands;
 pub mod weights;
@@ -10,7 +11,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coel_cloud::Location;
+use coel_cloud::{Environment, Location};
 use coel_store::{Bounds, ExpertId, NodeId, Preference, replace_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,15 @@ pub enum Request {
     Leave,
     /// Stops the node.
     Stop,
+}
+
+/// A request line: the fields of the request, and the command's variables. Older nodes ignore these.
+#[derive(Serialize)]
+struct Line<'a> {
+    #[serde(flatten)]
+    request: &'a Request,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    environment: Option<&'a Environment>,
 }
 
 /// An invite, as people see it. The line itself is known only to whom it was given.
@@ -157,14 +167,26 @@ impl NodeFile {
 pub async fn ask<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
-    mut progress: impl FnMut(&str, u64, u64),
+    progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
-    let heard = |reply| {
+    converse(data, request, on_progress(progress)).await
+}
+
+/// The same, with the variables of this process overriding the node's for access to the cloud.
+pub(crate) async fn ask_with_environment<T: DeserializeOwned>(
+    data: &Path,
+    request: &Request,
+    progress: impl FnMut(&str, u64, u64),
+) -> Result<T, ControlError> {
+    exchange(data, Line { request, environment: Some(&Environment::of_process()) }, on_progress(progress)).await
+}
+
+fn on_progress(mut progress: impl FnMut(&str, u64, u64)) -> impl FnMut(Reply) {
+    move |reply| {
         if let Reply::Progress { what, done, total } = reply {
             progress(&what, done, total);
         }
-    };
-    converse(data, request, heard).await
+    }
 }
 
 /// The same; `heard` sees everything that comes before the last word.
@@ -174,6 +196,17 @@ pub async fn ask<T: DeserializeOwned>(
 pub async fn converse<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
+    heard: impl FnMut(Reply),
+) -> Result<T, ControlError> {
+    let names_source =
+        matches!(request, Request::Weights { task: weights::Task::Fetch { from: weights::FetchFrom::Cloud(_), .. } });
+    let environment = names_source.then(Environment::of_process);
+    exchange(data, Line { request, environment: environment.as_ref() }, heard).await
+}
+
+async fn exchange<T: DeserializeOwned>(
+    data: &Path,
+    request: Line<'_>,
     mut heard: impl FnMut(Reply),
 ) -> Result<T, ControlError> {
     let not_running = || ControlError::NotRunning(data.to_owned());
@@ -183,7 +216,7 @@ pub async fn converse<T: DeserializeOwned>(
         ErrorKind::PermissionDenied => ControlError::Denied(data.to_owned()),
         _ => not_running(),
     })?;
-    let mut line = serde_json::to_vec(request).map_err(|error| broken(&error))?;
+    let mut line = serde_json::to_vec(&request).map_err(|error| broken(&error))?;
     line.push(b'\n');
     stream.write_all(&line).await.map_err(|error| broken(&error))?;
     let mut lines = BufReader::new(stream).lines();
@@ -201,6 +234,7 @@ pub async fn converse<T: DeserializeOwned>(
 #[derive(Debug)]
 pub struct Conversation {
     stream: UnixStream,
+    environment: Option<Environment>,
 }
 
 impl Conversation {
@@ -209,13 +243,25 @@ impl Conversation {
         let mut line = String::new();
         let read = BufReader::new((&mut self.stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await;
         match (read, serde_json::from_str(&line)) {
-            (Ok(_), Ok(request)) => Some(request),
+            (Ok(_), Ok(request)) => {
+                #[derive(Deserialize)]
+                struct Variables {
+                    environment: Environment,
+                }
+                self.environment = serde_json::from_str(&line).ok().map(|Variables { environment }| environment);
+                Some(request)
+            }
             (_, Err(error)) => {
                 self.say(&Reply::Failed(format!("not a request: {error}"))).await;
                 None
             }
             (Err(_), _) => None,
         }
+    }
+
+    /// The variables that came with the request.
+    fn environment(&self) -> Option<&Environment> {
+        self.environment.as_ref()
     }
 
     /// Says one line. A listener that has gone is not an error.
@@ -261,7 +307,7 @@ impl Listener {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     self.is_told = false;
-                    return Conversation { stream };
+                    return Conversation { stream, environment: None };
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut self.is_told, true) {
@@ -323,6 +369,15 @@ mod tests {
         let error = ask::<String>(data.path(), &Request::Leave, |_, _, _| ()).await.unwrap_err();
         assert!(matches!(error, ControlError::Broken(_)), "{error}");
         silent.await.unwrap();
+    }
+
+    #[test]
+    fn a_request_with_variables_is_still_that_request() {
+        let request = Request::Pull { location: "org/name".parse().unwrap(), name: None };
+        let environment = Environment::new([("HF_TOKEN", "secret")]);
+        let line = serde_json::to_string(&Line { request: &request, environment: Some(&environment) }).unwrap();
+        assert_eq!(serde_json::from_str::<Request>(&line).unwrap(), request);
+        assert!(line.ends_with(r#""environment":{"HF_TOKEN":"secret"}}"#), "{line}");
     }
 
     #[tokio::test]

@@ -19,7 +19,6 @@ use std::time::Duration;
 use coel_cloud::Location;
 use coel_gossip::{FrameStream, Handle, PeerId};
 use coel_model::text::model::TextModel;
-use coel_model::tools::survey::Survey;
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
@@ -36,7 +35,8 @@ use tracing::{info, instrument, warn};
 
 use super::cut::{are_parts_of, slices_in};
 use super::{
-    ImportProgress, Importer, Served, another_model, assemble, read_files, register, registration, served, surveyed,
+    Calibration, ImportProgress, Importer, Served, another_model, assemble, load_text, read_files, register,
+    registration, served, surveyed,
 };
 use crate::cloud::checkpoint::CloudCheckpoint;
 use crate::ids;
@@ -98,7 +98,7 @@ pub async fn pull(
     let called = called.unwrap_or_else(|| location.name().to_owned());
     let files = read_files(checkpoint.headers())?;
     // Faults of these are reported before hours of pulling.
-    let text = TextModel::from_files(checkpoint.headers().config(), &files);
+    let text = load_text(checkpoint.headers().config(), &files, served.is_some());
     let text = text.map_err(|error| format!("{location}: {error}"))?;
     if let Some(served) = &served {
         let Served { meta, name } = served;
@@ -115,7 +115,8 @@ pub async fn pull(
         progress(what, done, total);
     });
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");
-    let mut what = "pulling weights, bytes".to_owned();
+    let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
+    let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
     if !changed.is_empty() {
         warn!(files = changed, "changed there since the last pull; their weights are pulled anew");
         what = format!("pulling weights anew of {changed} which changed, bytes");
@@ -164,7 +165,7 @@ async fn measure(
     text: TextModel,
     arrived: watch::Receiver<Arrived>,
     progress: &Shared,
-) -> Result<Survey, String> {
+) -> Result<Calibration, String> {
     let parts = checkpoint.parts().iter().enumerate();
     let trunk = parts.filter(|(_, part)| part.expert().is_none()).map(|(index, part)| {
         let (mut arrived, what) = (arrived.clone(), format!("the trunk part {}", part.kind));
@@ -267,8 +268,10 @@ impl Lanes {
         let greetings = FuturesUnordered::new();
         let mut lanes = Self { idle: Vec::new(), greetings, kept: Vec::new(), faults: Vec::new() };
         lanes.add((0..PARTS_AT_ONCE).map(|_| Puller::Here(importer.pulled.clone())).collect(), kept);
-        // Other machines have other folders.
-        if checkpoint.location().folder().is_some() {
+        let is_cached = importer.pulled.takes_cached(checkpoint)
+            && checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
+        // Other machines have other folders and other caches.
+        if checkpoint.location().folder().is_some() || is_cached || checkpoint.repository().is_offline() {
             return Ok(lanes);
         }
         let location = checkpoint.location().to_string();
@@ -347,7 +350,9 @@ impl Lanes {
             // A lane that finds nothing to do may take over later from one that fails.
             for lane in std::mem::take(&mut self.idle) {
                 match next_part(&open, &lane.kept, |index| self.lies_somewhere(index)) {
-                    Some(index) if self.has_room(&lane, checkpoint, index, &pulled.borrow()) => {
+                    Some(index)
+                        if lane.kept.contains(&index) || self.has_room(&lane, checkpoint, index, &pulled.borrow()) =>
+                    {
                         open.remove(&index);
                         running.push(lane.pull(checkpoint, index, &checks, came.clone()));
                     }
@@ -382,7 +387,7 @@ impl Lanes {
         let pulled = pulled.borrow().iter().cloned().collect::<Option<_>>();
         pulled.ok_or_else(|| {
             let why = self.faults.join("; ");
-            format!("{missing} of {all} parts were not pulled: {why}. Pull again once that is mended: it goes on where it stopped")
+            format!("{missing} of {all} parts were not pulled: {why}. Fix that and pull again; the pull resumes")
         })
     }
 }

@@ -1,17 +1,21 @@
 //! One part of a checkpoint, from the cloud to this node's blobs.
 //!
-//! Owns [`PartPuller`]. The exact blob comes first, each byte once; slices are made of what then lies here. Invariant: a part that was
-//! pulled is noted after all its blobs are on the disk, and never pulled again by this node while they stay there.
+//! Owns [`PartPuller`]. The exact blob comes first, each byte once; slices are made of what then lies here. Exact
+//! weights in the Hugging Face cache are referenced in place, as an import does. Invariant: a part that was pulled
+//! is noted after all its blobs are on the disk, and never pulled again by this node while they stay there.
 
+use std::fs::File;
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coel_model::weights::error::LoadError;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slices::SliceError;
+use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::part_slices::{check_part, part_bytes, write_part};
-use coel_store::{BlobEntry, BlobError, Blobs, NewPart, NewSlices, PartKey, Slices};
+use coel_store::{BlobEntry, BlobError, BlobHasher, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -65,16 +69,23 @@ impl PartPuller {
         self.blobs.usage().room_bytes()
     }
 
-    /// The parts that were pulled before and lie here still, by their index.
+    /// Whether this node takes on all parts that its Hugging Face cache has: it must have disk space for their slices.
+    pub(super) fn takes_cached(&self, checkpoint: &CloudCheckpoint) -> bool {
+        self.room_bytes().is_none_or(|room| room >= checkpoint.parts().iter().map(Part::data_bytes).sum::<u64>())
+    }
+
+    /// The parts that this node need not download, by their index: those pulled before, and those in the Hugging Face cache.
     ///
     /// # Errors
     /// [`BlobError`].
     pub async fn kept(&self, checkpoint: &Arc<CloudCheckpoint>) -> Result<Vec<u32>, BlobError> {
+        let takes_cached = self.takes_cached(checkpoint);
         let (blobs, checkpoint) = (self.blobs.clone(), checkpoint.clone());
         run_blocking(move || {
             let mut kept = Vec::new();
             for (index, part) in (0..).zip(checkpoint.parts()) {
-                if blobs.noted(&checkpoint.part_key(part))?.is_some() {
+                let is_cached = takes_cached && checkpoint.cached_files(part).is_some();
+                if is_cached || blobs.noted(&checkpoint.part_key(part))?.is_some() {
                     kept.push(index);
                 }
             }
@@ -97,6 +108,13 @@ impl PartPuller {
         let (key, bytes) = (checkpoint.part_key(part), part.header().len() as u64 + part.data_bytes());
         let blobs = self.blobs.clone();
         if let Some(slices) = run_blocking(move || blobs.noted(&key)).await? {
+            came(bytes);
+            return Ok(slices);
+        }
+        // If the cache was cleared meanwhile, the part is downloaded.
+        if let Some(cached) = checkpoint.cached_files(part).and_then(|paths| CachedPart::open(part, &paths).ok()) {
+            let (_turn, blobs) = (self.slicing.acquire().await, self.blobs.clone());
+            let slices = run_blocking(move || cached.keep(&blobs, key)).await?;
             came(bytes);
             return Ok(slices);
         }
@@ -128,6 +146,48 @@ impl PartPuller {
     }
 }
 
+/// A part whose tensors are in files of the Hugging Face cache.
+struct CachedPart {
+    /// Its tensor `n` is in `files[n]`.
+    part: Part,
+    files: Vec<File>,
+    segments: Vec<Segment>,
+}
+
+impl CachedPart {
+    fn open(part: &Part, paths: &[&Path]) -> io::Result<Self> {
+        let mut cached = Self { part: part.clone(), files: Vec::new(), segments: vec![Segment::Inline(part.header())] };
+        for (tensor, path) in cached.part.tensors.iter_mut().zip(paths) {
+            tensor.file = cached.files.len();
+            cached.files.push(File::open(path)?);
+            cached.segments.push(Segment::File { path: path.into(), offset: tensor.offset, bytes: tensor.bytes });
+        }
+        Ok(cached)
+    }
+
+    /// Hashes and slices the part, and keeps its exact blob as a reference to the files.
+    fn keep(self, blobs: &Blobs, key: PartKey) -> Result<Slices, PullError> {
+        let exact =
+            self.hash().map_err(|source| LoadError::Io { file: format!("{} in the cache", self.part.kind), source })?;
+        let slices = slice(blobs, &self.part, &self.files[..])?;
+        let mut kept = blobs.keep(vec![NewPart { key, exact: (exact, self.segments), slices }])?;
+        Ok(kept.pop().expect("one part was kept"))
+    }
+
+    fn hash(&self) -> io::Result<BlobEntry> {
+        let (mut hasher, mut buffer) = (BlobHasher::default(), vec![0; CHUNK_BYTES]);
+        hasher.update(&self.part.header());
+        for tensor in &self.part.tensors {
+            for start in (0..tensor.bytes).step_by(CHUNK_BYTES) {
+                let chunk = &mut buffer[..(tensor.bytes - start).min(CHUNK_BYTES as u64) as usize];
+                self.files.read_at(tensor.file, tensor.offset + start, chunk)?;
+                hasher.update(chunk);
+            }
+        }
+        Ok(hasher.finish())
+    }
+}
+
 /// Makes the slices of a part whose exact blob lies here, and notes them.
 fn keep_sliced(blobs: &Blobs, kind: PartKind, key: PartKey, exact: BlobEntry) -> Result<Slices, PullError> {
     let source = ExactBlob::open(blobs, &exact)?;
@@ -139,7 +199,7 @@ fn keep_sliced(blobs: &Blobs, kind: PartKind, key: PartKey, exact: BlobEntry) ->
 }
 
 /// The slices of a part, made now; none where it can only be held exactly.
-fn slice(blobs: &Blobs, part: &Part, source: &ExactBlob) -> Result<NewSlices, PullError> {
+fn slice(blobs: &Blobs, part: &Part, source: &(impl ReadAt + ?Sized)) -> Result<NewSlices, PullError> {
     let failed = |source| PullError::Slice { part: part.kind.clone(), source };
     if part_bytes(part).is_ok() {
         let mut made = [blobs.draft()?, blobs.draft()?];
@@ -157,8 +217,6 @@ fn slice(blobs: &Blobs, part: &Part, source: &ExactBlob) -> Result<NewSlices, Pu
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use coel_cloud::testing::Hub;
     use coel_cloud::{Cloud, Environment, Limits};
     use coel_store::CHUNK_BYTES;
