@@ -32,18 +32,18 @@ const READ_ROUNDS: usize = 5;
 pub struct BenchArgs {
     #[command(flatten)]
     local: LocalArgs,
-    /// Instead of a model, measure each kernel of the CPU against what this machine's memory and execution ports give.
+    /// Instead of a model, measure each CPU kernel against this machine's memory bandwidth and peak compute.
     #[arg(long, conflicts_with_all = [
         "model", "precision", "trunk", "kv", "prompt", "gen", "context", "turn", "concurrent", "gguf",
     ])]
     kernels: bool,
-    /// Tokens of the prompt.
+    /// Prompt tokens to prefill.
     #[arg(long, value_name = "N", default_value_t = 512, value_parser = tokens)]
     prompt: usize,
-    /// Tokens decoded one after another.
+    /// Tokens to decode.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = tokens)]
     r#gen: usize,
-    /// Tokens that are there before those that are decoded (in llama.cpp also before the prompt).
+    /// Context length at which decoding starts (for llama.cpp, also prefill).
     #[arg(long, value_name = "N", default_value_t = 0)]
     context: usize,
     /// Also measure a chat's next turn: the same prompt, whose last N tokens alone are new.
@@ -96,7 +96,9 @@ struct Report {
     turn_ms: Option<[f64; 2]>,
     /// Packed weights one token reads.
     bytes_per_token: u64,
-    /// What decoding reads.
+    /// KV cache that one token reads, at the mean context length of the decode.
+    kv_read_bytes_per_token: u64,
+    /// What decoding reads, weights and KV cache.
     memory_gb_s: f64,
     /// What plain reads get.
     read_gb_s: f64,
@@ -208,10 +210,11 @@ fn concurrent(text: &str) -> Result<usize, String> {
 
 impl BenchArgs {
     /// Prints the figures.
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(mut self) -> Result<(), Failure> {
         if self.kernels {
             return self.run_kernels();
         }
+        self.local.fetch()?;
         let threads = self.local.threads();
         // First, while the memory is still free: a budget holds for measuring too.
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
@@ -295,7 +298,9 @@ impl BenchArgs {
         let Measured { first_token_ms, turn_ms, read_gb_s, coel, llama_cpp, tiers, device } = measured;
         let ledger = model.engine.memory();
         let bytes_per_token = bench.bytes_per_token();
-        let memory = bytes_per_token as f64 * coel.decode_tok_s / 1e9;
+        let context = (self.context + self.r#gen / 2) as u64;
+        let kv_read_bytes_per_token = model.engine.footprint().kv_bytes_per_token(self.local.kv()) * context;
+        let memory = (bytes_per_token + kv_read_bytes_per_token) as f64 * coel.decode_tok_s / 1e9;
         let without =
             "not measured: give --llama-bench and --gguf (and --llama-batched-bench) to measure it beside coel";
         Report {
@@ -308,6 +313,7 @@ impl BenchArgs {
             first_token_ms,
             turn_ms,
             bytes_per_token,
+            kv_read_bytes_per_token,
             memory_gb_s: memory,
             read_gb_s,
             memory_share: memory / read_gb_s,
@@ -431,8 +437,9 @@ impl Report {
         writeln!(out, "{}", print::table(&["tokens/s", "coel", "llama.cpp", "ratio"], 1, rows))?;
         writeln!(
             out,
-            "decode reads {} a token: {:.1} GB/s, {:.0} % of the {:.1} GB/s that plain reads get",
+            "decode reads {} of weights and {} of KV cache per token: {:.1} GB/s, {:.0} % of the {:.1} GB/s that plain reads get",
             Size(self.bytes_per_token),
+            Size(self.kv_read_bytes_per_token),
             self.memory_gb_s,
             self.memory_share * 100.0,
             self.read_gb_s

@@ -1,9 +1,10 @@
-//! Commands on model directories that compute nothing: inspect, slice, synth.
+//! Commands on model directories that compute nothing: inspect, slice, synth. Also finds the directory that a model argument names.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use coel_cloud::{Location, LocationError};
 use coel_model::budget::inventory::{FormBytes, Inventory};
 use coel_model::tools::synth::SynthSpec;
 use coel_model::weights::folder::ModelFolder;
@@ -12,16 +13,53 @@ use coel_model::weights::slicing::slice_checkpoint;
 use serde::Serialize;
 
 use super::print::{self, Progress};
-use super::{Failure, Output};
+use super::{Failure, Output, block_on};
 use crate::budget::{Fit, ModelSizes};
+use crate::cloud::standalone;
 use crate::config::{KV_TOKENS, Size};
+
+/// The remote checkpoint that a model argument names; `None` for a path.
+fn remote(model: &Path) -> Result<Option<Location>, Failure> {
+    let Some(text) = model.to_str().filter(|_| !model.exists()) else { return Ok(None) };
+    match text.parse::<Location>() {
+        Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
+        Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
+        Err(error) => Err(Failure::usage(error)),
+    }
+}
+
+/// The directory of a model argument: the path itself, or a Hub repository's snapshot, which is downloaded if necessary.
+pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
+    let mut dir = model.to_owned();
+    let Some(location) = remote(model)? else { return Ok(dir) };
+    if !location.is_on_hub() {
+        return Err(Failure::usage(format!(
+            "{location}: give a folder or a Hub name; `coel model pull` reads other sources"
+        )));
+    }
+    let mut progress = Progress::new();
+    block_on(async {
+        dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
+        Ok(())
+    })?;
+    Ok(dir)
+}
+
+/// Opens a model argument for its configuration and sizes. Of a remote checkpoint only the headers are read.
+pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
+    Ok(match remote(model)? {
+        Some(location) => ModelFolder::Checkpoint(standalone::headers(&location).await?.headers().clone()),
+        None => ModelFolder::open(model)?,
+    })
+}
 
 /// `coel model inspect`.
 #[derive(Debug, Args)]
 pub struct Inspect {
-    /// The directory: a checkpoint, or slices of one.
+    /// A checkpoint or slice directory, a Hub name (ORG/NAME), or a URL as for `model pull`. Only headers are downloaded.
+    #[arg(value_name = "MODEL")]
     dir: PathBuf,
-    /// Memory of a node: also show what fits it, at which precision.
+    /// Also show how many experts fit this memory budget at each precision.
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
     /// KV cache of that node, in tokens.
@@ -61,12 +99,15 @@ struct Budget {
 impl Inspect {
     /// Prints what is there.
     pub fn run(self) -> Result<(), Failure> {
-        let folder = ModelFolder::open(&self.dir)?;
+        block_on(async { self.inspect(&open_headers(&self.dir).await?) })
+    }
+
+    fn inspect(&self, folder: &ModelFolder) -> Result<(), Failure> {
         let config = folder.config();
-        let inventory = Inventory::of(&folder);
+        let inventory = Inventory::of(folder);
         let kv_tokens = self.kv_tokens;
         let budget = self.memory.map(|Size(memory_bytes)| {
-            let fits = ModelSizes::of_folder(&folder).fits(memory_bytes, kv_tokens);
+            let fits = ModelSizes::of_folder(folder).fits(memory_bytes, kv_tokens);
             Budget { memory_bytes, kv_tokens, fits }
         });
         let inspection = Inspection {
@@ -147,19 +188,19 @@ impl Inspection {
 /// `coel model slice`.
 #[derive(Debug, Args)]
 pub struct Slice {
-    /// The checkpoint directory.
+    /// A checkpoint directory, or a Hub name (ORG/NAME).
+    #[arg(value_name = "MODEL")]
     dir: PathBuf,
-    /// The directory to write; must not be another model. In one that holds these slices already, damaged ones are replaced.
+    /// The directory to write; must not hold another model. If it has these slices already, corrupt ones are replaced.
     out: PathBuf,
 }
 
 impl Slice {
     /// Writes the slices, with progress on stderr.
     pub fn run(self) -> Result<(), Failure> {
+        let dir = model_dir(&self.dir)?;
         let mut progress = Progress::new();
-        Ok(slice_checkpoint(&self.dir, &self.out, |done, total| {
-            progress.set("slicing, bytes of weights", done, total)
-        })?)
+        Ok(slice_checkpoint(&dir, &self.out, |done, total| progress.set("slicing, bytes of weights", done, total))?)
     }
 }
 
@@ -172,7 +213,7 @@ pub struct Synth {
     /// Number of layers [default: the shape's].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     layers: Option<u16>,
-    /// Same seed, same weights.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     seed: u64,
     /// Write slices instead of a checkpoint.

@@ -1,6 +1,8 @@
 //! Commands that compute locally and need no node: one machine, one model directory.
 
-use std::io::Write;
+mod wire;
+
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -17,6 +19,8 @@ use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::slices::Precision;
 use serde::Serialize;
 
+use super::console::printable;
+use super::folders::model_dir;
 use super::policies::{self, Comparison};
 use super::{Failure, Output, print};
 use crate::config::Size;
@@ -25,30 +29,30 @@ use crate::experts::loopback::{Loopback, LoopbackOptions};
 /// A model on this machine.
 #[derive(Debug, Args)]
 pub struct LocalArgs {
-    /// Model directory: a checkpoint, or slices that `coel model slice` made of one.
-    #[arg(long, value_name = "DIR")]
+    /// A checkpoint directory, slices from `coel model slice`, or a Hub name (ORG/NAME[@REVISION]), which is downloaded to the
+    /// Hugging Face cache.
+    #[arg(long, value_name = "MODEL")]
     model: PathBuf,
     /// `auto`, `cpu`, `cuda:N` or `vulkan:N`.
     #[arg(long, env = "COEL_DEVICE", default_value = "auto")]
     device: String,
-    /// How exactly experts are held: `q4`, `q8`, or `exact` as in the checkpoint.
+    /// Precision of the experts: `q4`, `q8`, or `exact` (as in the checkpoint).
     #[arg(long, value_name = "PRECISION", default_value_t = Precision::Exact)]
     precision: Precision,
-    /// The same for everything but experts [default: as --precision].
+    /// Precision of the trunk, i.e. everything but the experts [default: as --precision].
     #[arg(long, value_name = "PRECISION")]
     trunk: Option<Precision>,
-    /// How exactly the KV cache is stored: `f32`, `f16` or `q8` [default: f16, and f32 where a model is judged].
+    /// Precision of the KV cache: `f32`, `f16` or `q8` [default: f16; f32 for `eval`].
     #[arg(long, value_name = "PRECISION")]
     kv: Option<KvPrecision>,
-    /// Threads that compute [default: one for each core].
+    /// Compute threads [default: one per core].
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true, value_parser = threads)]
     threads: usize,
-    /// Memory to take, hard: experts that do not fit stay on disk and are read when they are needed [default: all of
-    /// them in memory].
+    /// Hard memory limit. Experts that do not fit stay on disk and are read on demand [default: no limit].
     #[arg(long, value_name = "SIZE", env = "COEL_MEMORY")]
     memory: Option<Size>,
-    /// Memory of the GPU to take, hard: experts that do not fit lie in the machine's memory, which --memory then bounds by
-    /// itself, and are computed there or brought up, whichever is sooner [default: all of them on the GPU].
+    /// Hard GPU memory limit. Experts that do not fit stay in host memory, which --memory bounds, and are computed on the CPU
+    /// or uploaded, whichever is faster [default: no limit].
     #[arg(long, value_name = "SIZE", env = "COEL_VRAM")]
     vram: Option<Size>,
     /// Threads that read experts from disk [default: 2].
@@ -64,6 +68,13 @@ fn threads(text: &str) -> Result<usize, String> {
 }
 
 impl LocalArgs {
+    /// Replaces a Hub name by its directory in the cache, downloading it if necessary. Call this before opening the model.
+    pub fn fetch(&mut self) -> Result<(), Failure> {
+        self.device()?;
+        self.model = model_dir(&self.model)?;
+        Ok(())
+    }
+
     /// How exactly experts are held.
     pub fn precision(&self) -> Precision {
         self.precision
@@ -72,6 +83,11 @@ impl LocalArgs {
     /// How exactly the trunk is held.
     pub fn trunk(&self) -> Precision {
         self.trunk.unwrap_or(self.precision)
+    }
+
+    /// The precision of the KV cache.
+    pub fn kv(&self) -> KvPrecision {
+        self.kv.unwrap_or_default()
     }
 
     /// The model's folder.
@@ -99,7 +115,7 @@ impl LocalArgs {
             trunk: self.trunk(),
             experts: self.precision,
             threads: self.threads,
-            kv: self.kv.unwrap_or_default(),
+            kv: self.kv(),
             memory: self.memory(),
             vram: self.vram.map(|size| size.0),
             readers: self.readers,
@@ -141,16 +157,16 @@ pub struct Generate {
     local: LocalArgs,
     /// Text to continue.
     prompt: String,
-    /// Take the prompt as a user's turn of a chat.
+    /// Treat the prompt as a user message and apply the chat template.
     #[arg(long)]
     chat: bool,
-    /// Longest continuation, in tokens [default: to the end of the context].
+    /// Maximum number of tokens to generate [default: to the end of the context].
     #[arg(long, value_name = "N")]
     max_tokens: Option<usize>,
-    /// 0 always picks the likeliest token.
+    /// Sampling temperature; 0 is greedy.
     #[arg(long, default_value_t = 0.0)]
     temperature: f32,
-    /// Keep the likeliest tokens that together have this probability.
+    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability.
     #[arg(long, default_value_t = 1.0)]
     top_p: f32,
     /// Keep this many of the likeliest tokens; 0 keeps all.
@@ -159,13 +175,13 @@ pub struct Generate {
     /// Keep tokens at least this likely, relative to the likeliest.
     #[arg(long, default_value_t = 0.0)]
     min_p: f32,
-    /// Above 1 makes tokens that are there already less likely.
+    /// Values above 1 penalize tokens that have appeared before.
     #[arg(long, default_value_t = 1.0)]
     repetition_penalty: f32,
-    /// Same seed, same tokens.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// Text that ends the continuation; may be given several times.
+    /// Stop sequence; may be repeated.
     #[arg(long, value_name = "TEXT")]
     stop: Vec<String>,
     #[command(flatten)]
@@ -174,7 +190,7 @@ pub struct Generate {
 
 impl Generate {
     /// Streams the continuation to stdout.
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(mut self) -> Result<(), Failure> {
         let params = GenerateParams {
             max_tokens: self.max_tokens,
             sampling: SamplingParams {
@@ -191,13 +207,15 @@ impl Generate {
             ignore_eos: false,
         };
         params.validate().map_err(Failure::usage)?;
+        self.local.fetch()?;
         let model = self.local.open()?;
         let json = self.output.json;
         let mut shown = Ok(());
         let show = |emitted: &coel_model::text::sequence::Emitted| {
             if !json && shown.is_ok() {
                 let mut stdout = std::io::stdout();
-                shown = write!(stdout, "{}", emitted.text).and_then(|()| stdout.flush());
+                let text = if stdout.is_terminal() { printable(&emitted.text) } else { emitted.text.as_str().into() };
+                shown = write!(stdout, "{text}").and_then(|()| stdout.flush());
             }
         };
         let answer = if self.chat {
@@ -240,7 +258,8 @@ pub struct Trace {
 
 impl Trace {
     /// Takes the texts through the model, and writes which experts their tokens needed.
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(mut self) -> Result<(), Failure> {
+        self.local.fetch()?;
         let model = self.local.open()?;
         let mut tokens = Vec::new();
         for file in &self.text {
@@ -260,10 +279,10 @@ impl Trace {
 pub struct FitGateBias {
     #[command(flatten)]
     local: LocalArgs,
-    /// Text like that which people will ask for. It is fitted on the first half, and checked on the second.
+    /// Representative text. The bias is fitted on the first half and validated on the second.
     #[arg(long, value_name = "FILE")]
     text: PathBuf,
-    /// How far predictions may move on the second half: mean Kullback-Leibler divergence from the model as it is, in nats.
+    /// Maximum mean KL divergence from the unbiased model on the second half, in nats.
     #[arg(long, value_name = "NUMBER", value_parser = divergence)]
     kl: f64,
     /// Percent of each layer's experts that a node holds. It is assumed that these are the ones that the text uses most; the planner may
@@ -281,7 +300,8 @@ fn divergence(text: &str) -> Result<f64, String> {
 
 impl FitGateBias {
     /// Finds how much routers may prefer near experts in each layer, and prints it as `coel up --gate-bias` takes it.
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(mut self) -> Result<(), Failure> {
+        self.local.fetch()?;
         let model = self.local.open()?;
         let text = std::fs::read_to_string(&self.text)
             .map_err(|error| Failure { message: format!("{}: {error}", self.text.display()), code: 1 })?;
@@ -337,30 +357,29 @@ pub struct Eval {
     /// Tokens per window of --text.
     #[arg(long, value_name = "N", default_value_t = WINDOW_TOKENS, requires = "text", value_parser = window)]
     window: usize,
-    /// The same model exact: with --text, also prints how far predictions are from its own. Held in memory whole; not with --memory.
-    #[arg(long, value_name = "DIR", requires = "text", conflicts_with_all = ["reference", "qa"])]
+    /// With --text: also print the KL divergence from this model at exact precision. It is loaded whole, so not with --memory.
+    #[arg(long, value_name = "MODEL", requires = "text", conflicts_with_all = ["reference", "qa"])]
     against: Option<PathBuf>,
-    /// The same model with its experts on another machine, and values that travel like this: `exact`, `high`, `balanced`, `bf16`, `int4` to
-    /// `int8`, or `auto` as on the slowest link. With --text, also prints how far predictions are from its own, and the bytes that a token takes.
+    /// Evaluate with remote experts at this wire precision: `exact`, `high`, `balanced`, `bf16`, `int4` to `int8`, or `auto[:KL]` (as on
+    /// the slowest link). With --text, also prints the KL divergence from local experts and the bytes sent per token.
     #[arg(long, value_name = "QUALITY", visible_alias = "wire")]
     #[arg(conflicts_with_all = ["reference", "against", "policies", "memory", "vram", "kv", "recall"])]
     quality: Option<WireMode>,
-    /// With --quality: percent of each layer's experts that are not on the other machine.
+    /// With --quality: percent of each layer's experts that stay local.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, requires = "quality", value_parser = clap::value_parser!(u8).range(..100))]
     held: u8,
-    /// Compare rules of giving experts more than 4 bits, at equal bytes: with --text, and --qa if wanted. The model must be
+    /// Compare mixed-precision policies at equal bytes, on --text and optionally --qa. The model must be
     /// a checkpoint; its trunk is exact unless --trunk says otherwise.
     #[arg(long, requires = "text", conflicts_with_all = ["precision", "against", "reference", "memory", "vram", "recall"])]
     policies: bool,
-    /// With --policies: bits a weight that mixed experts take, from 4.5 (all at q4) to 8.5 (all at q8).
+    /// With --policies: mean bits per expert weight, from 4.5 (all at q4) to 8.5 (all at q8).
     #[arg(long, value_name = "N", default_value_t = 6.0, requires = "policies", value_parser = bits)]
     bits: f64,
-    /// With --policies: how many lots are drawn for the random rule.
+    /// With --policies: number of seeds for the random policy.
     #[arg(long, value_name = "N", default_value_t = 3, requires = "policies", value_parser = clap::value_parser!(u32).range(1..))]
     seeds: u32,
-    /// Also print how many of the experts a layer chooses were predicted, by as many guesses, layer by layer and on
-    /// average: early, as if none of the layer before were in memory (its shared expert is), and, with --memory, late,
-    /// by those that were, where some were missing.
+    /// Also print the recall of expert prediction, per layer and on average: early (before the previous layer's routed experts
+    /// are computed) and, with --memory, late (after those in memory are).
     #[arg(long)]
     recall: bool,
     #[command(flatten)]
@@ -396,6 +415,7 @@ impl Eval {
         let kv = *self.local.kv.get_or_insert(KvPrecision::F32);
         let texts = &self.measure.text;
         if self.policies {
+            self.local.fetch()?;
             let questions = self.measure.qa.as_deref();
             let (window, bits, seeds) = (self.window, self.bits, self.seeds);
             let compared = Comparison { texts, questions, window, bits, seeds };
@@ -410,6 +430,8 @@ impl Eval {
                  bound; leave one of them out",
             ));
         }
+        self.local.fetch()?;
+        self.against = self.against.as_deref().map(model_dir).transpose()?;
         let model = self.local.open_with(None, self.recall)?;
         if let Some(wire) = self.quality {
             return self.at_quality(&model, wire);
@@ -445,7 +467,8 @@ impl Eval {
 
     /// The figures of a model whose experts are elsewhere.
     fn at_quality(&self, whole: &LocalModel, wire: WireMode) -> Result<(), Failure> {
-        let (trunk, experts, wire) = (self.local.trunk(), self.local.precision, wire.coarsest());
+        let wire = wire::coarsest(wire, &self.local.model, &whole.text, self.local.threads)?;
+        let (trunk, experts) = (self.local.trunk(), self.local.precision);
         let home = Loopback::open(&self.local.model, whole, LoopbackOptions { held: self.held, trunk, experts, wire })?;
         if let Some(file) = &self.measure.qa {
             return self.verdict(&home.model, &eval_qa(&home.model, file)?, None, "");
@@ -455,6 +478,7 @@ impl Eval {
         let reports = reports.collect::<Result<Vec<_>, _>>()?;
         let report = TextReport::together(&reports).ok_or_else(|| Failure::usage("name one of --text, --qa"))?;
         let mut fields = serde_json::to_value(&report)?;
+        fields["wire"] = wire.to_string().into();
         fields["bytes_per_token"] = (home.bytes() / report.predicted.max(1) as u64).into();
         self.verdict(&home.model, &fields, Some(report.passed), "the perplexity is not a number")
     }

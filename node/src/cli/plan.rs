@@ -3,16 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use coel_cloud::Location;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
-use coel_model::weights::folder::ModelFolder;
 use coel_store::Bounds;
 use serde::Deserialize;
 
+use super::folders::open_headers;
 use super::{ClientArgs, Failure, print};
 use crate::budget::{Limits, ModelSizes};
-use crate::cloud::CloudModels;
 use crate::config::{KV_TOKENS, Rate, Size, size};
 use crate::control::{Request, ask};
 use crate::placement::{Machine, Proposal};
@@ -25,16 +23,16 @@ const MACHINES_MAX: usize = 64;
 pub struct Plan {
     #[command(flatten)]
     client: ClientArgs,
-    /// Judge placements by the tokens of this file, which `coel model trace` has written, at every node.
+    /// Evaluate placements on this routing trace from `coel model trace`, for every node.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// For how many answers at a time, each on another node, speeds are predicted; as many as there were lately, if nothing is said.
+    /// Predict speeds for this many concurrent requests, each on a different node [default: the recent load].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
     answers: Option<u16>,
     /// Plan for the machines that this file describes, instead of the mesh.
     #[arg(long, value_name = "FILE", requires = "model")]
     nodes: Option<PathBuf>,
-    /// With --nodes: a folder with the model, or where it lies in the cloud, as for `coel model pull`; only its headers are read.
+    /// With --nodes: a model directory, a Hub name, or a URL as for `coel model pull`. Only headers are read.
     #[arg(long, value_name = "MODEL", requires = "nodes")]
     model: Option<String>,
 }
@@ -86,7 +84,7 @@ impl Plan {
             Some((file, model)) => {
                 let machines = read_nodes(file).map_err(Failure::usage)?;
                 let trace = self.trace.as_deref().map(RouteTrace::read).transpose().map_err(Failure::usage)?;
-                let sizes = sizes_of(model).await?;
+                let sizes = ModelSizes::of_folder(&open_headers(Path::new(model)).await?);
                 let planned = Proposal::for_machines(model, &sizes, &machines, trace.as_ref(), answers.unwrap_or(1.0));
                 planned.map_err(|message| Failure { message, code: 1 })?
             }
@@ -149,20 +147,6 @@ impl NodeTable {
             link_bytes_s: self.link.map(|Rate(bytes_s)| bytes_s as f64),
         })
     }
-}
-
-/// The sizes of a model in a folder, or in the cloud.
-async fn sizes_of(model: &str) -> Result<ModelSizes, Failure> {
-    if Path::new(model).is_dir() {
-        return Ok(ModelSizes::of_folder(&ModelFolder::open(Path::new(model))?));
-    }
-    let location: Location = model.parse().map_err(Failure::usage)?;
-    let headers = std::env::temp_dir().join(format!("coel-plan-{:016x}", rand::random::<u64>()));
-    let opened = CloudModels::new(headers.clone()).open(&location).await;
-    let folder = opened.map(|checkpoint| ModelFolder::open(checkpoint.headers().dir()));
-    // Everything that is needed has been read.
-    let _ = std::fs::remove_dir_all(headers);
-    Ok(ModelSizes::of_folder(&folder??))
 }
 
 #[cfg(test)]
