@@ -3,6 +3,7 @@
 //! Each figure is what a person waits for: a command's answer, or a node that serves. Invariant: a trial begins with a mesh that is
 //! whole, by every node's own word.
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -37,34 +38,42 @@ pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
         for _ in 0..COMMITS {
             times.push(write(trials.mesh, index).await?);
         }
-        print(&format!("a commit through {who}"), times);
+        print(&format!("a commit through {who}"), times)?;
     }
     let mut times = Vec::new();
     for _ in 0..runs {
         times.push(trials.failover().await?);
     }
-    print("leader killed, until another has committed", times);
+    print("leader killed, until another has committed", times)?;
     let mut times = Vec::new();
     for _ in 0..runs {
         times.push(trials.start_alone().await?);
     }
-    print("start without a leader, until it serves", times);
+    print("start without a leader, until it serves", times)?;
     for leads in [false, true] {
         let mut times = Vec::new();
         for _ in 0..runs {
             times.push(trials.longest_write_at_return(leads).await?);
         }
         let who = if leads { "the former leader" } else { "a follower" };
-        print(&format!("longest commit while {who} comes back after {} s", SILENCE.as_secs()), times);
+        print(&format!("longest commit while {who} comes back after {} s", SILENCE.as_secs()), times)?;
     }
     Ok(())
 }
 
-fn print(what: &str, mut times: Vec<Duration>) {
+fn print(what: &str, mut times: Vec<Duration>) -> Result<()> {
     times.sort();
     let ms = |time: Duration| time.as_secs_f64() * 1000.0;
     let (first, median, last) = (times[0], times[times.len() / 2], times[times.len() - 1]);
-    println!("{what}: median {:.1} ms of {} ({:.1} to {:.1})", ms(median), times.len(), ms(first), ms(last));
+    writeln!(
+        std::io::stdout(),
+        "{what}: median {:.1} ms of {} ({:.1} to {:.1})",
+        ms(median),
+        times.len(),
+        ms(first),
+        ms(last)
+    )?;
+    Ok(())
 }
 
 /// Has a node agree on something with the others, and says how long that took.

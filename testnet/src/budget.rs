@@ -57,6 +57,13 @@ impl Budget {
         self.fixed_bytes + self.expert_bytes * self.experts as u64 * percent / 100
     }
 
+    /// An upper estimate of the disk space that `nodes` nodes take: the slices, a copy of the checkpoint if they make one, and what
+    /// each of them holds.
+    pub(crate) fn disk_bytes(&self, nodes: usize, percent: u64, copies_checkpoint: bool) -> u64 {
+        let (whole, held) = (self.bytes(100), self.bytes(percent.min(100)));
+        whole * 9 / 16 + u64::from(copies_checkpoint) * whole + (nodes as u64 - 1) * held
+    }
+
     /// Whole experts that fit into `bytes`.
     pub fn experts_in(&self, bytes: u64) -> usize {
         (bytes.saturating_sub(self.fixed_bytes) / self.expert_bytes.max(1)) as usize

@@ -2,6 +2,7 @@
 //!
 //! Invariant: calls are assigned, rounded, encoded, sent and decoded, and their sums added, as nodes do it, one after the other; the host has its answer ready.
 
+use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,7 @@ pub async fn measure(folder: &Path) -> Result<()> {
     for column in table.column_iter_mut().skip(2) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
+    writeln!(std::io::stdout(), "{table}")?;
     Ok(())
 }
 

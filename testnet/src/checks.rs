@@ -22,10 +22,23 @@ pub struct Expected {
 
 /// Every property that does not hold, in words; empty for a run in which every step truly happened.
 pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
+    let mut failures = common_failures(report, expected);
+    failures.extend(fetched(report));
+    failures
+}
+
+/// The same after a pull, where each node begins with the parts that it downloaded.
+pub(crate) fn pull_failures(report: &Report, expected: &Expected) -> Vec<String> {
+    let mut failures = common_failures(report, expected);
+    let unassigned = report.nodes.iter().filter(|node| node.bytes_assigned == 0);
+    failures.extend(unassigned.map(|node| format!("nothing is assigned to {}", node.name)));
+    failures
+}
+
+fn common_failures(report: &Report, expected: &Expected) -> Vec<String> {
     let mut failures = Vec::new();
     failures.extend(answered(report));
     failures.extend(covered(report, expected));
-    failures.extend(fetched(report));
     failures.extend(shared(report, expected));
     failures.extend(rows(report, expected));
     failures.extend(agreed(report));

@@ -13,21 +13,25 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use coel_model::nn::rounding::WireMode;
+use coel_model::weights::hub_cache;
+use coel_node::cli::console::{note, note_part, printable};
+use coel_node::cloud::standalone;
 use coel_store::Bounds;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::agreement;
 use crate::fault::Fault;
-use crate::job::Job;
+use crate::job::{Job, Source, verdict};
 use crate::laboratory::scenario::Scenario;
 use crate::laboratory::{optimum, predictions};
 use crate::mesh::Mesh;
 use crate::process::{Launcher, NODE_ARGUMENT};
 use crate::progress::Progress;
+use crate::remote::{self, Remote};
 use crate::report::Report;
+use crate::usage::Usage;
 use crate::{
-    calls_bench, crossover_bench, laboratory, links_bench, memory_bench, namespaces, placement_bench, pull_bench,
-    weights_bench,
+    agreement, calls_bench, checks, crossover_bench, laboratory, links_bench, memory_bench, namespaces,
+    placement_bench, pull_bench, weights_bench,
 };
 
 /// Name under which the bundled model is registered.
@@ -41,7 +45,7 @@ const WATCH: Duration = Duration::from_millis(500);
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Exit after the answer; 0 only if every step truly happened.
+    /// Exit after the reply, with code 0 only if all checks pass.
     #[arg(long)]
     once: bool,
     /// Print one JSON document on stdout.
@@ -50,37 +54,38 @@ struct Args {
     /// Number of nodes.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
     nodes: u8,
-    /// Share of the expert bytes that each node has room for.
+    /// Memory budget of each node, as a percentage of the expert bytes, beside trunk and KV cache.
     #[arg(long, value_name = "PERCENT", default_value_t = 70, value_parser = clap::value_parser!(u64).range(0..=1000))]
     budget: u64,
-    /// At which precisions each node accepts experts and the trunk: `auto`, `q4`, `q8`, `exact`, or bounds such as `..q8`.
+    /// Allowed precisions of experts and trunk: `auto`, `q4`, `q8`, `exact`, or bounds such as `..q8`.
     #[arg(long, value_name = "PRECISION", default_value_t)]
     precision: Bounds,
-    /// How exactly values travel between nodes: `exact`, `high`, `balanced`, `bf16`, `int4` to `int8`, or `auto`.
+    /// Wire precision of activations sent between nodes: `exact`, `high`, `balanced`, `bf16`, `int4` to `int8`, or `auto`.
     #[arg(long, value_name = "QUALITY", visible_alias = "wire", default_value_t)]
     quality: WireMode,
-    /// What to ask.
+    /// The prompt.
     #[arg(long, value_name = "TEXT", default_value = "What is the capital of France?")]
     question: String,
-    /// Checkpoint folder to serve [default: the bundled model].
-    #[arg(long, value_name = "DIR")]
+    /// A checkpoint folder, or a Hub name (ORG/NAME[@REVISION]) or URL that the nodes pull together. Files in the Hugging Face
+    /// cache are used in place [default: the bundled model].
+    #[arg(long, value_name = "MODEL")]
     model: Option<PathBuf>,
-    /// Keep the temporary folder, and say where it is.
+    /// Keep the temporary folder and print its path.
     #[arg(long)]
     keep: bool,
-    /// After the import, damage the importer's copy of one expert.
+    /// After the import, corrupt the importer's copy of one expert.
     #[arg(long, value_enum)]
     fault: Option<Fault>,
-    /// Ask nothing; measure how long three nodes take to agree, each figure so many times.
+    /// Instead of a request, measure commit and failover latency of three nodes, this many times each.
     #[arg(long, value_name = "RUNS", value_parser = clap::value_parser!(u8).range(1..), conflicts_with_all = ["nodes", "budget", "fault"])]
     agreement: Option<u8>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a scenario: nodes, the links between them, what happens to them, what they are asked, and what is expected.
+    /// Run a scenario: nodes, links, faults, a workload and expected results.
     Run(Run),
-    /// Measure instead.
+    /// Run a benchmark.
     #[command(subcommand)]
     Bench(Bench),
 }
@@ -96,32 +101,32 @@ struct Run {
     /// Write links.svg and answers.svg to this folder.
     #[arg(long, value_name = "DIR")]
     plots: Option<PathBuf>,
-    /// Keep the temporary folder with the nodes' logs, and say where it is.
+    /// Keep the temporary folder with the nodes' logs and print its path.
     #[arg(long)]
     keep: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Bench {
-    /// What placements cost a token, beside EPLB and others. No node runs.
+    /// Per-token cost of placements, compared with EPLB and other strategies. Starts no nodes.
     Placement,
-    /// How fast weights travel between nodes, and what that costs others.
+    /// Throughput of weight transfers between nodes, and their effect on requests.
     Weights {
         /// Layers of the synthetic model, 150 MB each.
         #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..))]
         layers: u16,
     },
-    /// What four cold nodes cost the cloud when they pull a model, and how long it takes them.
+    /// Bytes downloaded and time taken when four empty nodes pull a model.
     Pull {
         /// Layers of the synthetic model, 150 MB each.
         #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..))]
         layers: u16,
     },
-    /// What shaped links carry, and how exact their delays are.
+    /// Throughput and delay accuracy of shaped links.
     Links,
-    /// What an expert call takes besides the computing.
+    /// Overhead of a remote expert call.
     Calls,
-    /// How well `coel plan` predicts the speed of answers, on random meshes.
+    /// Accuracy of the speeds that `coel plan` predicts, on random meshes.
     Predictions {
         /// How many meshes, each of two to five emulated machines.
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
@@ -129,11 +134,11 @@ enum Bench {
         /// The number of the first. A mesh follows from its number.
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         first: u64,
-        /// Ask all nodes at once, instead of one after the other.
+        /// Send requests to all nodes concurrently.
         #[arg(long)]
         at_once: bool,
     },
-    /// How near plans come to the best one, on random meshes so small that every plan can be measured.
+    /// Gap between the planner and the best placement, on meshes small enough to measure every placement.
     Optimum {
         /// How many meshes, each of two or three emulated machines.
         #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u64).range(1..))]
@@ -142,10 +147,10 @@ enum Bench {
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         first: u64,
     },
-    /// Up to which ping two machines with room for a part of a model are to answer sooner than one, as the planner predicts it.
+    /// Predicted round-trip time up to which two machines that each hold part of a model are faster than one.
     Crossover {
-        /// Folder of the checkpoint; only its headers are read.
-        #[arg(long, value_name = "DIR", default_value_os_t = crate::bundled_model())]
+        /// A checkpoint folder or a Hub name; only headers are read.
+        #[arg(long, value_name = "MODEL", default_value_os_t = crate::bundled_model())]
         model: PathBuf,
         /// Write a picture to this file.
         #[arg(long, value_name = "FILE")]
@@ -154,7 +159,7 @@ enum Bench {
         #[arg(long)]
         run: bool,
     },
-    /// How much memory a node takes to pull a model and import it.
+    /// Peak memory of a node that pulls a model.
     Memory {
         /// Layers of the two synthetic models, 1.1 GB each. The disk needs three times that.
         #[arg(long, value_name = "N", num_args = 2, default_values_t = [2, 8], value_parser = clap::value_parser!(u16).range(1..))]
@@ -180,7 +185,8 @@ impl Args {
     fn job(&self) -> Job {
         let name = |dir: &Path| {
             let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-            dir.file_name().map_or_else(|| "model".into(), |name| name.to_string_lossy().into_owned())
+            let folder = || dir.file_name().map_or_else(|| "model".into(), |name| name.to_string_lossy().into_owned());
+            hub_cache::repository(&dir).unwrap_or_else(folder)
         };
         Job {
             nodes: usize::from(self.nodes),
@@ -219,7 +225,7 @@ pub fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("coel-testnet: {error:#}");
+            note(format_args!("coel-testnet: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -245,7 +251,7 @@ async fn run(args: &Args) -> Result<()> {
     };
     let killed = mesh.shut_down().await;
     if args.keeps() {
-        eprintln!("kept: {}", folder.display());
+        note(format_args!("kept: {}", folder.display()));
     }
     outcome?;
     if killed.is_empty() {
@@ -269,6 +275,11 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
             return optimum::measure(*first..first.saturating_add(*meshes)).await;
         }
         Some(Command::Bench(Bench::Crossover { model, svg, run })) => {
+            let remote = match remote::location(model)? {
+                Some(location) => Some(Remote::open(&location).await?),
+                None => None,
+            };
+            let model = remote.as_ref().map_or(model.as_path(), Remote::headers);
             return crossover_bench::measure(model, svg.as_deref(), *run).await;
         }
         Some(Command::Bench(Bench::Pull { layers })) => return pull_bench::measure(mesh, *layers).await,
@@ -279,25 +290,51 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         Some(Command::Bench(Bench::Memory { layers })) => return memory_bench::measure(mesh.folder(), layers).await,
         None => {}
     }
-    let job = args.job();
+    let mut progress = Progress::new();
+    let (job, remote) = prepare(args, &mut progress).await.inspect_err(|_| progress.clear())?;
     if let Some(runs) = args.agreement {
         return agreement::measure(&Job { percent: 100, ..job }, mesh, usize::from(runs)).await;
     }
-    let mut progress = Progress::new();
-    let budget = job.assemble(mesh, &mut progress).await?;
-    eprintln!("\nnode-{}: {}", job.nodes, job.question);
+    let source = match &remote {
+        Some(remote) => Source::Pull(remote.location()),
+        None if job.fault.is_some() => Source::Copy,
+        None => Source::Folder,
+    };
+    let budget = job.assemble_from(source, mesh, &mut progress).await?;
+    note(format_args!("\nnode-{}: {}", job.nodes, job.question));
     let report = job.ask(mesh, |text| show(text, args.json)).await?;
     show("\n\n", args.json);
-    job.verify(&report, &budget)?;
-    if args.json {
-        println!("{}", serde_json::to_string(&report)?);
-    } else {
-        println!("{}\n{}", report.table(), report.summary());
+    let usage = Usage::of(mesh, remote.as_ref()).await?;
+    let check = if remote.is_some() { checks::pull_failures } else { checks::failures };
+    let tables = format!("{}\n{}\n{}", report.table(), report.summary(), usage.text());
+    verdict(&[check(&report, &job.expected(&budget)), usage.failures()].concat()).inspect_err(|_| note(&tables))?;
+    let mut document = serde_json::to_value(&report)?;
+    usage.add_to(&mut document);
+    let written = writeln!(std::io::stdout(), "{}", if args.json { document.to_string() } else { tables });
+    if args.once {
+        return Ok(written?);
     }
-    if !args.once {
-        eprintln!("{}", how_to_go_on(&job, &report));
-    }
+    // A mesh that stays up does not depend on a reader of its output.
+    note(how_to_go_on(&job, &report));
     Ok(())
+}
+
+/// The job, and the remote checkpoint if the nodes are to pull one.
+async fn prepare(args: &Args, progress: &mut Progress) -> Result<(Job, Option<Remote>)> {
+    let job = args.job();
+    let Some(location) = remote::location(&job.model)? else { return Ok((job, None)) };
+    let model_name = location.name().to_owned();
+    // These import a private copy of a folder.
+    if args.fault.is_some() || args.agreement.is_some() {
+        progress.step(format!("downloading {model_name}"));
+        let model = standalone::download(&location, |done, total| progress.count("files, bytes", done, total)).await?;
+        progress.done(&format!("{model_name} is in the Hugging Face cache"));
+        return Ok((Job { model, model_name, ..job }, None));
+    }
+    progress.step(format!("reading the headers of {model_name}"));
+    let remote = Remote::open(&location).await?;
+    progress.done(&format!("found {}", remote.location()));
+    Ok((Job { model: remote.headers().to_owned(), model_name, ..job }, Some(remote)))
 }
 
 async fn scenario(run: &Run, mesh: &mut Mesh) -> Result<()> {
@@ -307,9 +344,9 @@ async fn scenario(run: &Run, mesh: &mut Mesh) -> Result<()> {
     }
     let report = laboratory::run(&scenario, mesh, run.plots.as_deref()).await?;
     if run.json {
-        println!("{}", serde_json::to_string(&report)?);
+        writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?;
     } else {
-        println!("{report}");
+        writeln!(std::io::stdout(), "{report}")?;
     }
     ensure!(report.failures.is_empty(), "not as the scenario expects: {}", report.failures.join("; "));
     Ok(())
@@ -318,10 +355,10 @@ async fn scenario(run: &Run, mesh: &mut Mesh) -> Result<()> {
 /// A piece of the answer, at once.
 fn show(text: &str, json: bool) {
     if json {
-        eprint!("{text}");
+        note_part(text);
     } else {
-        print!("{text}");
-        let _ = std::io::stdout().flush();
+        let mut stdout = std::io::stdout();
+        let _ = write!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
     }
 }
 
@@ -337,7 +374,7 @@ fn how_to_go_on(job: &Job, report: &Report) -> String {
     });
     format!(
         "\nThe mesh stays up until Ctrl-C. Any node answers:\n  \
-         curl {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\n\
+         curl --noproxy '*' {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\n\
          and tells what it knows:\n  {coel} status --data {data}\n\
          End one with `kill -9 {pid}` and ask again: the others hold its experts.",
         api = first.api,
@@ -352,7 +389,7 @@ async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<()> {
     loop {
         tokio::select! {
             () = interrupt.next() => {
-                eprintln!("\nstopping the nodes ...");
+                note("\nstopping the nodes ...");
                 return Ok(());
             }
             () = tokio::time::sleep(WATCH) => {}
@@ -360,7 +397,7 @@ async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<()> {
         for (index, gone) in gone.iter_mut().enumerate() {
             if !*gone && !mesh.node(index).is_running() {
                 *gone = true;
-                eprintln!("{} has ended; the others go on", mesh.nodes()[index].name());
+                note(format_args!("{} has ended; the others go on", mesh.nodes()[index].name()));
             }
         }
         if gone.iter().all(|gone| *gone) {
@@ -370,21 +407,31 @@ async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<()> {
 }
 
 /// Ctrl-C, a request to terminate, or the terminal's end.
-struct Interrupt([Signal; 3]);
+struct Interrupt([Signal; 2], Option<Signal>);
 
 impl Interrupt {
     fn new() -> Result<Self> {
         let on = |kind| signal(kind).context("cannot listen for signals");
-        Ok(Self([on(SignalKind::interrupt())?, on(SignalKind::terminate())?, on(SignalKind::hangup())?]))
+        let hangup = (!ignores_hangup()).then(|| on(SignalKind::hangup())).transpose()?;
+        Ok(Self([on(SignalKind::interrupt())?, on(SignalKind::terminate())?], hangup))
     }
 
     async fn next(&mut self) {
-        let [a, b, c] = &mut self.0;
+        let Self([interrupt, terminate], hangup) = self;
         tokio::select! {
-            _ = a.recv() => {}
-            _ = b.recv() => {}
-            _ = c.recv() => {}
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            Some(()) = async { hangup.as_mut()?.recv().await } => {}
         }
+    }
+}
+
+/// Whether this process was started with SIGHUP ignored, as by `nohup`.
+fn ignores_hangup() -> bool {
+    // SAFETY: all zeros are a valid sigaction, and with a null action the call only reads the current one.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
 }
 

@@ -3,6 +3,7 @@
 //! For the prediction no node runs. Two machines that each have room for a part of the experts are compared with one that has room for all, and with one that reads
 //! what it lacks from its disk. Invariant: all machines of a comparison are equally fast and hold weights at 4 bits.
 
+use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
@@ -103,14 +104,15 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
-    println!(
+    writeln!(std::io::stdout(), "{table}")?;
+    writeln!(
+        std::io::stdout(),
         "Pings between two machines with room for {:.0} % of the experts each, at 4 bits. The one that pages has that room too, and reads \
          {:.0} % of what it needs from a disk of {} GB/s.",
         SHARE * 100.0,
         MISSES * 100.0,
         DISK_BYTES_S / 1e9
-    );
+    )?;
     if let Some(path) = svg {
         let plot = Plot {
             title: "tokens a second on two machines, by how fast they read memory; points are measured".into(),

@@ -45,12 +45,17 @@ pub fn copy(from: &Path, to: &Path, fault: Option<Fault>) -> Result<()> {
     }
     let weights = checkpoint.weight_files().iter().filter_map(|path| Some((path.file_name()?.into(), path.clone())));
     let files = checkpoint.files().into_iter().map(|(name, path)| (PathBuf::from(name), path));
-    for (name, path) in weights.chain(files).chain([(INDEX.into(), from.join(INDEX))]) {
+    for (name, path) in weights.chain(files).chain([(INDEX.into(), checkpoint.dir().join(INDEX))]) {
         if path.exists() {
-            fs::copy(&path, to.join(name)).with_context(|| format!("cannot copy {}", path.display()))?;
+            copy_file(&path, &to.join(name))?;
         }
     }
     Ok(())
+}
+
+fn copy_file(from: &Path, to: &Path) -> Result<()> {
+    let copied = fs::create_dir_all(to.parent().unwrap_or(to)).and_then(|()| fs::copy(from, to));
+    copied.map(drop).with_context(|| format!("cannot copy {}", from.display()))
 }
 
 /// The expert that faults strike: the last one, as good as any.
@@ -118,7 +123,7 @@ pub fn largest_file(folder: &Path) -> Result<Option<PathBuf>> {
 
 fn copy_sharded(checkpoint: &Checkpoint, to: &Path) -> Result<()> {
     for (name, path) in checkpoint.files() {
-        fs::copy(&path, to.join(name)).with_context(|| format!("cannot copy {}", path.display()))?;
+        copy_file(&path, &to.join(name))?;
     }
     let victim = victim(checkpoint.dir())?;
     let (lone, rest): (Vec<_>, Vec<_>) = parts(checkpoint).into_iter().partition(|part| part.expert() == Some(victim));

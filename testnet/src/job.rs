@@ -8,11 +8,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use coel_cloud::Location;
 use coel_model::nn::rounding::WireMode;
+use coel_node::cli::console::note;
+use coel_node::config::Size;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
-use coel_store::Bounds;
+use coel_store::{Bounds, free_disk_bytes};
+use tokio::sync::Notify;
 
 use crate::ask::{self, Answer};
 use crate::assigned::Assigned;
@@ -22,11 +26,14 @@ use crate::fault::{self, Fault};
 use crate::mesh::Mesh;
 use crate::node::{NodeSpec, Start};
 use crate::progress::Progress;
+use crate::remote::hub_variables;
 use crate::report::{OutsideFacts, Report};
 use crate::settle::{Decision, Patience, Wanted, judge};
 
 /// A step of which nothing has been heard for this long is stuck; three loaded nodes on two slow cores need a tenth of it.
 const STEP_LIMIT: Duration = Duration::from_secs(240);
+/// Longest silence of an import or a pull: longer than a rate limit window of the Hub.
+const PULL_LIMIT: Duration = Duration::from_secs(400);
 const POLL: Duration = Duration::from_millis(250);
 /// The log may still carry an entry to the last node when the answer ends.
 const AGREE_ROUNDS: u32 = 120;
@@ -50,6 +57,17 @@ pub struct Job {
     pub question: String,
     /// What to damage.
     pub fault: Option<Fault>,
+}
+
+/// How the mesh gets the model.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Source<'a> {
+    /// The first node imports a private copy of the folder, which may be damaged.
+    Copy,
+    /// The first node imports the folder in place.
+    Folder,
+    /// All nodes pull it together. The job's folder has only the headers.
+    Pull(&'a Location),
 }
 
 impl Job {
@@ -83,8 +101,24 @@ impl Job {
     /// # Errors
     /// The step that failed, with what the nodes said.
     pub async fn assemble(&self, mesh: &mut Mesh, progress: &mut Progress) -> Result<Budget> {
+        self.assemble_from(Source::Copy, mesh, progress).await
+    }
+
+    pub(crate) async fn assemble_from(
+        &self,
+        source: Source<'_>,
+        mesh: &mut Mesh,
+        progress: &mut Progress,
+    ) -> Result<Budget> {
         let budget = Budget::of(&self.model)?;
-        let outcome = self.steps(mesh, progress, &budget).await;
+        let needed = budget.disk_bytes(self.nodes, self.percent, !matches!(source, Source::Folder));
+        if let Some(free) = free_disk_bytes(mesh.folder()).ok().filter(|free| *free < needed) {
+            let (needed, free, folder) = (Size(needed), Size(free), mesh.folder().display());
+            note(format_args!(
+                "warning: the nodes may need {needed} in {folder}, and {free} are free; TMPDIR moves it"
+            ));
+        }
+        let outcome = self.steps(source, mesh, progress, &budget).await;
         match outcome {
             Ok(()) => Ok(budget),
             Err(error) => {
@@ -94,23 +128,31 @@ impl Job {
         }
     }
 
-    async fn steps(&self, mesh: &mut Mesh, progress: &mut Progress, budget: &Budget) -> Result<()> {
+    async fn steps(&self, source: Source<'_>, mesh: &mut Mesh, progress: &mut Progress, budget: &Budget) -> Result<()> {
         let percent = self.percent;
+        let spec = |number| NodeSpec { env: hub_variables(), ..self.spec(budget, number) };
         progress.step("starting node-1, which creates the mesh");
-        mesh.create(self.spec(budget, 1)).await?;
-        progress.done(&format!("node-1 is up, with room for {percent} % of the experts"));
-        self.import(mesh, progress).await?;
+        mesh.create(spec(1)).await?;
+        progress.done(&format!("node-1 is up, with memory for {percent} % of the experts"));
+        match source {
+            Source::Copy => self.import(mesh, progress).await?,
+            Source::Folder => import(mesh, std::path::absolute(&self.model)?, &self.model_name, progress).await?,
+            Source::Pull(_) => {}
+        }
         if let Some(fault) = self.fault {
             self.damage(mesh, progress, fault).await?;
         }
         if self.nodes > 1 {
             progress.step(format!("{} more nodes join by its invite", self.nodes - 1));
             let invite = mesh.invite(self.nodes as u32 - 1).await?;
-            let specs = (2..=self.nodes).map(|number| self.spec(budget, number)).collect();
+            let specs = (2..=self.nodes).map(spec).collect();
             mesh.join(specs, &invite).await?;
             progress.done(&format!("{} nodes are up", self.nodes));
         }
-        progress.step("agreeing on who holds which expert, and fetching them");
+        if let Source::Pull(location) = source {
+            self.pull(location, mesh, progress).await?;
+        }
+        progress.step("placing the experts and fetching them");
         let statuses = settle(mesh, self.wanted(budget), progress).await?;
         let (first, fewest) = (&statuses[0], statuses.iter().map(|s| s.replicas_min).min().unwrap_or(0));
         let leader = first.nodes.iter().find(|node| Some(node.node_id) == first.leader);
@@ -126,6 +168,25 @@ impl Job {
         let copy = mesh.nodes()[0].folder().join("model");
         fault::copy(&self.model, &copy, self.fault)?;
         import(mesh, copy, &self.model_name, progress).await
+    }
+
+    /// Has the nodes pull the model together. Only members that the first node sees as up are asked to help.
+    async fn pull(&self, location: &Location, mesh: &mut Mesh, progress: &mut Progress) -> Result<()> {
+        progress.step(format!("pulling {}", self.model_name));
+        let deadline = Instant::now() + STEP_LIMIT;
+        while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() + 1 < self.nodes
+        {
+            if Instant::now() > deadline {
+                bail!(
+                    "the nodes did not find each other within {} s\n{}",
+                    STEP_LIMIT.as_secs(),
+                    mesh.last_words().await
+                );
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        register(mesh, &Request::Pull { location: location.clone(), name: Some(self.model_name.clone()) }, progress)
+            .await
     }
 
     /// Damages the importer's copy while the node is down: mapped bytes are not pulled from under a running process.
@@ -184,25 +245,42 @@ impl Job {
     /// # Errors
     /// Every step that did not truly happen.
     pub fn verify(&self, report: &Report, budget: &Budget) -> Result<()> {
-        let expected = Expected { budget: *budget, replicas: self.wanted(budget).replicas };
-        let failures = checks::failures(report, &expected);
-        if failures.is_empty() { Ok(()) } else { bail!("the run is not what it should be: {}", failures.join("; ")) }
+        verdict(&checks::failures(report, &self.expected(budget)))
     }
+
+    pub(crate) fn expected(&self, budget: &Budget) -> Expected {
+        Expected { budget: *budget, replicas: self.wanted(budget).replicas }
+    }
+}
+
+/// An error that lists the failures, if there are any.
+pub(crate) fn verdict(failures: &[String]) -> Result<()> {
+    if failures.is_empty() { Ok(()) } else { bail!("the run failed its checks: {}", failures.join("; ")) }
 }
 
 /// Has the first node import the checkpoint in `dir`.
 ///
 /// # Errors
-/// A refusal; no end within [`STEP_LIMIT`].
+/// A refusal; no progress for [`PULL_LIMIT`].
 pub async fn import(mesh: &Mesh, dir: PathBuf, name: &str, progress: &mut Progress) -> Result<()> {
-    let node = &mesh.nodes()[0];
-    progress.step(format!("importing {name} into {}", node.name()));
-    let request = Request::Import { dir, name: Some(name.to_owned()) };
-    let answer = node.ask::<ModelInfo>(&request, |what, done, total| {
-        progress.detail(&format!("{what} {done} of {total}"));
+    progress.step(format!("importing {name} into {}", mesh.nodes()[0].name()));
+    register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, progress).await
+}
+
+/// Sends an import or a pull to the first node. It may take any time, as long as it makes progress.
+async fn register(mesh: &Mesh, request: &Request, progress: &mut Progress) -> Result<()> {
+    let (moved, mut last) = (Notify::new(), (0, 0));
+    let registering = mesh.nodes()[0].ask::<ModelInfo>(request, |what, done, total| {
+        progress.count(what, done, total);
+        if std::mem::replace(&mut last, (done, total)) != (done, total) {
+            moved.notify_one();
+        }
     });
-    let imported = tokio::time::timeout(STEP_LIMIT, answer).await;
-    let model = imported.map_err(|_| anyhow!("the import did not end within {} s", STEP_LIMIT.as_secs()))??;
+    let stalled = async { while tokio::time::timeout(PULL_LIMIT, moved.notified()).await.is_ok() {} };
+    let model = tokio::select! {
+        model = registering => model?,
+        () = stalled => bail!("no progress for {} s\n{}", PULL_LIMIT.as_secs(), mesh.nodes()[0].tail()),
+    };
     progress.done(&format!("{} is registered as {}", model.name, model.id.get(..12).unwrap_or(&model.id)));
     Ok(())
 }

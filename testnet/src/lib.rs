@@ -13,6 +13,8 @@
 //! works: it sees what a
 //! user sees (command line, control socket, HTTP, `/proc`), and the manifest that an import leaves ([`assigned`]).
 
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod agreement;
 pub mod ask;
 pub mod assigned;
@@ -37,9 +39,11 @@ pub mod power_cut;
 pub mod process;
 pub mod progress;
 pub mod pull_bench;
+mod remote;
 pub mod report;
 pub mod settle;
 mod synthetic;
+mod usage;
 pub mod weights_bench;
 
 use std::path::{Path, PathBuf};

@@ -3,6 +3,7 @@
 //! Every figure is that of an ordinary connection from one machine to the other. Invariant: nothing else runs meanwhile, so the figures are
 //! the relay's own limits, and scenarios that ask for more do not get it.
 
+use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -52,7 +53,7 @@ pub async fn measure(folder: &Path) -> Result<()> {
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
+    writeln!(std::io::stdout(), "{table}")?;
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 //! model shows between the two, so no disk has to hold the largest one. Invariants: every node begins with empty folders; only memory that
 //! belongs to the process alone counts (`RssAnon`), since pages of files go whenever somebody needs them.
 
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -43,18 +44,24 @@ pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
         taken.push(pull(folder, layers).await?);
     }
     for Taken { model_bytes, before_bytes, most_bytes } in &taken {
-        println!(
+        writeln!(
+            std::io::stdout(),
             "a node that pulls and imports {:.1} GB: at most {} MB of its own memory, {} MB before",
             *model_bytes as f64 / 1e9,
             most_bytes / 1_000_000,
             before_bytes / 1_000_000
-        );
+        )?;
     }
     let [small, large] = &taken[..] else { bail!("two sizes are measured") };
     let grown = large.most_bytes as f64 - small.most_bytes as f64;
     let slope = grown.max(0.0) / (large.model_bytes as f64 - small.model_bytes as f64).max(1.0);
     let expected = large.most_bytes.max(small.most_bytes) as f64 + slope * (LARGE_BYTES - large.model_bytes as f64);
-    println!("{:.1} MB more for each GB: {:.0} MB for a model of 60 GB", slope * 1e3, expected / 1e6);
+    writeln!(
+        std::io::stdout(),
+        "{:.1} MB more for each GB: {:.0} MB for a model of 60 GB",
+        slope * 1e3,
+        expected / 1e6
+    )?;
     Ok(())
 }
 

@@ -150,6 +150,11 @@ impl Node {
         self.process.as_ref()?.rss_bytes()
     }
 
+    /// Peak resident memory of its process.
+    pub(crate) fn peak_rss_bytes(&self) -> Option<u64> {
+        self.process.as_ref()?.peak_rss_bytes()
+    }
+
     /// `http://127.0.0.1:PORT`.
     ///
     /// # Errors
@@ -215,6 +220,8 @@ impl Node {
         };
         // A flag of the node's own counts more.
         command.env("COEL_DEVICE", "cpu");
+        // Only the flags of this start count, not those that the node remembers.
+        command.env("COEL_RESET", "all");
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "info,openraft=warn");
         }

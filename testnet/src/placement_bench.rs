@@ -5,6 +5,7 @@
 //! No node runs: a remote round is a layer in which some expert of a token is not at its home.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
@@ -104,16 +105,17 @@ pub fn measure(model: &Path) -> Result<()> {
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
-    println!(
+    writeln!(std::io::stdout(), "{table}")?;
+    writeln!(
+        std::io::stdout(),
         "{} layers; three homes with room for {BUDGETS:?} % of the experts; the gap is that between EPLB and the last row.",
         traces.layers
-    );
-    println!("{}", traces.swapped(&seen, &later));
+    )?;
+    writeln!(std::io::stdout(), "{}", traces.swapped(&seen, &later))?;
     traces.gate(model, &placements[4].1[0])?;
-    println!("{}", traces.report_bytes());
+    writeln!(std::io::stdout(), "{}", traces.report_bytes())?;
     let took = large_plan();
-    println!("A plan for 48 layers of 128 experts on 12 nodes took {:.2} s.", took);
+    writeln!(std::io::stdout(), "A plan for 48 layers of 128 experts on 12 nodes took {:.2} s.", took)?;
     Ok(())
 }
 
@@ -365,8 +367,13 @@ impl Traces {
                 format!("{:.1} %", closeness.same_top * 100.0),
             ]);
         }
-        println!("{table}");
-        println!("The second home, with room for {} % of the experts; {}.", BUDGETS[1], GATE_TEXTS.join(" and "));
+        writeln!(std::io::stdout(), "{table}")?;
+        writeln!(
+            std::io::stdout(),
+            "The second home, with room for {} % of the experts; {}.",
+            BUDGETS[1],
+            GATE_TEXTS.join(" and ")
+        )?;
         Ok(())
     }
 

@@ -16,6 +16,8 @@ use std::sync::{OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::remote::HUB_VARIABLES;
+
 /// First argument that makes this crate's program the `coel` program.
 pub const NODE_ARGUMENT: &str = "__node";
 /// How often a child that is expected to end is looked at.
@@ -41,11 +43,13 @@ impl Launcher {
         Self { program: program.into() }
     }
 
-    /// `coel ARGS`, with none of the caller's `COEL_*` settings and nothing to read.
+    /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read.
     pub fn coel<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = Command::new(&self.program);
         command.arg(NODE_ARGUMENT).args(args).stdin(Stdio::null());
-        let ours = |name: &OsString| name.to_string_lossy().starts_with("COEL_");
+        let ours = |name: &OsString| {
+            name.to_str().is_some_and(|name| name.starts_with("COEL_") || HUB_VARIABLES.contains(&name))
+        };
         for (name, _) in std::env::vars_os().filter(|(name, _)| ours(name)) {
             command.env_remove(name);
         }
@@ -131,8 +135,17 @@ impl Process {
 
     /// Resident memory in bytes (`VmRSS`); `None` once it has ended.
     pub fn rss_bytes(&self) -> Option<u64> {
+        self.status_bytes("VmRSS:")
+    }
+
+    /// Peak resident memory in bytes (`VmHWM`); `None` once it has ended.
+    pub(crate) fn peak_rss_bytes(&self) -> Option<u64> {
+        self.status_bytes("VmHWM:")
+    }
+
+    fn status_bytes(&self, field: &str) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib * 1024)
     }

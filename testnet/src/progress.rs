@@ -6,6 +6,8 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use coel_node::cli::console::note;
+use coel_node::config::Size;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Where lines cannot be redrawn, a step's details are told this often.
@@ -43,7 +45,7 @@ impl Progress {
             spinner.enable_steady_tick(TICK);
             self.spinner = Some(spinner);
         } else {
-            eprintln!("{} ...", self.step);
+            note(format_args!("{} ...", self.step));
         }
     }
 
@@ -53,15 +55,24 @@ impl Progress {
             spinner.set_message(format!("{}: {detail}", self.step));
         } else if self.told.elapsed() >= REPEAT {
             self.told = Instant::now();
-            eprintln!("  {detail}");
+            note(format_args!("  {detail}"));
         }
+    }
+
+    /// Shows a node's progress report: `what` is an activity and, after a comma, its unit.
+    pub(crate) fn count(&mut self, what: &str, done: u64, total: u64) {
+        self.detail(&match what.rsplit_once(", ") {
+            Some((activity, "bytes")) => format!("{activity}, {} of {}", Size(done), Size(total)),
+            Some((activity, unit)) => format!("{activity}, {done} of {total} {unit}"),
+            None => what.to_owned(),
+        });
     }
 
     /// Ends the step well.
     pub fn done(&mut self, result: &str) {
         let seconds = self.begun.elapsed().as_secs_f64();
         self.clear();
-        eprintln!("✓ {result} ({seconds:.1} s)");
+        note(format_args!("✓ {result} ({seconds:.1} s)"));
     }
 
     /// Takes the spinner off the screen.

@@ -4,6 +4,7 @@
 //! cold ones together. Invariants: every mesh begins with empty folders; the time is what a person waits for, until the model is
 //! registered, measured experts included.
 
+use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -49,20 +50,23 @@ pub async fn measure(mesh: &Mesh, layers: u16) -> Result<()> {
     progress.done("four nodes pulled it together");
     progress.clear();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    println!(
+    writeln!(
+        std::io::stdout(),
         "bytes from the cloud when {NODES} cold nodes pull, over one copy: {:.3}",
         together.bytes as f64 / bytes as f64
-    );
-    println!(
+    )?;
+    writeln!(
+        std::io::stdout(),
         "time over one node alone: {:.2}x ({:.1} and {:.1} s)",
         together.took.as_secs_f64() / alone.took.as_secs_f64(),
         together.took.as_secs_f64(),
         alone.took.as_secs_f64(),
-    );
-    println!(
+    )?;
+    writeln!(
+        std::io::stdout(),
         "{cores} cores for all nodes; a model of {:.2} GB; each node has 200 Mbit/s from the cloud and 1 Gbit/s to the others",
         bytes as f64 / 1e9
-    );
+    )?;
     Ok(())
 }
 

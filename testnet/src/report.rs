@@ -120,13 +120,13 @@ impl Report {
         const HEADER: [&str; 9] = [
             "node",
             "experts",
-            "held at",
-            "fetched",
+            "precision",
+            "from peers",
             "memory",
-            "of budget",
-            "rows here",
-            "rows by peers",
-            "rows for peers",
+            "budget",
+            "local rows",
+            "remote rows",
+            "served rows",
         ];
         let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED).set_header(HEADER);

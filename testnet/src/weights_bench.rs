@@ -5,6 +5,7 @@
 //! empty folders.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -84,12 +85,13 @@ pub async fn measure(mesh: &mut Mesh, layers: u16) -> Result<()> {
     }
     bench.progress.clear();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    println!("{table}");
-    println!(
+    writeln!(std::io::stdout(), "{table}")?;
+    writeln!(
+        std::io::stdout(),
         "{cores} cores, all processes on this machine, loopback; a model of {:.2} GB in {} experts; exact weights.",
         bench.bytes as f64 / 1e9,
         bench.budget.experts
-    );
+    )?;
     Ok(())
 }
 

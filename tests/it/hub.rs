@@ -1,1 +1,103 @@
-//! Models by Hub name, against local mocks.
+//! Hub names and the Hugging Face cache, from the command line, against a mock Hub on loopback.
+
+use std::path::Path;
+use std::process::Command;
+
+use coel_cloud::testing::{COMMIT, Hub};
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::{NodeSpec, Start};
+use serde_json::Value;
+
+use crate::precision::is_settled;
+use crate::support::{Ended, QUESTION, coel_at, fixture, launcher, program, run, spec, turn, until};
+
+const REPOSITORY: &str = "coel/tiny";
+
+fn weight_bytes() -> u64 {
+    fixture().join("model.safetensors").metadata().unwrap().len()
+}
+
+/// `coel ARGS` in `folder`, with the mock as its Hub and `hf` in that folder as its Hugging Face home.
+async fn coel(hub: &Hub, folder: &Path, variables: &[(&str, &str)], args: &[&str]) -> Ended {
+    let mut command = launcher().coel(args);
+    command.current_dir(folder).env("HF_ENDPOINT", hub.endpoint()).env("HF_HOME", "hf").env("HF_HUB_CACHE", "hf/hub");
+    command.envs(variables.iter().copied());
+    run(command).await
+}
+
+#[tokio::test]
+async fn a_download_serves_later_commands_and_an_offline_pull() {
+    let _turn = turn().await;
+    let (hub, folder) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());
+    let (folder, offline) = (folder.path(), [("HF_HUB_OFFLINE", "1")]);
+    let generate = ["generate", "--model", REPOSITORY, "--chat", QUESTION];
+    coel(&hub, folder, &offline, &generate).await.refused(1, &[REPOSITORY, "HF_HUB_OFFLINE"]);
+    assert!(coel(&hub, folder, &[], &["model", "inspect", REPOSITORY]).await.printed().contains("144"));
+    assert!(hub.bytes_sent() < 1 << 20 && !folder.join("hf").exists(), "inspect reads headers only");
+
+    assert!(coel(&hub, folder, &[], &generate).await.printed().contains("Paris"));
+    let cache = folder.join("hf/hub/models--coel--tiny");
+    assert!(cache.join("snapshots").join(COMMIT).join("model.safetensors").is_symlink());
+    let requests = hub.requests().len();
+    assert!(coel(&hub, folder, &offline, &generate).await.printed().contains("Paris"));
+
+    // The node knows neither the cache nor the offline mode.
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec("a") }).await.unwrap();
+    let data = mesh.nodes()[0].data();
+    coel(&hub, folder, &offline, &["model", "pull", REPOSITORY, "--data", data.to_str().unwrap()]).await.printed();
+    until(&mut mesh, 0, "serving", is_settled).await;
+    assert_eq!(hub.requests().len(), requests);
+
+    // The weights were used in place. Without the cache they come from the Hub again.
+    mesh.node(0).stop().await;
+    std::fs::remove_dir_all(cache).unwrap();
+    let sent = hub.bytes_sent();
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 0, "serving again", is_settled).await;
+    assert!(coel_at(&data, ["chat", QUESTION]).await.printed().contains("Paris"));
+    assert!(hub.bytes_sent() - sent > weight_bytes() / 2);
+}
+
+#[tokio::test]
+async fn the_commands_token_and_endpoint_count_and_stay_on_its_node() {
+    let _turn = turn().await;
+    let (usual, mirror) = tokio::join!(Hub::start("coel/other", fixture()), Hub::start(REPOSITORY, fixture()));
+    let (usual, mirror, folder) = (usual.unwrap(), mirror.unwrap(), tempfile::tempdir().unwrap());
+    mirror.require_token("hf_command");
+    let env = vec![("HF_ENDPOINT".into(), usual.endpoint().into()), ("HF_TOKEN".into(), "hf_node".into())];
+    let on_usual = |name| NodeSpec { env: env.clone(), ..spec(name) };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(on_usual("a")).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![on_usual("b")], &invite).await.unwrap();
+    until(&mut mesh, 0, "b is up", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;
+    let data = mesh.nodes()[0].data();
+    let pull = ["model", "pull", REPOSITORY, "--data", data.to_str().unwrap()];
+    coel(&mirror, folder.path(), &[("HF_TOKEN", "")], &pull).await.refused(1, &["HF_TOKEN"]);
+    coel(&mirror, folder.path(), &[("HF_TOKEN", "hf_command")], &pull).await.printed();
+
+    let was_sent = |hub: &Hub, token| format!("{:?}", hub.requests()).contains(token);
+    assert!(was_sent(&usual, "hf_node") && !was_sent(&usual, "hf_command") && !was_sent(&mirror, "hf_node"));
+    let found = Command::new("grep").args(["-rl", "hf_command"]).arg(mesh.folder()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&found.stdout), "", "logs and data folders");
+}
+
+#[tokio::test]
+async fn the_testnet_pulls_one_copy_with_one_resolve_per_node() {
+    let _turn = turn().await;
+    let (hub, home) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());
+    let mut testnet = Command::new(program());
+    testnet.args(["--once", "--json", "--model", REPOSITORY]);
+    testnet.env("HF_ENDPOINT", hub.endpoint()).env("HF_HUB_CACHE", home.path()).env("HF_HUB_OFFLINE", "0");
+    let report: Value = serde_json::from_str(run(testnet).await.printed()).unwrap();
+    assert_eq!(report["answer"], "The capital of France is Paris.");
+    let downloaded = report["hub_bytes"].as_u64().unwrap();
+    assert!((weight_bytes()..=hub.bytes_sent()).contains(&downloaded), "{downloaded} of {}", hub.bytes_sent());
+    for node in report["nodes"].as_array().unwrap() {
+        assert!(node["hub_bytes"].as_u64() > Some(0) && node["peak_rss_bytes"].as_u64() >= node["rss_bytes"].as_u64());
+    }
+    let is_resolve = |path: &str| path.contains("/resolve/") && path.ends_with(".safetensors");
+    let resolves = hub.requests().iter().filter(|request| is_resolve(&request.path)).count();
+    assert_eq!(resolves, 4, "one for each node, and one for the testnet's look at the headers");
+}

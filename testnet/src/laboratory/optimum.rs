@@ -6,6 +6,7 @@
 //! by their names alone is tried once.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -113,16 +114,17 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
     for column in table.column_iter_mut() {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
+    writeln!(std::io::stdout(), "{table}")?;
     for (of, mut ratios) in ["", ", those with fewer replicas included"].into_iter().zip(ratios) {
         ensure!(!ratios.is_empty(), "there is no mesh to measure");
         ratios.sort_by(f64::total_cmp);
-        println!(
+        writeln!(
+            std::io::stdout(),
             "Plans take {:.3} times the best one's time on average{of}, {:.3} times in half of the meshes, and {:.3} times at worst.",
             ratios.iter().sum::<f64>() / ratios.len() as f64,
             ratios[ratios.len() / 2],
             ratios[ratios.len() - 1]
-        );
+        )?;
     }
     Ok(())
 }

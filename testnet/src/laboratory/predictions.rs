@@ -4,6 +4,7 @@
 //! how fast it will answer, and is asked then. Invariants: what is predicted was said before it was measured; as many nodes are asked at a time
 //! as the prediction has it; a placement that changes meanwhile does not count.
 
+use std::io::Write;
 use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -83,16 +84,17 @@ pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
     for column in table.column_iter_mut().skip(2) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
+    writeln!(std::io::stdout(), "{table}")?;
     for (what, mut errors) in ["answers", "prompts"].into_iter().zip(errors) {
         ensure!(!errors.is_empty(), "there is no mesh to measure");
         errors.sort_by(f64::total_cmp);
         let within = errors.iter().filter(|error| **error <= 0.2).count();
-        println!(
+        writeln!(
+            std::io::stdout(),
             "Half of the predictions for {what} are off by {:.0} % or less; {within} of {} by 20 % or less.",
             errors[errors.len() / 2] * 100.0,
             errors.len()
-        );
+        )?;
     }
     Ok(())
 }

@@ -1,0 +1,64 @@
+//! A model that the main job pulls from the Hub or a bucket: its size, and how much the nodes may download of it.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use anyhow::Result;
+use coel_cloud::{Location, LocationError};
+use coel_node::cloud::checkpoint::CloudCheckpoint;
+use coel_node::cloud::standalone;
+
+/// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
+pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
+/// What a node reads of a weight file's header, at most, for common checkpoints.
+const HEADER_BYTES: u64 = 1 << 20;
+
+/// A remote checkpoint whose headers have been read.
+pub(crate) struct Remote(CloudCheckpoint);
+
+/// The remote checkpoint that a model argument names; `None` for a path. An existing folder wins.
+pub(crate) fn location(model: &Path) -> Result<Option<Location>> {
+    let Some(text) = model.to_str() else { return Ok(None) };
+    match Location::from_argument(text) {
+        Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
+        Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// This process's [`HUB_VARIABLES`].
+pub(crate) fn hub_variables() -> Vec<(OsString, OsString)> {
+    HUB_VARIABLES.into_iter().filter_map(|name| Some((name.into(), std::env::var_os(name)?))).collect()
+}
+
+impl Remote {
+    pub(crate) async fn open(location: &Location) -> Result<Self> {
+        Ok(Self(standalone::headers(location).await?))
+    }
+
+    /// Its address, pinned to a commit.
+    pub(crate) fn location(&self) -> &Location {
+        self.0.location()
+    }
+
+    /// A folder with its configuration and headers.
+    pub(crate) fn headers(&self) -> &Path {
+        self.0.headers().dir()
+    }
+
+    /// The size of one copy.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.files().iter().map(|file| file.bytes).sum()
+    }
+
+    /// What `nodes` nodes may download together: one copy, 5 % for spot checks, and each node's tokenizer and headers.
+    pub(crate) fn download_limit(&self, nodes: usize) -> u64 {
+        let per_node = self.0.files().iter().map(|file| match file.name.ends_with(".safetensors") {
+            true => HEADER_BYTES,
+            false => file.bytes,
+        });
+        // A stored copy of tied embeddings is compared with them.
+        let compared = self.0.headers().copied_head().map_or(0, |[head, _]| head.bytes.len() as u64);
+        self.bytes() + self.bytes() / 20 + compared + nodes as u64 * per_node.sum::<u64>()
+    }
+}
