@@ -1,1 +1,197 @@
-//! Commands as users run them.
+//! `coel run`, `coel up --model` and the terminal chat, as real processes: pipes, terminals, restarts and broken outputs.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::os::fd::FromRawFd;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use coel_node::control::{Request, ask};
+use coel_node::status::Status;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Child;
+use tokio::sync::mpsc;
+
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, turn};
+
+const PARIS: &str = "The capital of France is Paris.";
+const LOOPBACK: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
+
+/// `coel ARGS FLAGS --data DATA`.
+fn command(data: &Path, args: &[&str], flags: &str) -> Command {
+    let mut command = launcher().coel(args.iter().copied().chain(flags.split_whitespace()));
+    command.arg("--data").arg(data);
+    command
+}
+
+fn spawn(command: Command) -> Child {
+    tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap()
+}
+
+async fn ready(data: &Path) -> Status {
+    guarded(async {
+        loop {
+            match ask::<Status>(data, &Request::Status, |_, _, _| ()).await {
+                Ok(status) if status.readiness.ready => return status,
+                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    })
+    .await
+}
+
+/// What the command prints for this input.
+async fn piped(mut command: Command, input: &str) -> String {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = spawn(command);
+    child.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
+    String::from_utf8(guarded(child.wait_with_output()).await.unwrap().stdout).unwrap()
+}
+
+/// A command on a pseudo-terminal.
+struct Terminal {
+    child: Child,
+    keyboard: File,
+    output: mpsc::UnboundedReceiver<Vec<u8>>,
+    unread: String,
+}
+
+impl Terminal {
+    fn start(mut command: Command) -> Self {
+        let (mut master, mut slave) = (0, 0);
+        let (name, mode, size) = (std::ptr::null_mut(), std::ptr::null(), std::ptr::null());
+        // SAFETY: the optional arguments are null, and on success both descriptors are new and owned by nothing else.
+        let (keyboard, terminal) = unsafe {
+            assert_eq!(libc::openpty(&mut master, &mut slave, name, mode, size), 0);
+            (File::from_raw_fd(master), File::from_raw_fd(slave))
+        };
+        command.env("TERM", "xterm").stdin(terminal.try_clone().unwrap()).stdout(terminal.try_clone().unwrap());
+        // SAFETY: setsid and ioctl are async-signal-safe. They make it the controlling terminal, so that Ctrl-C sends SIGINT.
+        unsafe {
+            command.stderr(terminal).pre_exec(|| {
+                match libc::setsid() != -1 && libc::ioctl(0, libc::TIOCSCTTY, 0) == 0 {
+                    true => Ok(()),
+                    false => Err(std::io::Error::last_os_error()),
+                }
+            });
+        }
+        let (sender, output) = mpsc::unbounded_channel();
+        let mut screen = keyboard.try_clone().unwrap();
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let Ok(length @ 1..) = screen.read(&mut bytes) {
+                let _ = sender.send(bytes[..length].to_vec());
+            }
+        });
+        Self { child: spawn(command), keyboard, output, unread: String::new() }
+    }
+
+    /// Types `keys`, and waits for `expected` in the output. Returns the output up to there.
+    async fn exchange(&mut self, keys: &str, expected: &str) -> String {
+        self.keyboard.write_all(keys.as_bytes()).unwrap();
+        while !self.unread.contains(expected) {
+            let bytes = guarded(self.output.recv()).await;
+            self.unread +=
+                &String::from_utf8_lossy(&bytes.unwrap_or_else(|| panic!("no {expected:?} in {:?}", self.unread)));
+        }
+        self.unread.drain(..self.unread.find(expected).unwrap() + expected.len()).collect()
+    }
+}
+
+#[tokio::test]
+async fn run_creates_a_mesh_that_restarts_with_its_settings() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let (data, model) = (&folder.path().join("data"), fixture());
+    let model = model.to_str().unwrap();
+    run(command(data, &["run", "no-such-model"], LOOPBACK)).await.refused(2, &["no-such-model", "ORG/NAME"]);
+    assert!(!data.exists(), "a mistyped name creates no mesh");
+
+    let flags = format!("{LOOPBACK} --name laptop --memory 200MiB --api-key hunter2");
+    let first = run(command(data, &["run", model, QUESTION], &flags)).await;
+    assert_eq!(first.printed(), PARIS);
+    assert!(first.stderr.contains("Created a mesh") && !first.stderr.contains("INFO"), "{first:#?}");
+    coel_at(data, ["status"]).await.refused(1, &["no node runs"]);
+
+    // Failed starts, before and after the node listens, leave the remembered settings as they were.
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    run(command(data, &["up", "--api", &address], "--name other")).await.refused(1, &[&address]);
+    run(command(data, &["up"], "--memory 1MiB")).await.refused(1, &["--memory", "--name laptop"]);
+
+    // Nobody reads this node's log.
+    let (reader, log) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut up = command(data, &["up", "--model", model], "");
+    up.stderr(log).env("RUST_LOG", "coel=debug,=invalid=");
+    let mut node = spawn(up);
+    let status = ready(data).await;
+    assert_eq!((status.name.as_str(), status.own.memory_budget_bytes), ("laptop", 200 << 20));
+
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.set_nonblocking(true).unwrap();
+    let mut again = command(data, &["run", model, QUESTION], "--memory 1GiB");
+    again
+        .env("http_proxy", format!("http://{}", proxy.local_addr().unwrap()))
+        .env_remove("no_proxy")
+        .env_remove("NO_PROXY");
+    let again = run(again).await;
+    assert_eq!(again.printed(), PARIS);
+    assert!(again.stderr.contains("ignoring --memory 1GiB") && !again.stderr.contains("Importing"), "{again:#?}");
+    assert!(proxy.accept().is_err(), "the proxy was contacted");
+
+    let other = Copy::new();
+    other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
+    for wanted in ["other", other.dir().to_str().unwrap()] {
+        coel_at(data, ["run", wanted, QUESTION]).await.refused(1, &["this mesh serves", "--data"]);
+    }
+
+    let both = coel_at(data, ["chat", &format!("{QUESTION}\n\nAnswer:")]).await;
+    assert_eq!(piped(command(data, &["chat", "Answer:"], ""), QUESTION).await, both.stdout);
+    let lines = piped(command(data, &["chat"], ""), &format!("{QUESTION}\n\n{QUESTION}\n")).await;
+    assert!(lines.starts_with(PARIS) && lines.lines().count() == 2, "{lines}");
+
+    let full = || File::options().write(true).open("/dev/full").unwrap();
+    for mut command in [command(data, &["chat", QUESTION], ""), launcher().coel(["completions", "bash"])] {
+        command.stdout(full()).stderr(full());
+        assert_eq!(guarded(spawn(command).wait()).await.unwrap().code(), Some(1));
+    }
+    ask::<()>(data, &Request::Stop, |_, _, _| ()).await.unwrap();
+    assert!(guarded(node.wait()).await.unwrap().success());
+}
+
+#[tokio::test]
+async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_characters() {
+    // The editor turns on bracketed paste once it reads keys.
+    const PROMPT: &str = "\x1b[?2004h";
+    const UP: &str = "\x1b[A";
+    let _turn = turn().await;
+    // This model writes ESC for a full stop and never ends a reply by itself.
+    let (model, mut unused) = (Copy::new(), 0);
+    model.edit("tokenizer.json", |tokenizer| {
+        let vocab = &mut tokenizer["model"]["vocab"];
+        (vocab["."], vocab["\u{11b}"]) = (vocab["\u{11b}"].clone(), vocab["."].clone());
+        unused = vocab["~"].as_u64().unwrap();
+    });
+    model.edit("config.json", |config| config["eos_token_id"] = unused.into());
+    model.edit("tokenizer_config.json", |config| config["eos_token"] = serde_json::Value::Null);
+    let data = tempfile::tempdir().unwrap();
+    let mut terminal = Terminal::start(command(data.path(), &["run", model.dir().to_str().unwrap()], LOOPBACK));
+    terminal.exchange("", PROMPT).await;
+    // First with Ctrl-A, which moves to the start of the line; then from the history.
+    for keys in ["is the capital of France?\x01What \r", &format!("{UP}{UP}\r")] {
+        terminal.exchange(keys, "Paris␛").await;
+        let rest = terminal.exchange("\x03", PROMPT).await;
+        assert!(!rest.contains("token limit"), "{rest}");
+        terminal.exchange("/clear\r", "new conversation").await;
+        terminal.exchange("", PROMPT).await;
+    }
+    terminal.exchange("\x03", "Ctrl-C again").await;
+    terminal.exchange("", PROMPT).await;
+    terminal.keyboard.write_all(b"\x04").unwrap();
+    assert!(guarded(terminal.child.wait()).await.unwrap().success());
+    assert!(std::fs::read_to_string(data.path().join("chat_history")).unwrap().contains(QUESTION));
+}

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use coel_model::nn::rounding::WireMode;
 use coel_store::{Bounds, Preference};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
@@ -171,13 +172,24 @@ fn unescaped_status(out: &mut impl Write, status: &Status) -> Result<(), Failure
         let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;
         writeln!(
             out,
-            "memory    trunk {}, experts {}, KV cache {}, buffers {}: {} of {}",
+            "memory    trunk {}, experts {}, KV cache {}{}, buffers {}: {} of {}",
             Size(ledger.trunk_bytes),
             Size(experts),
             Size(ledger.kv_bytes_reserved),
+            status.own.kv_tokens.map(|tokens| format!(" ({tokens} tokens)")).unwrap_or_default(),
             Size(ledger.buffer_bytes),
             Size(ledger.total()),
             Size(status.own.memory_budget_bytes)
+        )?;
+    }
+    let wire = &status.own.wire;
+    if wire.mode != WireMode::EXACT {
+        let cost = |kl| format!("KL {kl:.1e} nats on this model if every expert is remote");
+        writeln!(
+            out,
+            "wire      {}: {}",
+            wire.mode,
+            wire.kl_nats.map_or("not calibrated for this model".into(), cost)
         )?;
     }
     for warning in &status.warnings {

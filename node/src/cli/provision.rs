@@ -106,16 +106,16 @@ pub fn served_model(status: &Status) -> Option<&ModelInfo> {
     status.model.as_ref().or(status.models.first())
 }
 
-/// Registers `wanted` unless the mesh has it, and waits until the node serves it. Returns the model and the API's address.
+/// Registers `wanted` unless the mesh has it, and waits until the node serves it.
 ///
 /// Unless it `gives_up`, it waits for as long as it takes: nodes that join later may bring the missing memory.
-pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<(ModelInfo, String), Failure> {
+pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<(), Failure> {
     let status = interruptible(settled_status(data)).await?;
     let ready = || interruptible(wait_until_ready(data, gives_up));
     let Some(served) = served_model(&status) else {
         let model = register(data, wanted).await?;
-        ready().await?;
-        return Ok((model, status.api));
+        announce(&model, &ready().await?);
+        return Ok(());
     };
     let found = wanted.compare(served);
     if found == Match::Different {
@@ -124,18 +124,25 @@ pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Resul
             served.name
         )));
     }
-    ready().await?;
+    let ready = ready().await?;
     // A pull compares files and samples of the weights, and transfers nothing once the node knows what it holds.
     match wanted {
         WantedModel::Folder(folder) => {
             send(data, &Request::Pull { location: folder.clone().into(), name: None }).await?;
         }
         WantedModel::Remote(location) if found == Match::Unknown => {
+            note(format_args!("This mesh serves '{}'; checking whether {wanted} is the same model.", served.name));
             client::pull_model(location.clone(), data, None).await?;
         }
         WantedModel::Remote(_) | WantedModel::Name(_) => {}
     }
-    Ok((served.clone(), status.api))
+    announce(served, &ready);
+    Ok(())
+}
+
+fn announce(model: &ModelInfo, status: &Status) {
+    let kv = status.own.kv_tokens.map(|tokens| format!(", with a KV cache of {tokens} tokens")).unwrap_or_default();
+    note(format_args!("Serving {} at {}/v1{kv}", model.name, status.api));
 }
 
 async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failure> {
@@ -176,14 +183,14 @@ async fn settled_status(data: &Path) -> Result<Status, Failure> {
     }
 }
 
-async fn wait_until_ready(data: &Path, gives_up: bool) -> Result<(), Failure> {
+async fn wait_until_ready(data: &Path, gives_up: bool) -> Result<Status, Failure> {
     let mut progress = Progress::new();
     let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
     loop {
         let status = status(data).await?;
         let readiness = &status.readiness;
         if readiness.ready {
-            return Ok(());
+            return Ok(status);
         }
         let now = Some((readiness.bytes_held, readiness.coverage));
         if reached != now {

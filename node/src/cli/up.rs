@@ -57,11 +57,7 @@ impl Up {
             return serve(&startup, if self.new { Origin::New } else { Origin::Existing });
         };
         let (model, data) = (WantedModel::parse(&model)?, &startup.config.data);
-        let provide = async |gives_up| {
-            let (model, api) = provision::provide(data, &model, gives_up).await?;
-            note(format_args!("Serving {} at {api}/v1", model.name));
-            Ok(())
-        };
+        let provide = |gives_up| provision::provide(data, &model, gives_up);
         block_on(async {
             if !self.new && uses_running_node(data, &flags).await? {
                 return provide(true).await;
@@ -210,7 +206,9 @@ fn announce(startup: &Startup, node: &NodeFile, lifetime: Lifetime) {
         Lifetime::UntilStopped => {
             format!("{name} is up: {api} ({peer_id}), with its data in {}", config.data.display())
         }
-        Lifetime::Command => format!("{name} is up at {api} until this command exits; use `coel up` to keep serving."),
+        Lifetime::Command => {
+            format!("Started node {name}. It stops when this command exits; use `coel up` to keep serving.")
+        }
     });
     let vram = limits.vram_bytes.map(|bytes| format!(" (GPU {})", Size(bytes))).unwrap_or_default();
     let disk = limits.disk_bytes.map_or("unlimited".into(), |bytes| Size(bytes).to_string());
