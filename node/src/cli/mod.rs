@@ -275,6 +275,11 @@ impl<E: std::error::Error> From<E> for Failure {
     }
 }
 
+/// The definition of the command line, from which man pages and completions are generated.
+pub fn command() -> clap::Command {
+    Cli::command()
+}
+
 /// The whole program.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match Cli::try_parse_from(args) {
