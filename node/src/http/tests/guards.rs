@@ -107,7 +107,10 @@ async fn models_are_listed_and_found() {
     for model in list["data"].as_array_mut().unwrap() {
         assert!(model.as_object_mut().unwrap().remove("created").unwrap().as_u64().unwrap() > 1_700_000_000);
     }
-    let entry = |id: &str, hash: &str, name: &str| json!({"id": id, "object": "model", "owned_by": "coel", "coel": {"id": hash, "name": name}});
+    let entry = |id: &str, hash: &str, name: &str| {
+        json!({"id": id, "object": "model", "owned_by": "coel", "max_model_len": null,
+            "coel": {"id": hash, "name": name}})
+    };
     // A name that two models share identifies neither.
     let data = [
         entry("tiny", "5eed", "tiny"),
