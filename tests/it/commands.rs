@@ -150,7 +150,9 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     }
 
     let both = coel_at(data, ["chat", &format!("{QUESTION}\n\nAnswer:")]).await;
-    assert_eq!(piped(command(data, &["chat", "Answer:"], ""), QUESTION).await, both.stdout);
+    for args in [["chat", "--stdin", "Answer:"], ["run", model, "Answer:"]] {
+        assert_eq!(piped(command(data, &args, ""), QUESTION).await, both.stdout);
+    }
     let lines = piped(command(data, &["chat"], ""), &format!("{QUESTION}\n\n{QUESTION}\n")).await;
     assert!(lines.starts_with(PARIS) && lines.lines().count() == 2, "{lines}");
 

@@ -26,7 +26,7 @@ const HELP: &str = "/clear  start a new conversation\n/exit   quit (or Ctrl-D)\n
 /// What `coel chat` and `coel run` take.
 #[derive(Debug, Args)]
 pub struct ChatArgs {
-    /// Send this message, print the reply and exit. Text piped to stdin is put before it.
+    /// Send this message, print the reply and exit.
     ///
     /// Without a prompt the chat is interactive on a terminal; otherwise each line of stdin is a message.
     prompt: Option<String>,
@@ -36,9 +36,14 @@ pub struct ChatArgs {
     /// Maximum length of a reply, in tokens.
     #[arg(long, value_name = "N")]
     max_tokens: Option<usize>,
-    /// With a prompt, wait for text on stdin however long it takes [default: ignore a pipe that is silent for 3 s].
+    /// Read stdin to its end and put it before the prompt.
+    ///
+    /// `coel run` does so by default, unless stdin is a terminal or stays silent for 3 s.
     #[arg(long, requires = "prompt")]
     stdin: bool,
+    /// Whether piped text is used without `--stdin`. Not in `coel chat`, which scripts call in `while read` loops.
+    #[arg(skip)]
+    pub detects_stdin: bool,
 }
 
 /// Chats with the model of the node on `data`.
@@ -71,6 +76,13 @@ pub async fn chat(data: &Path, args: ChatArgs, api_key: Option<String>) -> Resul
 /// Replies to the prompt, or to each line of stdin. The first error ends it.
 async fn scripted(conversation: &mut Conversation, args: ChatArgs) -> Result<(), ReplyError> {
     if let Some(prompt) = args.prompt {
+        if !args.stdin && !args.detects_stdin {
+            conversation.send(&prompt).await?;
+            if input::has_piped_text() {
+                note("The text on stdin was not used; pass --stdin to put it before the prompt.");
+            }
+            return Ok(());
+        }
         let piped = read_input(input::piped_text(args.stdin)).await?;
         let message = if piped.trim().is_empty() { prompt } else { format!("{}\n\n{prompt}", piped.trim_end()) };
         return conversation.send(&message).await;

@@ -132,7 +132,13 @@ pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Resul
         }
         WantedModel::Remote(location) if found == Match::Unknown => {
             note(format_args!("This mesh serves '{}'; checking whether {wanted} is the same model.", served.name));
-            client::pull_model(location.clone(), data, None).await?;
+            match client::pull_model(location.clone(), data, None).await {
+                // An unreachable source must not stop a long-running node that has its weights.
+                Err(failure) if !gives_up && !failure.message.contains("this mesh serves") => {
+                    note(format_args!("Cannot check that: {}", failure.message));
+                }
+                checked => drop(checked?),
+            }
         }
         WantedModel::Remote(_) | WantedModel::Name(_) => {}
     }

@@ -22,7 +22,8 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(mut self) -> Result<(), Failure> {
+        self.chat.detects_stdin = true;
         let wanted = WantedModel::parse(&self.model)?;
         let (flags, api_key) = (self.node.flags.clone(), self.node.args.api_key.clone());
         let mut startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;

@@ -97,6 +97,7 @@ impl StartArgs {
         let Self { args, given, reset, .. } = self;
         let data = data_folder(data)?;
         let (file, file_keys) = NodeArgs::from_file_with_keys(&data.join(FILE_NAME))?;
+        let key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
         let explicit = NodeArgs {
             // `over` cannot tell `false` from absent.
             store_only: if given.has("store_only") { args.store_only } else { file.store_only },
@@ -127,11 +128,13 @@ impl StartArgs {
                 data.join(FILE_NAME).display()
             ));
         }
+        // These open the API further, which the next start must not do without the key that guards it now.
+        let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name");
         Ok(Startup {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
             config: NodeConfig { kv_tokens_is_default: args.kv_tokens.is_none(), config: args.check(data)? },
-            next: given.over(restored.clone()),
+            next: given.without(is_guarded).over(restored.clone()),
             previous,
             restored,
             notes,
@@ -285,6 +288,15 @@ mod tests {
         assert!(startup.notes[0].contains("--api-key"), "{:?}", startup.notes);
         assert_eq!(folder.start("--api-key hunter2").config.api.to_string(), "0.0.0.0:8000");
         assert!(folder.resolve("--api 0.0.0.0:8000").unwrap_err().contains("--api-key"));
+    }
+
+    #[test]
+    fn access_that_a_forgotten_key_guarded_is_not_remembered() {
+        let folder = Folder::new();
+        let flags = "--api-key hunter2 --cors http://a.test --api-name a.test";
+        assert!(folder.start(flags).next.is_empty());
+        folder.write(FILE_NAME, "api_key = 'hunter2'");
+        assert!(folder.start(flags).next.has("cors"));
     }
 
     #[test]

@@ -81,6 +81,11 @@ pub async fn piped_line() -> io::Result<Option<String>> {
     Ok(Some(line).filter(|line| !line.is_empty()))
 }
 
+/// Whether a pipe or file on stdin has unread data. Consumes nothing.
+pub fn has_piped_text() -> bool {
+    !io::stdin().is_terminal() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0)
+}
+
 /// All of stdin. Unless `is_expected`, it is empty for a terminal and for a pipe that stays silent.
 pub async fn piped_text(is_expected: bool) -> io::Result<String> {
     if !is_expected {
