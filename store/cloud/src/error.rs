@@ -194,7 +194,8 @@ fn advice(location: &Location, problem: &Problem) -> String {
         }
         (Problem::Denied { .. }, Place::Bucket { scheme: Scheme::S3, .. }) => {
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE to a profile with keys in \
-             ~/.aws/credentials; AWS_SKIP_SIGNATURE=true reads a public bucket without them"
+             ~/.aws/credentials (for SSO, see `aws configure export-credentials`); \
+             AWS_SKIP_SIGNATURE=true reads a public bucket without them"
         }
         (Problem::Denied { .. }, Place::Bucket { scheme: Scheme::Gs, .. }) => {
             "set GOOGLE_APPLICATION_CREDENTIALS, or GOOGLE_SKIP_SIGNATURE=true for a public bucket"

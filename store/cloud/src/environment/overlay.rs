@@ -1,7 +1,7 @@
 //! Merges the variables of a command with those of the node that runs it.
 //!
 //! The command's variables win. Variables that belong together are replaced together, so credentials are never mixed,
-//! and the node's credentials never go to an endpoint that the command chose.
+//! and the node's variables and credential files are not used for an endpoint that the command chose.
 
 use super::{Environment, FALLBACK_HOME};
 
@@ -23,6 +23,9 @@ const SERVICES: [Service; 4] = [
             "AWS_PROFILE",
             "AWS_DEFAULT_PROFILE",
             "AWS_SHARED_CREDENTIALS_FILE",
+            "AWS_CONFIG_FILE",
+            "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
             "AWS_WEB_IDENTITY_TOKEN_FILE",
             "AWS_ROLE_ARN",
             "AWS_SKIP_SIGNATURE",
@@ -58,9 +61,11 @@ const SERVICES: [Service; 4] = [
     },
 ];
 
+const CACHES: [&str; 2] = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"];
+
 /// Different names for one setting.
 const ALIASES: [&[&str]; 7] = [
-    &["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME"],
+    &CACHES,
     &["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"],
     &["AWS_REGION", "AWS_DEFAULT_REGION"],
     &["http_proxy", "HTTP_PROXY"],
@@ -75,21 +80,27 @@ impl Environment {
         let sets_any = |names: &[&str]| names.iter().any(|name| command.get(name).is_some());
         let mut merged = self.0.clone();
         let mut unset = |names: &[&str]| merged.retain(|name, _| !names.contains(&name.as_str()));
+        let mut keeps_home = true;
         for Service { endpoints, credentials } in &SERVICES {
             let is_moved = command.first_of(endpoints).is_some_and(|url| Some(url) != self.first_of(endpoints));
             if is_moved {
                 unset(endpoints);
+                unset(&["HOME"]);
+                keeps_home = false;
             }
             if is_moved || sets_any(credentials) {
                 unset(credentials);
             }
+        }
+        if sets_any(&["HF_HOME"]) {
+            unset(&CACHES);
         }
         ALIASES.into_iter().filter(|names| sets_any(names)).for_each(unset);
         merged.extend(
             command.0.iter().filter(|(name, _)| command.get(name).is_some()).map(|(n, v)| (n.clone(), v.clone())),
         );
         // The node may run as another user, who cannot read the command's home folder.
-        merged.extend(self.get("HOME").map(|home| (FALLBACK_HOME.to_owned(), home.to_owned())));
+        merged.extend(self.get("HOME").filter(|_| keeps_home).map(|home| (FALLBACK_HOME.to_owned(), home.to_owned())));
         if command.get("HF_ENDPOINT").is_some_and(|url| url != self.hugging_face_endpoint()) {
             // The token file of the node counts as one of its credentials.
             let file = command.hugging_face_token_file().and_then(|file| file.into_os_string().into_string().ok());
@@ -134,6 +145,8 @@ mod tests {
         let node = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SESSION_TOKEN", "t"), ("AWS_ENDPOINT_URL_S3", "http://a")];
         let moved = merged(&node, &[("AWS_ENDPOINT", "http://b")]);
         assert_eq!(moved.lowercase("AWS_").collect::<Vec<_>>(), [("aws_endpoint".to_owned(), "http://b")]);
+        assert_eq!(merged(&[("HOME", home.1)], &[("AWS_ENDPOINT", "http://b")]).in_home("token"), None);
+        assert_eq!(token(&merged(&[home], &[("HF_HUB_CACHE", "/other")])).unwrap(), "file", "the Hub is the same");
         assert_eq!(merged(&node, &[("AWS_ACCESS_KEY_ID", "other")]).get("AWS_SESSION_TOKEN"), None);
     }
 

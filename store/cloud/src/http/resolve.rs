@@ -38,7 +38,7 @@ pub(super) struct Targets(Mutex<HashMap<Url, Arc<Slot>>>);
 #[derive(Default)]
 struct Slot {
     target: OnceCell<Target>,
-    /// The server redirects GET but not HEAD.
+    /// HEAD gave no usable target.
     needs_get: bool,
 }
 
@@ -91,11 +91,12 @@ impl Http {
                         }
                         return Ok(part);
                     }
+                    // The URL has expired, or was signed for HEAD alone.
                     Err(problem) if may_renew && problem.kind() == Kind::Refused => {}
                     Err(problem) => return Err(problem),
                 }
             }
-            self.targets.discard(url, &slot, slot.needs_get);
+            self.targets.discard(url, &slot, true);
         }
     }
 

@@ -65,6 +65,11 @@ async fn a_file_is_resolved_once_without_a_range_and_again_when_its_url_expires(
         resolves.retain(|request| request.path.contains("/resolve/"));
         assert_eq!(resolves.len(), round);
         assert!(resolves.iter().all(|request| !request.headers.contains_key("range")), "{resolves:?}");
+        assert_eq!(
+            resolves[round - 1].headers[":method"],
+            ["HEAD", "GET"][round - 1],
+            "a URL may be signed for one method"
+        );
         setup.hub.expire_signatures();
     }
     for request in setup.hub.requests() {
