@@ -272,7 +272,7 @@ impl Unplaceable {
 pub fn can_spare(facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
     let gone = facts.down().into_iter().chain([node]).collect();
     facts
-        .with_smallest_trunks()
+        .with_trunks_down_to(facts.state.precisions.lowest())
         .could_place(&gone, facts.state.precisions)
         .map_err(|why| why.prefixed("without this node"))
 }
@@ -282,5 +282,8 @@ pub fn can_spare(facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
 /// # Errors
 /// [`Unplaceable`].
 pub fn can_hold(facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable> {
-    facts.could_place(&facts.down(), precisions).map_err(|why| why.prefixed(&format!("at {precisions}")))
+    facts
+        .with_trunks_down_to(precisions.lowest())
+        .could_place(&facts.down(), precisions)
+        .map_err(|why| why.prefixed(&format!("at {precisions}")))
 }

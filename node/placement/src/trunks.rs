@@ -4,12 +4,13 @@
 //! every expert still fits once exactly. Otherwise a trunk is upgraded where that saves more expected loss than the expert upgrades
 //! that it displaces. The result depends on budgets and not on the placement, so nodes agree on it without a log entry.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coel_store::{Bounds, NodeId, Precision};
 
 use super::planner::exchange_bytes;
-use super::{ExpectedLoss, MeshFacts, Popularity};
+use super::{ExpectedLoss, MeshFacts, ModelFacts, Popularity};
 use crate::budget::{Limits, ModelSizes, Offer};
 
 /// Loss of a quantized trunk over that of as many bytes of a token's experts. On Granite 3.1 1B, Q4 costs 0.09 nats for a trunk of
@@ -23,6 +24,8 @@ pub(crate) struct Choices {
     trunks: Vec<(Precision, u64)>,
     /// The precisions at which it may hold experts.
     accepts: Option<Bounds>,
+    /// The largest expert at the lowest of them.
+    expert_bytes_min: u64,
 }
 
 impl Choices {
@@ -48,9 +51,11 @@ impl Choices {
             let offer = Offer { disk_bytes, ..sizes.offer(limits, trunk) };
             (trunk, sizes.offered_room(&offer, false, wanted).0)
         };
+        let accepts = limits.experts.and(wanted);
         Self {
             trunks: [lowest].into_iter().chain(accepted.filter(fits)).map(room).collect(),
-            accepts: limits.experts.and(wanted),
+            accepts,
+            expert_bytes_min: sizes.largest_expert_bytes(accepts.map_or(Precision::Exact, Bounds::lowest)).max(1),
         }
     }
 }
@@ -142,9 +147,11 @@ impl ExpertUpgrades {
 
     /// Bytes left once every expert is held beside the `chosen` trunks; `None` if they do not all fit.
     fn spare(&self, nodes: &[Choices], chosen: &[usize]) -> Option<u64> {
-        let room =
-            nodes.iter().zip(chosen).map(|(node, index)| node.trunks[*index].1.saturating_sub(self.exchange_bytes));
-        let whole_experts = room.map(|room| room / self.largest_bytes * self.largest_bytes);
+        let whole_experts = nodes.iter().zip(chosen).map(|(node, index)| {
+            let room = node.trunks[*index].1.saturating_sub(self.exchange_bytes);
+            // A node that accepts only higher precisions holds fewer experts in the same room.
+            room / node.expert_bytes_min * self.largest_bytes
+        });
         whole_experts.fold(0, u64::saturating_add).checked_sub(self.floor_bytes)
     }
 
@@ -170,53 +177,55 @@ impl ModelSizes {
 }
 
 impl MeshFacts {
-    /// Whether every member that counts for [`trunk_precision`](Self::trunk_precision) has said what it offers.
-    pub fn knows_all_offers(&self) -> bool {
-        self.members_with_trunks()
-            .iter()
-            .all(|node| self.members.get(node).is_some_and(|member| member.offer.is_some()))
+    /// Whether every member but those that are `gone` has said what it offers.
+    pub fn knows_offers(&self, gone: &BTreeSet<NodeId>) -> bool {
+        self.members_with_trunks(gone).into_iter().all(|node| self.offer(node).is_some())
     }
 
     /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
-    /// node that is leaving. A member that is down counts until its experts were placed elsewhere. One whose offer is not known
-    /// counts as this node does.
-    pub fn trunk_precision(&self, limits: &Limits) -> Option<Precision> {
-        let (registered, model) = self.served()?;
-        let offer = |node| self.members.get(&node).and_then(|member| member.offer.as_deref());
-        let members = self.members_with_trunks();
-        let choices = |&node: &NodeId| {
-            let limits = offer(node).filter(|_| node != self.node).map_or(*limits, limits_of);
-            let disk_bytes = limits.disk_bytes.filter(|_| offer(node).is_none_or(|offer| !offer.has_all_of(model.id)));
-            Choices::new(&model.sizes, &limits, disk_bytes, members.len(), self.state.precisions)
-        };
-        let nodes: Vec<_> = members.iter().map(choices).collect();
+    /// node that is leaving. Members that are `gone` count only if nothing can be served without them. A member whose offer is not
+    /// known counts as this node does.
+    pub fn trunk_precision(&self, limits: &Limits, gone: &BTreeSet<NodeId>) -> Option<Precision> {
+        let (registered, ModelFacts { id, sizes, .. }) = self.served()?;
         let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
-        let own = members.iter().position(|node| *node == self.node)?;
-        Some(choose(&model.sizes, &loss, &nodes)[own])
-    }
-
-    fn members_with_trunks(&self) -> Vec<NodeId> {
-        let (down, placement) = (self.down(), self.state.placement.as_ref());
-        let is_given_up =
-            |node| down.contains(&node) && placement.is_some_and(|placement| placement.of(node).next().is_none());
-        let only_stores = |node| {
-            self.members.get(&node).and_then(|member| member.offer.as_ref()).is_some_and(|offer| offer.store_only)
+        let choices = |members: &[NodeId]| {
+            let each = members.iter().map(|&node| {
+                let limits = self.offer(node).filter(|_| node != self.node).map_or(*limits, limits_of);
+                let disk_bytes =
+                    limits.disk_bytes.filter(|_| self.offer(node).is_none_or(|offer| !offer.has_all_of(*id)));
+                Choices::new(sizes, &limits, disk_bytes, members.len(), self.state.precisions)
+            });
+            each.collect::<Vec<_>>()
         };
-        let members = self
-            .state
-            .members
-            .iter()
-            .filter(|&(&node, member)| !member.leaving && !is_given_up(node) && !only_stores(node));
-        members.map(|(&node, _)| node).collect()
+        let mut members = self.members_with_trunks(gone);
+        let nodes = choices(&members);
+        let pages = members.iter().any(|node| self.offer(*node).is_some_and(|offer| offer.disk_bytes.is_some()));
+        if !gone.is_empty()
+            && !pages
+            && ExpertUpgrades::new(sizes, &loss, &nodes).spare(&nodes, &vec![0; nodes.len()]).is_none()
+        {
+            members = self.members_with_trunks(&BTreeSet::new());
+        }
+        let own = members.iter().position(|node| *node == self.node)?;
+        Some(choose(sizes, &loss, &choices(&members))[own])
     }
 
-    /// The same facts once every node that can has gone down to its smallest trunk.
-    pub(crate) fn with_smallest_trunks(&self) -> Self {
+    fn offer(&self, node: NodeId) -> Option<&Offer> {
+        self.members.get(&node)?.offer.as_deref()
+    }
+
+    fn members_with_trunks(&self, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let staying = self.state.members.iter().filter(|(node, member)| !member.leaving && !gone.contains(node));
+        staying.map(|(&node, _)| node).filter(|node| self.offer(*node).is_none_or(|offer| !offer.store_only)).collect()
+    }
+
+    /// The same facts once every node that can has shrunk its trunk to make room for experts, though not below `floor`.
+    pub(crate) fn with_trunks_down_to(&self, floor: Precision) -> Self {
         let mut facts = self.clone();
         let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
         for offer in facts.members.values_mut().filter_map(|member| member.offer.as_mut()) {
-            let smallest = offer.trunk_accepts.map(Bounds::lowest).filter(exists);
-            Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.unwrap_or(now));
+            let smallest = offer.trunk_accepts.map(|accepts| accepts.lowest().max(floor)).filter(exists);
+            Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.map_or(now, |smallest| smallest.min(now)));
         }
         facts
     }

@@ -14,7 +14,7 @@ mod score;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coel_model::nn::batch::Want;
+use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::router::Route;
 use coel_model::serve::Advanced;
@@ -398,7 +398,7 @@ impl Generation {
         let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| ids::to_store_precision(p)).collect();
         let class_of = |precisions: &BTreeSet<Precision>| self.model.class(precisions);
         // The trunk may have been replaced since the request began.
-        let trunk = self.node.loaded.model().map_or(self.model.trunk, |model| model.trunk);
+        let trunk = self.node.loaded.model().map_or(self.model.trunk, |model| model.trunk.min(self.model.trunk));
         count(&mut self.usage, advanced, &local, trunk, class_of);
     }
 }
@@ -441,10 +441,12 @@ fn invalid(error: SequenceError) -> ServiceError {
 
 fn engine_error(error: &EngineError) -> ServiceError {
     match error {
-        EngineError::TooLong { wanted, limit } => ServiceError::ContextExceeded(format!(
-            "the request needs {wanted} tokens, but this node's KV cache has shrunk to {limit} to make room for experts; shorten it, or \
+        EngineError::TooLong { limit, .. } | EngineError::Decode(DecodeError::CacheFull { capacity: limit, .. }) => {
+            ServiceError::ContextExceeded(format!(
+                "the request no longer fits: this node's KV cache has shrunk to {limit} tokens to make room for experts; shorten it, or \
              reserve more with --kv-tokens"
-        )),
+            ))
+        }
         error => internal(error),
     }
 }

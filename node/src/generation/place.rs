@@ -31,7 +31,9 @@ impl Generation {
         sequence: &Sequence,
     ) -> Result<Place<'a>, End> {
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
-        let session = self.model.engine.open_session(sequence.tokens_max()).map_err(|error| engine_error(&error))?;
+        // The pool may have shrunk while the request waited.
+        let capacity = sequence.tokens_max().min(self.model.engine.kv_tokens());
+        let session = self.model.engine.open_session(capacity).map_err(|error| engine_error(&error))?;
         Ok(Place { session, _running: running, admitted })
     }
 

@@ -27,6 +27,7 @@ pub mod steps;
 mod storing;
 mod trunk;
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,7 +51,7 @@ use crate::lifecycle::Lifecycle;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
 use crate::metrics::Metrics;
-use crate::placement::{Popularity, model_to_serve};
+use crate::placement::{Popularity, Since, model_to_serve};
 use crate::registry::{ModelMeta, ModelRegistry, RegistryError};
 use crate::system::{run_blocking, trim_heap};
 use crate::weights::fetch::{FETCHES_MAX, FetchError, Fetcher};
@@ -121,6 +122,8 @@ struct Hosting {
     exchange: Mutex<()>,
     /// Held while an expert is fetched and loaded and the disk has little room: what it replaces goes before the next comes.
     disk: Mutex<()>,
+    /// Since when members have been down.
+    down_since: Mutex<Since>,
 }
 
 /// Why a pass stopped short.
@@ -182,6 +185,7 @@ pub async fn run(node: HostingHandles) {
         loads: Semaphore::new(LOADS_MAX),
         exchange: Mutex::default(),
         disk: Mutex::default(),
+        down_since: Mutex::default(),
     };
     loop {
         let now = state.borrow_and_update().clone();
@@ -196,6 +200,7 @@ pub async fn run(node: HostingHandles) {
         tokio::select! {
             changed = state.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(pause) => {}
+            () = hosting.gone_changed(), if !store_only => {}
         }
     }
 }
@@ -259,7 +264,7 @@ impl Hosting {
             return Err(HostingError::load(format!("the model {id}"), why));
         }
         self.obtain(state, id, registered).await?;
-        self.reconsider_trunk(state, &model).await;
+        self.reconsider_trunk(state, &model, Ordering::Less).await;
         let Some(assigned) = steps::assigned(state, id, node.view.node()) else {
             return self.swap_trunk(state, model, &HeldExperts::new()).await.map(drop);
         };
@@ -295,7 +300,11 @@ impl Hosting {
             pass.error = self.restore_files(state, &model, &assigned).await.err();
         }
         self.take_inventory(&model.meta).await;
-        pass.error.map_or(Ok(()), Err)
+        pass.error.map_or(Ok(()), Err)?;
+        // A larger trunk and a larger KV pool are optional, so they come after the experts.
+        self.reconsider_trunk(state, &model, Ordering::Greater).await;
+        self.fit_kv_pool(&model, &assigned).await?;
+        self.swap_trunk(state, model, &assigned).await.map(drop)
     }
 
     /// Looks at the disk for what lies there of the model, and offers it to the mesh.
@@ -347,7 +356,8 @@ impl Hosting {
         // Offered together with the trunk: a node that has everything needs no room to receive it.
         self.take_inventory(&meta).await;
         let disk_bytes = limits.disk_bytes.filter(|_| !node.offer.get().has_all_of(id));
-        let decided = node.offer.trunk().or_else(|| node.view.facts().trunk_precision(limits));
+        let gone = self.gone().await;
+        let decided = node.offer.trunk().or_else(|| node.view.facts().trunk_precision(limits, &gone));
         let precision = decided.unwrap_or_else(|| meta.sizes.trunk_precision(limits, disk_bytes, state.members.len()));
         let name = &registered.name;
         let fits = meta
@@ -369,7 +379,8 @@ impl Hosting {
         }
         // Before anything is planned with this node: a device that does not start gets no experts, and a plan knows how fast it is.
         let Some(engine) = self.engine(&meta, precision).await? else { return Ok(None) };
-        match is_gpu(&engine) {
+        // A disk budget has no room for a second trunk, and a GPU's memory is divided once.
+        match is_gpu(&engine) || disk_bytes.is_some() {
             true => node.offer.fix_trunk(precision),
             false => node.offer.set_trunk(precision),
         }

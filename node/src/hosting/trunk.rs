@@ -3,15 +3,18 @@
 //! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap once the
 //! assigned experts fit beside it. The old trunk is freed before the new one is read, so the budget holds throughout.
 
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use coel_model::serve::engine::Engine;
-use coel_store::{Precision, State};
+use coel_store::{NodeId, Precision, State};
 use futures::{StreamExt, TryStreamExt, stream};
-use tracing::{debug, info};
+use tracing::{info, warn};
 
 use super::blobs::WantedPart;
-use super::{HeldExperts, Hosting, HostingError, LoadedModel, is_gpu};
+use super::{HeldExperts, Hosting, HostingError, LoadedModel, RETRY};
 use crate::config::Size;
 use crate::registry::ModelMeta;
 
@@ -52,21 +55,35 @@ impl Hosting {
         stream::iter(fetched).buffer_unordered(self.fetches_max()).try_collect().await
     }
 
-    /// Fetches and offers the trunk that suits the present members. A GPU keeps the one that it started with.
-    pub(super) async fn reconsider_trunk(&self, state: &State, model: &LoadedModel) {
-        let (node, facts) = (&self.node, self.node.view.facts());
-        if is_gpu(&model.engine) || !facts.knows_all_offers() {
+    /// Members that have been down for so long that the mesh plans without them.
+    pub(super) async fn gone(&self) -> BTreeSet<NodeId> {
+        let (view, now) = (&self.node.view, Instant::now());
+        let mut down_since = self.down_since.lock().await;
+        down_since.update(&view.down(), now);
+        down_since.unavailable(view.state().placement.as_ref(), now).gone
+    }
+
+    /// Waits until a member is given up or comes back. The log need not change for that.
+    pub(super) async fn gone_changed(&self) {
+        let before = self.gone().await;
+        while self.gone().await == before {
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Fetches and offers the trunk that suits the present members, if it compares to the offered one as `direction` says.
+    pub(super) async fn reconsider_trunk(&self, state: &State, model: &LoadedModel, direction: Ordering) {
+        let (node, facts, gone) = (&self.node, self.node.view.facts(), self.gone().await);
+        if node.offer.get().trunk_accepts.is_none() || !facts.knows_offers(&gone) {
             return;
         }
-        let Some(wanted) = facts.trunk_precision(&node.limits).filter(|wanted| Some(*wanted) != node.offer.trunk())
-        else {
-            return;
-        };
+        let wanted = facts.trunk_precision(&node.limits, &gone);
+        let Some(wanted) = wanted.filter(|wanted| Some(*wanted).cmp(&node.offer.trunk()) == direction) else { return };
         let parts = parts(&model.meta, wanted);
         tokio::select! {
             fetched = self.hold_all(&parts, state, &model.meta) => match fetched {
                 Ok(()) => node.offer.set_trunk(wanted),
-                Err(error) => debug!(%error, precision = %wanted, "the trunk cannot be fetched at this precision yet"),
+                Err(error) => warn!(%error, precision = %wanted, "the trunk cannot be fetched at this precision; keeping the present one"),
             },
             () = self.outdated(state) => {}
         }
@@ -79,33 +96,32 @@ impl Hosting {
         model: LoadedModel,
         assigned: &HeldExperts,
     ) -> Result<LoadedModel, HostingError> {
-        let (node, sizes) = (&self.node, &model.meta.sizes);
+        let (node, engine) = (&self.node, &model.engine);
         let offered = node.offer.trunk().unwrap_or(model.trunk);
-        let loaded_bytes = model.engine.memory().trunk_bytes;
-        // After a failed swap none is loaded.
-        if offered == model.trunk && loaded_bytes > 0 {
-            return Ok(model);
-        }
-        let swapped = LoadedModel { trunk: offered, ..model.clone() };
-        if offered > model.trunk {
-            let more = sizes.trunk_bytes(offered) - loaded_bytes;
-            let is_paging = model.engine.offload_stats().budget_bytes > 0;
-            if is_paging {
-                self.take_from_paging(&swapped, 0).await?;
+        if offered < model.trunk || (offered > model.trunk && self.has_room_for(&model, offered, assigned)) {
+            engine.unload_trunk().await.map_err(|error| HostingError::load("the trunk", error))?;
+            let swapped = LoadedModel { trunk: offered, ..model.clone() };
+            node.loaded.set_model(swapped.clone());
+            match self.load_trunk(state, &model.meta, engine, offered).await {
+                Ok(()) => return Ok(swapped),
+                Err(error) => warn!(%error, "going back to the previous trunk"),
             }
-            let is_planned =
-                is_paging || self.peak_expert_bytes(&model, assigned) <= sizes.expert_room(&node.limits, offered);
-            if !is_planned || model.engine.memory().total() + more > sizes.memory_bytes(&node.limits, offered) {
-                // The next placement makes room. Meanwhile a node without a trunk needs the old one back.
-                if loaded_bytes == 0 {
-                    self.load_trunk(state, &model.meta, &model.engine, model.trunk).await?;
-                }
-                return Ok(model);
-            }
+            node.offer.set_trunk(model.trunk);
+            node.loaded.set_model(model.clone());
         }
-        model.engine.unload_trunk().await.map_err(|error| HostingError::load("the trunk", error))?;
-        node.loaded.set_model(swapped.clone());
-        self.load_trunk(state, &model.meta, &model.engine, offered).await?;
-        Ok(swapped)
+        // Also in later passes, if going back fails too.
+        if engine.memory().trunk_bytes == 0 {
+            let loaded = self.load_trunk(state, &model.meta, engine, model.trunk).await;
+            loaded.inspect_err(|error| node.loaded.set_problem(Some(error.to_string())))?;
+        }
+        Ok(model)
+    }
+
+    /// Whether a larger trunk fits beside the experts, now and as `assigned`. If not, a later placement makes room.
+    fn has_room_for(&self, model: &LoadedModel, trunk: Precision, assigned: &HeldExperts) -> bool {
+        let (limits, sizes, ledger) = (&self.node.limits, &model.meta.sizes, model.engine.memory());
+        model.engine.offload_stats().budget_bytes == 0
+            && self.peak_expert_bytes(model, assigned) <= sizes.expert_room(limits, trunk)
+            && ledger.total() - ledger.trunk_bytes + sizes.trunk_bytes(trunk) <= sizes.memory_bytes(limits, trunk)
     }
 }

@@ -78,6 +78,11 @@ impl ReadinessView {
         if !loaded {
             return Some(format!("loading the trunk: {held} of {assigned} bytes are here"));
         }
+        // Requests wait while a trunk is being replaced, but not after that has failed.
+        if progress.problem.is_some() && self.loaded.model().is_some_and(|model| model.engine.memory().trunk_bytes == 0)
+        {
+            return Some("loading the trunk again".into());
+        }
         let Some(placement) = &state.placement else {
             let planning = || "waiting for the leader to place the model's experts".to_owned();
             return Some(self.leader_report().problem.unwrap_or_else(planning));

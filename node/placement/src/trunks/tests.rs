@@ -1,14 +1,19 @@
 use coel_model::weights::config::ModelConfig;
 use coel_store::manifest::FORMAT;
-use coel_store::{BlobEntry, ExpertId, Manifest, PartEntry, Slices};
+use coel_store::{BlobEntry, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Slices, State};
 
 use super::*;
+use crate::{Liveness, MemberFacts, can_hold};
 use Precision::{Exact, Q4, Q8};
 
 const MIB: u64 = 1 << 20;
 
 /// The sizes of Granite 3.1 1B.
 fn granite() -> ModelSizes {
+    Arc::unwrap_or_clone(model().sizes)
+}
+
+fn model() -> ModelFacts {
     let config = r#"{"model_type": "granitemoe", "hidden_size": 1024, "intermediate_size": 512, "num_hidden_layers": 24,
         "num_attention_heads": 16, "num_key_value_heads": 8, "num_local_experts": 32, "num_experts_per_tok": 8,
         "vocab_size": 49155, "max_position_embeddings": 131072, "tie_word_embeddings": true}"#;
@@ -25,7 +30,8 @@ fn granite() -> ModelSizes {
         trunk: vec![PartEntry { name: "head".into(), slices: slices(120 * MIB) }],
         experts: (0..768).map(|index| (ExpertId::new(index / 32, index % 32), slices(3 * MIB / 2))).collect(),
     };
-    ModelSizes::of_manifest(&manifest, 0, &ModelConfig::parse(config).unwrap())
+    let sizes = Arc::new(ModelSizes::of_manifest(&manifest, 0, &ModelConfig::parse(config).unwrap()));
+    ModelFacts { id: ModelId([1; 32]), manifest: Arc::new(manifest), sizes }
 }
 
 /// A node with so much memory for weights, besides its KV cache and buffers.
@@ -80,4 +86,56 @@ fn the_kv_cache_grows_into_what_experts_leave() {
     assert_eq!(tokens(2544, 950), 32_768);
     assert_eq!(tokens(2544, 9000), 4096, "a node that pages has nothing left");
     assert_eq!(tokens(60_000, 2304), 131_072);
+}
+
+/// Nodes 1, 2, ... with so much memory for weights and exact trunks, as node 1 sees them.
+fn mesh(weights_mib: &[u64], change: impl Fn(NodeId, &mut Offer)) -> MeshFacts {
+    let model = model();
+    let member = |(id, mib): (NodeId, &u64)| {
+        let mut offer = model.sizes.offer(&node(&model.sizes, *mib), Exact);
+        (offer.trunk_accepts, offer.complete_models) = (Some(Bounds::AUTO), vec![model.id]);
+        change(id, &mut offer);
+        (id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(offer)) })
+    };
+    let members: std::collections::BTreeMap<_, _> = (1..).map(NodeId).zip(weights_mib).map(member).collect();
+    let state = State {
+        members: members.keys().map(|id| (*id, Member::default())).collect(),
+        models: [(model.id, Model::default())].into(),
+        ..State::default()
+    };
+    MeshFacts {
+        node: NodeId(1),
+        leader: None,
+        state: Arc::new(state),
+        members,
+        model: Some(model),
+        reports: Arc::default(),
+    }
+}
+
+fn own_trunk(facts: &MeshFacts, gone: &[u64]) -> Precision {
+    let limits = limits_of(facts.offer(NodeId(1)).unwrap());
+    facts.trunk_precision(&limits, &gone.iter().copied().map(NodeId).collect()).unwrap()
+}
+
+#[test]
+fn trunks_shrink_for_a_lost_member_only_if_that_lets_the_rest_serve() {
+    let facts = mesh(&[470, 470, 2544], |_, _| {});
+    assert_eq!([&[][..], &[3], &[2, 3]].map(|gone| own_trunk(&facts, gone)), [Exact, Q8, Exact]);
+}
+
+#[test]
+fn the_limits_of_other_members_count() {
+    assert_eq!(own_trunk(&mesh(&[420, 500], |_, _| {}), &[]), Q8);
+    let keeps_its_trunk = |id, offer: &mut Offer| offer.trunk_accepts = offer.trunk_accepts.filter(|_| id == NodeId(1));
+    assert_eq!(own_trunk(&mesh(&[480, 500], keeps_its_trunk), &[]), Q4);
+    let exact_only =
+        |id, offer: &mut Offer| offer.accepts = if id == NodeId(1) { Bounds::AUTO } else { Bounds::only(Exact) };
+    assert_eq!(own_trunk(&mesh(&[600, 500], exact_only), &[]), Q4);
+}
+
+#[test]
+fn a_precision_is_accepted_if_it_fits_beside_a_trunk_that_is_as_exact() {
+    assert_eq!(can_hold(&mesh(&[1400], |_, _| {}), Bounds::only(Q8)), Ok(()));
+    assert!(can_hold(&mesh(&[2500], |_, _| {}), Bounds::only(Exact)).is_err());
 }
