@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use coel_model::nn::rounding::WireMode;
 use coel_model::weights::hub_cache;
 use coel_node::cli::console::{note, note_part, printable};
@@ -30,8 +30,8 @@ use crate::remote::{self, Remote};
 use crate::report::Report;
 use crate::usage::Usage;
 use crate::{
-    agreement, calls_bench, checks, crossover_bench, laboratory, links_bench, memory_bench, namespaces,
-    placement_bench, pull_bench, weights_bench,
+    agreement, bundled, calls_bench, checks, crossover_bench, laboratory, links_bench, manuals, memory_bench,
+    namespaces, placement_bench, pull_bench, weights_bench,
 };
 
 /// Name under which the bundled model is registered.
@@ -88,11 +88,13 @@ enum Command {
     /// Run a benchmark.
     #[command(subcommand)]
     Bench(Bench),
+    /// Print the folder of the bundled model, for use as `--model` of `coel`.
+    Model,
 }
 
 #[derive(Debug, clap::Args)]
 struct Run {
-    /// The scenario; testnet/scenarios has some to begin with.
+    /// A scenario file, or the name of a built-in scenario such as `slow-wifi`.
     #[arg(value_name = "SCENARIO.toml")]
     scenario: PathBuf,
     /// Print one JSON document on stdout.
@@ -149,9 +151,9 @@ enum Bench {
     },
     /// Predicted round-trip time up to which two machines that each hold part of a model are faster than one.
     Crossover {
-        /// A checkpoint folder or a Hub name; only headers are read.
-        #[arg(long, value_name = "MODEL", default_value_os_t = crate::bundled_model())]
-        model: PathBuf,
+        /// A checkpoint folder or a Hub name; only headers are read [default: the bundled model].
+        #[arg(long, value_name = "MODEL")]
+        model: Option<PathBuf>,
         /// Write a picture to this file.
         #[arg(long, value_name = "FILE")]
         svg: Option<PathBuf>,
@@ -209,6 +211,12 @@ pub fn main() -> ExitCode {
     if rest.first().is_some_and(|first| first == NODE_ARGUMENT) {
         return coel_node::cli::run(std::iter::once("coel".into()).chain(rest.into_iter().skip(1)));
     }
+    if let [first, share] = rest.as_slice()
+        && first == manuals::ARGUMENT
+    {
+        let commands = [coel_node::cli::command(), Args::command()];
+        return exit_code(commands.into_iter().try_for_each(|command| manuals::write(command, share.as_ref())));
+    }
     let args = match Args::try_parse_from(std::iter::once(program).chain(rest)) {
         Ok(args) => args,
         Err(error) => {
@@ -221,7 +229,10 @@ pub fn main() -> ExitCode {
     let entered = if needs_namespaces { namespaces::enter() } else { Ok(()) };
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = entered.and_then(|()| runtime().context("cannot start the runtime"));
-    let outcome = runtime.and_then(|runtime| runtime.block_on(run(&args)));
+    exit_code(runtime.and_then(|runtime| runtime.block_on(run(&args))))
+}
+
+fn exit_code(outcome: Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -232,6 +243,9 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(args: &Args) -> Result<()> {
+    if args.model.is_none() {
+        bundled::model()?;
+    }
     let mut interrupt = Interrupt::new()?;
     let launcher = Launcher::this_program().context("cannot tell which program this is")?;
     let mut mesh = Mesh::new(launcher)?;
@@ -265,6 +279,7 @@ async fn run(args: &Args) -> Result<()> {
 async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     match &args.command {
         Some(Command::Run(run)) => return scenario(run, mesh).await,
+        Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
         Some(Command::Bench(Bench::Weights { layers })) => return weights_bench::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Calls)) => return calls_bench::measure(mesh.folder()).await,
         Some(Command::Bench(Bench::Links)) => return links_bench::measure(mesh.folder()).await,
@@ -275,6 +290,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
             return optimum::measure(*first..first.saturating_add(*meshes)).await;
         }
         Some(Command::Bench(Bench::Crossover { model, svg, run })) => {
+            let model = &model.clone().map_or_else(bundled::model, Ok)?;
             let remote = match remote::location(model)? {
                 Some(location) => Some(Remote::open(&location).await?),
                 None => None,
@@ -366,8 +382,11 @@ fn how_to_go_on(job: &Job, report: &Report) -> String {
     let Some(first) = report.nodes.first() else {
         return String::new();
     };
-    let built = std::env::current_exe().ok().map(|exe| exe.with_file_name("coel")).filter(|coel| coel.exists());
-    let coel = built.map_or_else(|| "cargo run --release -p coel-node --".into(), |coel| coel.display().to_string());
+    let program = std::env::current_exe().unwrap_or_else(|_| "coel-testnet".into());
+    let coel = match program.with_file_name("coel") {
+        coel if coel.exists() => coel.display().to_string(),
+        _ => format!("{} {NODE_ARGUMENT}", program.display()),
+    };
     let body = serde_json::json!({
         "model": job.model_name,
         "messages": [{"role": "user", "content": "What is 12 times 11?"}],

@@ -19,6 +19,7 @@ pub mod agreement;
 pub mod ask;
 pub mod assigned;
 pub mod budget;
+mod bundled;
 pub mod calls_bench;
 pub mod checks;
 mod cli;
@@ -29,6 +30,7 @@ pub mod fault;
 pub mod job;
 pub mod laboratory;
 pub mod links_bench;
+mod manuals;
 pub mod memory_bench;
 pub mod mesh;
 mod namespaces;
@@ -46,11 +48,14 @@ mod synthetic;
 mod usage;
 pub mod weights_bench;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 pub use cli::main;
 
-/// The model that lies in the repository.
+/// The folder of the bundled model. It is embedded in the binary, and unpacked into the user's cache folder on first use.
+///
+/// # Panics
+/// If it cannot be unpacked. [`main`] reports that as an error beforehand.
 pub fn bundled_model() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().map_or_else(PathBuf::new, |root| root.join("model/fixture"))
+    bundled::model().unwrap_or_else(|error| panic!("{error:#}"))
 }

@@ -1,6 +1,7 @@
 //! A scenario from its file to its report: real nodes, shaped links, a fault, and answers that stay the same.
 
-use coel_testnet::bundled_model;
+use std::path::Path;
+
 use serde_json::Value;
 
 use crate::support::{has_namespaces, testnet, turn};
@@ -13,7 +14,7 @@ async fn a_scenario_reports_what_its_links_and_its_events_cost() {
         return;
     }
     let plots = tempfile::tempdir().unwrap();
-    let scenario = bundled_model().join("../../testnet/scenarios/short.toml");
+    let scenario = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testnet/scenarios/short.toml");
     let ended = testnet([
         "run".as_ref(),
         scenario.as_os_str(),
@@ -45,8 +46,7 @@ async fn machines_that_lose_power_and_disks_that_go_bad_cost_no_acknowledged_com
         return;
     }
     for scenario in ["power-cuts", "bad-disks"] {
-        let scenario = bundled_model().join("../../testnet/scenarios").join(scenario).with_extension("toml");
-        let ended = testnet(["run".as_ref(), scenario.as_os_str(), "--json".as_ref()]).await;
+        let ended = testnet(["run", scenario, "--json"]).await;
         let report: Value = serde_json::from_str(ended.printed()).unwrap();
         let agreement = &report["agreement"];
         assert!(agreement["acknowledged"].as_u64().unwrap() > 0 && agreement["lost"] == 0, "{report:#}");

@@ -167,8 +167,19 @@ fn the_workspace_is_these_crates() {
     let members = manifest["workspace"]["members"].as_array().unwrap();
     let members: BTreeSet<_> = members.iter().filter_map(|member| member.as_str()).collect();
     let inner = INNER.map(|(name, _)| name);
-    assert_eq!(members, CRATES.into_iter().chain(inner).chain([UNIFY, "fuzz"]).collect());
+    assert_eq!(members, CRATES.into_iter().chain(inner).chain([UNIFY, "fuzz", "testnet/bundled"]).collect());
     assert!(!manifest.contains_key("package"), "the root is virtual");
+}
+
+#[test]
+fn the_dist_profile_fully_optimizes_every_package() {
+    let manifest: Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let (release, dist) = (&manifest["profile"]["release"], &manifest["profile"]["dist"]);
+    for (package, inherited) in release["package"].as_table().unwrap() {
+        let settings = [dist["package"].get(package), Some(inherited), Some(dist)];
+        let level = settings.into_iter().flatten().find_map(|settings| settings.get("opt-level"));
+        assert_eq!(level, Some(&3.into()), "add {package} to [profile.dist.package]");
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer};
 use toml::Table;
 
 use super::values::{Memory, Share, Time};
+use crate::bundled::SCENARIOS;
 use crate::network::link::Shape;
 
 /// More nodes than that only test the scheduler of one machine.
@@ -302,10 +303,19 @@ impl Action {
 impl Scenario {
     /// Reads and checks a file. Paths in it are relative to its folder.
     ///
+    /// The name of a built-in scenario stands for that scenario, unless a file has that name.
+    ///
     /// # Errors
     /// No file; a file that is no scenario, with the field, its value and what to write instead.
     pub fn read(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let built_in = SCENARIOS.iter().find(|(name, _)| path == Path::new(name) && !path.is_file());
+        let text = match built_in {
+            Some((_, text)) => (*text).to_owned(),
+            None => std::fs::read_to_string(path).with_context(|| {
+                let names: Vec<_> = SCENARIOS.iter().map(|(name, _)| *name).collect();
+                format!("cannot read {} (built-in scenarios: {})", path.display(), names.join(", "))
+            })?,
+        };
         let folder = path.parent().unwrap_or(Path::new(""));
         Self::parse(&text, folder).with_context(|| format!("{} is no scenario", path.display()))
     }
@@ -538,6 +548,13 @@ mod tests {
         let examples: Vec<_> = manual.split("```toml").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
         assert_eq!(examples.len(), 2);
         examples.into_iter().for_each(|example| drop(parse(example).unwrap()));
+    }
+
+    #[test]
+    fn built_in_scenarios_are_found_by_name() {
+        assert!(Scenario::read(Path::new("slow-wifi")).unwrap().about.contains("Wi-Fi"));
+        let error = Scenario::read(Path::new("slow-wife")).unwrap_err().to_string();
+        assert!(error.contains("cannot read slow-wife") && error.contains("slow-wifi"), "{error}");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use super::help::{Entry, Help};
 use super::root;
-use crate::support::{fixture, get, launcher, mesh, program, run, turn};
+use crate::support::{get, launcher, mesh, program, run, turn};
 
 const MARKER: &str = "<!-- The rest of this page is generated. See CONTRIBUTING.md to update it. -->\n";
 /// The home folder that the binaries see. The pages show it as `~`.
@@ -34,7 +34,7 @@ async fn help(command: &str) -> Help {
     let mut process = if name == "coel" { launcher().coel([""; 0]) } else { Command::new(program()) };
     process.arg0(name).args(words).arg("--help").env_clear().env("HOME", HOME).env("COLUMNS", "10000");
     let ended = run(process).await;
-    Help::parse(&ended.printed().replace(HOME, "~").replace(fixture().to_str().unwrap(), "model/fixture"))
+    Help::parse(&ended.printed().replace(HOME, "~"))
 }
 
 /// The keys of `coel.toml`, taken from the error for an unknown one.
