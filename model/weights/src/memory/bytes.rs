@@ -22,9 +22,9 @@ use super::{
     lost::{Watch, is_any_lost},
 };
 
-/// A multiple of the page size of every machine coel runs on.
+/// Granularity of a release. The page cache maps files in folios of up to 2 MiB, so reading a tensor also maps its neighbours.
 #[cfg(unix)]
-const PAGE: usize = 1 << 16;
+const PAGE: usize = 2 << 20;
 
 struct Mapped {
     // Before the mapping: it is watched for as long as it is there.
