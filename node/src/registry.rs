@@ -133,14 +133,18 @@ impl ModelRegistry {
         meta
     }
 
-    /// Adds a model that was built with these extra files.
-    pub(crate) async fn insert_with(&self, meta: ModelMeta, files: &ExtraFiles) -> Arc<ModelMeta> {
+    /// Writes the copy of extra files that the log has accepted.
+    pub(crate) async fn keep_copy(&self, id: ModelId, files: &ExtraFiles) {
         if let Some(dir) = self.data_dir.as_ref().filter(|_| !files.is_empty()) {
-            let (path, json) = (extra_files_path(dir, meta.id), serde_json::json!(files).to_string());
+            let (path, json) = (extra_files_path(dir, id), serde_json::json!(files).to_string());
             if let Err(error) = run_blocking(move || replace_file(&path, json.as_bytes())).await {
                 tracing::warn!(%error, "cannot keep a copy of the model's extra tokenizer files");
             }
         }
+    }
+
+    /// Adds a model that was built with these extra files.
+    pub(crate) async fn insert_with(&self, meta: ModelMeta, files: &ExtraFiles) -> Arc<ModelMeta> {
         let mut built_with = self.extra_files.lock().await;
         built_with.insert(meta.id, files.clone());
         self.insert(meta)
@@ -176,6 +180,7 @@ impl ModelRegistry {
             files.insert(file.name.clone(), read);
         }
         let meta = ModelMeta::new(id, manifest, manifest_bytes, &files).map_err(RegistryError::Unusable)?;
+        self.keep_copy(id, extra).await;
         Ok(self.insert_with(meta, extra).await)
     }
 }

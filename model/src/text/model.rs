@@ -124,7 +124,14 @@ impl TextModel {
         let Conversation { messages, tools, variables } = conversation;
         let options = Conversation { messages: Vec::new(), tools: tools.clone(), variables: variables.clone() };
         let messages = messages.iter().map(|message| message.map(&|text| tokenizer.plain(text))).collect();
-        let guarded = Conversation { messages, ..options.map(guard) };
+        let mut guarded = Conversation { messages, ..options.map(guard) };
+        // The fields of a document are content, whatever they say.
+        let documents = guarded.variables.get_mut("documents").and_then(Value::as_array_mut).into_iter().flatten();
+        for field in documents.filter_map(Value::as_object_mut).flat_map(|document| document.values_mut()) {
+            if let Value::String(text) = field {
+                *text = tokenizer.plain(text);
+            }
+        }
         if guarded == exact {
             return Ok(prompt);
         }

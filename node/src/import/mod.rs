@@ -163,6 +163,11 @@ async fn register(
     match importer.view.propose(Command::RegisterModel { id, model }).await {
         Ok(_) => {
             info!(%id, name, "registered");
+            importer.registry.keep_copy(id, &extra_files).await;
+            let is_dropped = importer.view.state().models.get(&id).is_some_and(|model| model.details.files.is_empty());
+            if is_dropped && !extra_files.is_empty() {
+                warn!("the log lacks the extra tokenizer files; import again once every node runs this version");
+            }
             Ok(ModelInfo { id: id.to_string(), name })
         }
         Err(error @ ProposalError::Refused { .. }) => Err(error.to_string()),
