@@ -100,8 +100,11 @@ async fn the_commands_run() {
         };
         let words = words(line);
         let command = match words.as_slice() {
-            ["cargo", "install", "--locked", "--path", package] => {
-                assert!(root().join(package).join("src/main.rs").exists(), "{line}");
+            ["cargo", "install", "--locked", "--git", "URL", "--target-dir", _, packages @ ..] => {
+                for package in packages {
+                    let folder = package.strip_prefix("coel-").unwrap();
+                    assert!(root().join(folder).join("src/main.rs").exists(), "{line}");
+                }
                 continue;
             }
             // This test is part of that command.
@@ -111,9 +114,9 @@ async fn the_commands_run() {
                 continue;
             }
             ["coel", args @ ..] => machine.coel(&substitute(args)),
-            ["coel-testnet", args @ ..] | ["cargo", "run", "--release", "-p", "coel-testnet", "--", args @ ..] => {
+            ["coel-testnet", args @ ..] => {
                 let mut command = Command::new(program());
-                command.args(substitute(args)).current_dir(root()).env("HF_HUB_OFFLINE", "1");
+                command.args(substitute(args)).current_dir(machine.folder.path()).env("HF_HUB_OFFLINE", "1");
                 command
             }
             _ => panic!("this test cannot run: {line}"),
