@@ -66,7 +66,7 @@ pub enum OpenError {
     #[error("{peer} did not accept a stream for {protocol} within {after:?}")]
     TimedOut { peer: PeerId, protocol: &'static str, after: Duration },
     /// It has not registered the protocol: another version of the software, or still starting.
-    #[error("{peer} does not speak {protocol} (yet)")]
+    #[error("{peer} does not support {protocol} (yet)")]
     Unsupported { peer: PeerId, protocol: &'static str },
     #[error("cannot open a stream for {protocol} to {peer}: {cause}")]
     Io { peer: PeerId, protocol: &'static str, cause: io::Error },
@@ -131,7 +131,7 @@ pub enum RequestError {
     Open(#[from] OpenError),
     #[error(transparent)]
     Stream(#[from] StreamError),
-    #[error("{peer} did not answer on {protocol} within {after:?}")]
+    #[error("{peer} did not respond on {protocol} within {after:?}")]
     TimedOut { peer: PeerId, protocol: &'static str, after: Duration },
 }
 

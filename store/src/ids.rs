@@ -48,7 +48,7 @@ impl fmt::Display for Epoch {
 
 /// A text that does not spell an id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is no {what}: {expected}")]
+#[error("\"{text}\" is not a valid {what}: {expected}")]
 pub struct ParseIdError {
     /// Which id was wanted.
     pub what: &'static str,

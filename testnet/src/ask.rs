@@ -33,7 +33,7 @@ pub enum AskError {
     #[error("HTTP {status}: {message}")]
     Refused { status: u16, code: Option<String>, message: String },
     /// The node began and then reported a fault.
-    #[error("the answer ended with an error: {message}")]
+    #[error("the reply ended with an error: {message}")]
     Failed { code: Option<String>, message: String, so_far: String },
     /// The connection did not last.
     #[error("the connection to {url} failed: {reason}")]
@@ -55,7 +55,7 @@ pub async fn chat(api: &str, model: &str, question: &str, on_text: impl FnMut(&s
 /// [`AskError`].
 pub async fn stream(url: &str, body: Value, on_text: impl FnMut(&str)) -> Result<Answer, AskError> {
     let limit = tokio::time::timeout(ANSWER_LIMIT, stream_unguarded(url, body, on_text));
-    let overdue = || broken(url, &format!("no end of the answer within {} s", ANSWER_LIMIT.as_secs()));
+    let overdue = || broken(url, &format!("the reply did not finish within {} s", ANSWER_LIMIT.as_secs()));
     limit.await.unwrap_or_else(|_| Err(overdue()))
 }
 

@@ -34,7 +34,7 @@ const HOST: NodeId = NodeId(2);
 /// Swarms that do not start, or do not find each other.
 pub async fn measure(folder: &Path) -> Result<()> {
     let mut table = Table::new();
-    let header = ["wire", "experts", "bytes out", "bytes back", "of them headers", "median", "99 % within"];
+    let header = ["wire", "experts", "bytes out", "bytes back", "header bytes", "median", "p99"];
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header);
     let home = swarm(folder, "home").await?;
     let exact = ["exact", "bf16", "int8", "int6", "int4"].map(|wire| (wire, Precision::Exact));

@@ -48,9 +48,9 @@ fn common_failures(report: &Report, expected: &Expected) -> Vec<String> {
 
 fn answered(report: &Report) -> Option<String> {
     match (report.answer.trim().is_empty(), report.finish_reason.as_deref()) {
-        (true, _) => Some("the answer is empty".into()),
+        (true, _) => Some("the reply is empty".into()),
         (false, Some("stop")) => None,
-        (false, reason) => Some(format!("the answer should end with finish_reason stop, but ended with {reason:?}")),
+        (false, reason) => Some(format!("the reply should end with finish_reason stop, but ended with {reason:?}")),
     }
 }
 
@@ -59,7 +59,7 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
         return Some(format!("coverage is {}, not 1.0", report.coverage));
     }
     let (have, want) = (report.replicas_min, expected.replicas);
-    (have < want).then(|| format!("an expert has {have} ready replica(s); the budgets leave room for {want}"))
+    (have < want).then(|| format!("an expert has {have} ready replica(s); the budgets allow {want}"))
 }
 
 /// The importer had everything already; the others fetched what they were assigned, each byte once. Where experts are held at
@@ -90,9 +90,11 @@ fn shared(report: &Report, expected: &Expected) -> impl Iterator<Item = String> 
         let lossless = node.precisions.exact == node.experts;
         node.experts == 0 || lossless && node.experts > fits(node).min(experts)
     };
-    report.nodes.iter().filter(wrong).map(move |node| {
-        format!("{} holds {} experts; its budget has room for {}", node.name, node.experts, fits(node))
-    })
+    report
+        .nodes
+        .iter()
+        .filter(wrong)
+        .map(move |node| format!("{} holds {} experts; its budget allows {}", node.name, node.experts, fits(node)))
 }
 
 /// Every token but the last went through every layer, some of it at peers; what homes had computed, hosts have served. Of the prompt,

@@ -392,10 +392,9 @@ fn how_to_go_on(job: &Job, report: &Report) -> String {
         "messages": [{"role": "user", "content": "What is 12 times 11?"}],
     });
     format!(
-        "\nThe mesh stays up until Ctrl-C. Any node answers:\n  \
-         curl --noproxy '*' {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\n\
-         and tells what it knows:\n  {coel} status --data {data}\n\
-         End one with `kill -9 {pid}` and ask again: the others hold its experts.",
+        "\nThe mesh stays up until Ctrl-C. Every node serves the API:\n  curl --noproxy '*' \
+         {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\nand reports its status:\n  \
+         {coel} status --data {data}\nStop one with `kill -9 {pid}` and ask again: the others hold its experts.",
         api = first.api,
         data = first.data,
         pid = first.pid,
@@ -416,7 +415,7 @@ async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<()> {
         for (index, gone) in gone.iter_mut().enumerate() {
             if !*gone && !mesh.node(index).is_running() {
                 *gone = true;
-                note(format_args!("{} has ended; the others go on", mesh.nodes()[index].name()));
+                note(format_args!("{} has exited; the others keep running", mesh.nodes()[index].name()));
             }
         }
         if gone.iter().all(|gone| *gone) {

@@ -33,7 +33,7 @@ pub async fn measure(folder: &Path) -> Result<()> {
         ..Shape::default()
     };
     let mut table = Table::new();
-    let header = ["asked for", "TCP", "packets/s", "round trip, median", "99 % within"];
+    let header = ["asked for", "TCP", "packets/s", "round trip, median", "p99"];
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header);
     for (name, shape) in [
         ("no limit", Shape::default()),

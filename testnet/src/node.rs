@@ -282,7 +282,7 @@ impl Node {
     /// A node that does not answer.
     pub async fn status(&self) -> Result<Status> {
         let answer = tokio::time::timeout(STATUS_LIMIT, self.ask(&Request::Status, |_, _, _| ())).await;
-        answer.map_err(|_| anyhow!("{} did not tell its status within {} s", self.name(), STATUS_LIMIT.as_secs()))?
+        answer.map_err(|_| anyhow!("{} did not report its status within {} s", self.name(), STATUS_LIMIT.as_secs()))?
     }
 
     /// SIGSTOP: it falls silent, and its connections stay.

@@ -43,7 +43,7 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
         return Verdict::Fault(format!("{name}: {problem}"));
     }
     if statuses.len() < wanted.nodes {
-        return Verdict::Waiting(format!("{} of {} nodes answer", statuses.len(), wanted.nodes));
+        return Verdict::Waiting(format!("{} of {} nodes respond", statuses.len(), wanted.nodes));
     }
     let members = statuses.iter().map(|status| status.nodes.len()).min().unwrap_or(0);
     if members < wanted.nodes {

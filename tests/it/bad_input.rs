@@ -63,7 +63,7 @@ async fn spoilt_checkpoints_are_refused_by_name() {
         let at = header["model.norm.weight"]["data_offsets"][0].as_u64().unwrap() as usize;
         data[at..][..2].copy_from_slice(&[0xc0, 0x7f]);
     });
-    generate(&spoilt).await.refused(1, &["no finite numbers", "coel model slice"]);
+    generate(&spoilt).await.refused(1, &["non-finite weights", "coel model slice"]);
 
     // Import refuses the checkpoint that generate refuses, before the mesh learns of it.
     let mesh = crate::support::lone_node().await;

@@ -140,7 +140,7 @@ async fn a_person_says_which_cloud_may_be_read() {
     let sent = || (known.bytes_sent(), other.bytes_sent());
     let before = sent();
     let fetch = async |more: &[&str]| coel_at(&data, FETCH.iter().chain(more)).await;
-    fetch(&["--no-cloud"]).await.refused(1, &["could not be had", "peer"]);
+    fetch(&["--no-cloud"]).await.refused(1, &["could not be fetched", "peer"]);
     assert_eq!(sent(), before);
     fetch(&["--cloud", &other.web()]).await.printed();
     assert!(known.bytes_sent() == before.0 && other.bytes_sent() >= bytes, "{before:?} {:?} {bytes}", sent());

@@ -48,10 +48,10 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
     assert_eq!(answer.unwrap().text, before.text);
     let refused = format!("{:#}", refused.unwrap_err());
     let name = data.display().to_string();
-    for part in [&*name, "is full", "bytes are free", "make room"] {
+    for part in [&*name, "is full", "bytes are free", "free some space"] {
         assert!(refused.contains(part), "no {part:?} in {refused}");
     }
-    let warned = |warning: &String| warning.contains(&name) && warning.contains("log takes nothing");
+    let warned = |warning: &String| warning.contains(&name) && warning.contains("log accepts no writes");
     until(&mut mesh, 0, "it warns", |status| status.warnings.iter().any(warned)).await;
     assert_eq!(continue_tokens(&api, &prompt, 64, |_| ()).await.unwrap().text, before.text);
 
@@ -131,7 +131,7 @@ async fn an_export_to_a_disk_that_takes_nothing_says_what_to_do() {
     let export = async |dir: &Path| coel_at(&data, ["weights".as_ref(), "export".as_ref(), dir.as_os_str()]).await;
     let (small, locked) = (mesh.folder().join("small"), mesh.folder().join("locked"));
     disk::mount(&small, "size=16m").unwrap();
-    export(&small).await.refused(1, &["small", "make room there"]);
+    export(&small).await.refused(1, &["small", "free some space there"]);
     assert_eq!(
         fs::read_dir(&small).unwrap().filter(|file| file.as_ref().unwrap().file_name() == "config.json").count(),
         0
@@ -186,7 +186,7 @@ async fn a_fetch_to_a_disk_that_fills_or_is_locked_goes_on_once_it_can() {
     };
     let (refused, ()) = tokio::join!(fetch(), filling);
     let name = data.display().to_string();
-    refused.refused(1, &[&name, "is full", "bytes are free", "make room", "goes on from there"]);
+    refused.refused(1, &[&name, "is full", "bytes are free", "free some space", "to resume"]);
     disk::free(&data).unwrap();
 
     // A part of it takes nothing.

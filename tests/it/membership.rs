@@ -61,7 +61,7 @@ async fn invites_are_checked_to_the_letter() {
     assert_eq!(names, ["a", "b"]);
 
     // Any member may invite. A member that has joined starts again without the invite line.
-    coel_at(&data, ["invite", "--expires", "0s"]).await.refused(2, &["nobody could join"]);
+    coel_at(&data, ["invite", "--expires", "0s"]).await.refused(2, &["must be greater than zero"]);
     let line = coel_at(&mesh.nodes()[1].data(), ["invite", "--expires", "1s"]).await.printed().to_owned();
     tokio::time::sleep(Duration::from_millis(1100)).await;
     join(&line).await.refused(1, &["expired at 20", "it is 20", "coel invite"]);
@@ -73,7 +73,7 @@ async fn invites_are_checked_to_the_letter() {
     let line = coel_at(&data, ["invite"]).await.printed().to_owned();
     mesh.node(1).kill();
     mesh.node(0).kill();
-    join(&line).await.refused(1, &["no member answers"]);
+    join(&line).await.refused(1, &["no member responds"]);
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
     assert!(low < Some(Precision::Exact));
     let fetch = ["weights", "fetch", "--expert", &expert, "--precision", "exact"];
     let fetched = coel_at(&mesh.nodes()[1].data(), fetch).await;
-    assert!(fetched.printed().contains("makes room to serve 1"), "{fetched:#?}");
+    assert!(fetched.printed().contains("frees memory to serve 1"), "{fetched:#?}");
     let is_raised =
         |status: &Status| lowest(&status.placement[&expert]) == Some(Precision::Exact) && is_settled(status);
     until(&mut mesh, 1, "the expert is served exactly", is_raised).await;

@@ -196,7 +196,7 @@ async fn a_pull_from_a_web_server_goes_on_too_and_notices_a_file_that_changed() 
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     assert!(hub.bytes_sent() - sent >= weights, "who knows what is in it now");
     let log = mesh.nodes()[0].tail();
-    assert!(log.contains("model.safetensors") && log.contains("pulled anew"), "{log}");
+    assert!(log.contains("model.safetensors") && log.contains("pulled again"), "{log}");
 }
 
 #[tokio::test]

@@ -84,7 +84,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     // It may have ended again before it has answered.
     drop(mesh.node(0).start(&Start::Again).await);
     let said = last_words(&mut mesh, 0).await;
-    assert!(said.contains("no member of the mesh any more"), "{said}");
+    assert!(said.contains("no longer a member of the mesh"), "{said}");
     let invite = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await;
     let invite: String = invite.unwrap();
     mesh.node(0).start(&Start::Join(invite)).await.unwrap();
@@ -184,7 +184,7 @@ async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     let after = until(&mut mesh, CREATOR, "service under a new id", is_new).await;
     assert_eq!((&after.mesh, &after.peer_id, after.own.bytes_fetched), (&before.mesh, &before.peer_id, 0));
     let said = std::fs::read_to_string(data.with_file_name("log")).unwrap();
-    assert!(said.contains("this node's log went back"), "{said}");
+    assert!(said.contains("this node's log was rolled back"), "{said}");
     assert_eq!(answer(&mesh, CREATOR).await, ANSWER);
     let replaced = until(&mut mesh, OTHER, "its vote goes to its new id", all_vote).await;
     let ids: Vec<_> = replaced.nodes.iter().map(|node| node.node_id).collect();
@@ -198,7 +198,7 @@ async fn a_node_that_is_alone_and_lost_its_log_serves_its_model_again_from_slice
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let data = mesh.nodes()[0].data();
-    coel_at(&data, ["model", "restore"]).await.refused(1, &["no model's weights", "coel model import DIR"]);
+    coel_at(&data, ["model", "restore"]).await.refused(1, &["no model weights", "coel model import DIR"]);
     coel_at(&data, ["model", "precision", "q8"]).await.printed();
     let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
     guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();

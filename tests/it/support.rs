@@ -154,7 +154,7 @@ pub async fn interrupt(mut command: Child) {
     let mut said = String::new();
     guarded(command.stderr.as_mut().unwrap().read_to_string(&mut said)).await.unwrap();
     let code = guarded(command.wait()).await.unwrap().code();
-    assert!(code == Some(1) && said.contains("goes on from there"), "{code:?} {said}");
+    assert!(code == Some(1) && said.contains("to resume"), "{code:?} {said}");
 }
 
 /// The main job's mesh of `nodes` nodes with room for `percent` of the experts, ready to answer.

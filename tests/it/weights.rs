@@ -180,10 +180,10 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     // Once more finds it done; with another file in the folder, nothing is touched.
     coel_at(&data, export).await.printed();
     std::fs::write(dir.join("notes.txt"), "mine").unwrap();
-    coel_at(&data, export).await.refused(1, &["notes.txt", "name a new folder"]);
+    coel_at(&data, export).await.refused(1, &["notes.txt", "choose a new folder"]);
     std::fs::remove_file(dir.join("notes.txt")).unwrap();
     std::fs::write(dir.join("config.json"), "{}").unwrap();
-    coel_at(&data, export).await.refused(1, &["config.json", "name a new folder"]);
+    coel_at(&data, export).await.refused(1, &["config.json", "choose a new folder"]);
     assert_eq!(std::fs::read(dir.join("config.json")).unwrap(), b"{}");
 
     // Without a node, the folder says the same of itself.

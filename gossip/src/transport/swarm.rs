@@ -132,7 +132,7 @@ pub(crate) fn build(config: &Config, members: &Members) -> Result<Swarm<Behaviou
             Ok(built.with_swarm_config(idle).build())
         }
         Err(error) => {
-            tracing::warn!(%error, "no name resolver: addresses with host names cannot be dialled");
+            tracing::warn!(%error, "no DNS resolver: addresses with host names cannot be dialled");
             let builder = transports().map_err(|error| failed(&error))?;
             let builder =
                 builder.with_relay_client(Tls::new, yamux::Config::default).map_err(|error| failed(&error))?;

@@ -287,7 +287,7 @@ fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, Stri
         (None, Ok(Ok(value))) => return Ok(value),
         (Some(why), _) => why,
         (None, Ok(Err(error))) => error.to_string(),
-        (None, Err(_)) => "its driver does not answer".to_owned(),
+        (None, Err(_)) => "its driver does not respond".to_owned(),
     };
     FAULTS.fetch_add(1, Ordering::Relaxed);
     tracing::debug!(why, "work on the GPU failed");

@@ -26,7 +26,7 @@ impl fmt::Display for DeviceFault {
         match self {
             Self::Full { bytes } => write!(
                 f,
-                "the GPU has no room for {} MiB more; give a smaller --vram, or end other programs that use it",
+                "the GPU is out of memory ({} MiB more needed); lower --vram, or stop other programs that use it",
                 bytes.div_ceil(1 << 20)
             ),
             Self::Failed(why) => write!(f, "the GPU failed ({why}); --device cpu works without it"),

@@ -57,7 +57,7 @@ impl fmt::Display for KvPrecision {
 
 impl fmt::Display for BadKvPrecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} is no precision of a KV cache; write f32, f16 or q8", self.0)
+        write!(f, "{:?} is not a KV cache precision; expected f32, f16 or q8", self.0)
     }
 }
 

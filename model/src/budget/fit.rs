@@ -47,8 +47,8 @@ pub struct HostFit {
 /// Not even what must be in a device's memory fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{budget} bytes of the GPU's memory are too few: at least {least} are needed (trunk {trunk}, KV cache {kv}, buffers \
-     {buffers}); give more (--vram), a shorter context, or hold the trunk less exactly (--trunk q4)"
+    "{budget} bytes of GPU memory are not enough: at least {least} are needed (trunk {trunk}, KV cache {kv}, buffers \
+     {buffers}); raise --vram, shorten the context, or lower the trunk's precision (--trunk q4)"
 )]
 pub struct DeviceTooSmall {
     pub budget: u64,
@@ -62,9 +62,9 @@ pub struct DeviceTooSmall {
 /// Not even what must be in memory fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{budget} bytes of memory are too few: at least {least} are needed (trunk {trunk}, KV cache {kv}, room for \
-     {experts} experts of {expert}, {rest} for everything else); give more (--memory), or hold the \
-     weights less exactly where that can be (--precision)"
+    "{budget} bytes of memory are not enough: at least {least} are needed (trunk {trunk}, KV cache {kv}, a cache of \
+     {experts} experts of {expert}, {rest} for everything else); raise --memory, or lower the precision if possible \
+     (--precision)"
 )]
 pub struct TooSmall {
     pub budget: u64,

@@ -40,7 +40,7 @@ pub(crate) type DeviceExperts = HashMap<ExpertId, (DeviceExpert, Precision)>;
 pub enum OffloadError {
     #[error("{id} cannot be read: {why}")]
     Read { id: ExpertId, why: ReadError },
-    #[error("there is no memory to read {id} into: {why}")]
+    #[error("cannot allocate memory to read {id}: {why}")]
     Memory { id: ExpertId, why: String },
     #[error("{id} takes {bytes} bytes in memory, and experts on disk may take {budget}")]
     TooSmall { id: ExpertId, bytes: u64, budget: u64 },

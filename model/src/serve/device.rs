@@ -38,7 +38,7 @@ pub enum Device {
 /// Why a device cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    #[error("{0:?} is no device; give auto, cpu, cuda:N or vulkan:N")]
+    #[error("{0:?} is not a device; expected auto, cpu, cuda:N or vulkan:N")]
     Unknown(String),
     #[error("{device} cannot be used: {missing}; --device cpu works without it")]
     Missing { device: Device, missing: String },

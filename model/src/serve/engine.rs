@@ -352,7 +352,7 @@ impl Engine {
         let (hidden, rows_max) = (config.hidden_size, self.queue.state.options.rows_max);
         let malformed = |why: String| Err(EngineError::Call(why));
         if !rows.len().is_multiple_of(hidden) {
-            return malformed(format!("{} values are no whole rows of {hidden}", rows.len()));
+            return malformed(format!("{} values are not a whole number of rows of {hidden}", rows.len()));
         }
         let n = rows.len() / hidden;
         if n > rows_max {

@@ -37,7 +37,7 @@ pub enum EngineError {
     NoTrunk,
     #[error("the trunk is already loaded")]
     TrunkLoaded,
-    #[error("{wanted} tokens of cache are wanted, but at most {limit} can be had here (context and KV pool)")]
+    #[error("{wanted} tokens of cache are needed, but at most {limit} are available here (context and KV pool)")]
     TooLong { wanted: usize, limit: usize },
     #[error("a malformed expert call: {0}")]
     Call(String),

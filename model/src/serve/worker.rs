@@ -67,7 +67,7 @@ fn run(
     // A device backend may panic where a driver is broken: that is a device that does not start, no more.
     let first = catch_unwind(AssertUnwindSafe(|| {
         let mut kernels = open()?;
-        kernels.works().then_some(kernels).ok_or_else(|| "its first computation came out wrong".to_owned())
+        kernels.works().then_some(kernels).ok_or_else(|| "its first computation gave a wrong result".to_owned())
     }));
     let kernels = match first.unwrap_or_else(|cause| Err(message(&*cause))) {
         Ok(kernels) => kernels,
@@ -255,11 +255,14 @@ impl Worker {
             }
         }));
         if let Ok(true) = recovered {
-            tracing::error!(panic = why, "the compute thread panicked; what was under way has failed, and it goes on");
+            tracing::error!(
+                panic = why,
+                "the compute thread panicked; requests in progress failed, and the thread continues"
+            );
             return true;
         }
         let fault = match was_computing {
-            true => format!("the device does not work any more after a panic: {why}"),
+            true => format!("the device is unusable after a panic: {why}"),
             false => format!("a panic while weights were being loaded or moved: {why}"),
         };
         tracing::error!("the compute thread ends: {fault}");

@@ -83,7 +83,7 @@ impl Grammars {
     pub fn new(tokenizer: &Tokenizer) -> Result<Self, GrammarError> {
         let ends: Vec<_> = tokenizer.eos_tokens().filter(|token| (*token as usize) < tokenizer.vocab_size()).collect();
         let end = *ends.first().ok_or_else(|| {
-            GrammarError("the model names no end-of-text token, and an answer of a given form could not end".into())
+            GrammarError("the model has no end-of-text token, which structured output needs in order to end".into())
         })?;
         let word = |token| {
             let bytes = tokenizer.token_bytes(token);

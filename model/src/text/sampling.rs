@@ -46,8 +46,8 @@ pub enum SamplingError {
     #[error("the model returned no logits: its vocabulary is empty")]
     Empty,
     #[error(
-        "the logit of token {token} is {value}: weights of the model are no finite numbers, or its arithmetic gave such; \
-         `coel model slice DIR OUT` looks through a checkpoint and names the tensor, as an import does"
+        "the logit of token {token} is {value}: the model has non-finite weights, or its computation produced \
+         non-finite values; `coel model slice DIR OUT` scans a checkpoint and names the tensor, as an import does"
     )]
     NotFinite { token: u32, value: f32 },
 }

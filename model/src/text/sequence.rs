@@ -28,8 +28,8 @@ pub enum SequenceError {
     #[error("the prompt is empty: send at least one token")]
     EmptyPrompt,
     #[error(
-        "the prompt has {prompt_tokens} tokens, but the model's context is {context} and one must be left \
-         for the answer: shorten the prompt to at most {} tokens",
+        "the prompt has {prompt_tokens} tokens, but the model's context is {context} and one must be left for the \
+         completion: shorten the prompt to at most {} tokens",
         .context.saturating_sub(1)
     )]
     ContextOverflow { prompt_tokens: usize, context: usize },

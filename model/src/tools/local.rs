@@ -65,8 +65,9 @@ pub enum LocalError {
     )]
     NotSliced { budget: u64 },
     #[error(
-        "{budget} bytes of memory are too few to slice this checkpoint on the way, which takes {least}, and what is made on the way cannot \
-         stay on disk; give more (--memory), slice it first (coel model slice), or compute with --precision exact"
+        "{budget} bytes of memory are not enough to slice this checkpoint while loading, which takes {least}, and \
+         slices made while loading cannot be offloaded to disk; raise --memory, slice it first (coel model slice), \
+         or compute with --precision exact"
     )]
     Slicing { budget: u64, least: u64 },
 }

@@ -127,7 +127,7 @@ impl RouteTrace {
         let said = |key: &str| header.metadata().as_ref()?.get(key).cloned();
         let layers = said("layers").ok_or("its metadata names no layers")?;
         let layers: Result<Vec<u16>, _> = layers.split(',').map(str::parse).collect();
-        let layers = layers.map_err(|_| "its layers are no numbers")?;
+        let layers = layers.map_err(|_| "its layers are not numbers")?;
         let num_experts = said("num_experts").and_then(|number| number.parse().ok());
         let num_experts = num_experts.filter(|count| (1..=EXPERTS_MAX).contains(count));
         let num_experts = num_experts.ok_or("its metadata names no number of experts")?;

@@ -86,7 +86,7 @@ fn tensors_are_read_from_pieces_of_a_file() {
         assert!(b.bytes.place().is_some() && a.offset == b.offset, "{name}");
     }
     let torn = Tensors::parse_pieces(&pieces(cut + 1), "pieces").unwrap_err().to_string();
-    assert!(torn.contains("lies outside"), "{torn}");
+    assert!(torn.contains("extends outside"), "{torn}");
     let short = Tensors::parse_pieces(&pieces(cut)[..1], "pieces").unwrap_err().to_string();
     assert!(short.contains("truncated"), "{short}");
 }

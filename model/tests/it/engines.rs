@@ -169,7 +169,7 @@ fn a_peers_expert_call_is_checked_and_its_rows_do_not_hang_on_each_other() {
     assert!(run(&rows, vec![(2, vec![])]).unwrap().is_empty());
 
     let message = |result: Result<Vec<f32>, EngineError>| result.unwrap_err().to_string();
-    assert!(message(run(&rows[1..], vec![(0, vec![0])])).contains("no whole rows"));
+    assert!(message(run(&rows[1..], vec![(0, vec![0])])).contains("not a whole number of rows"));
     assert!(message(run(&rows, vec![(0, vec![40])])).contains("row 40 of 40"));
     assert!(message(run(&rows[..d], vec![(0, vec![0; 3])])).contains("3 outputs for 1 rows"));
     assert!(message(run(&vec![0.0; 257 * d], vec![])).contains("257 rows"));

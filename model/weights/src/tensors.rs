@@ -141,7 +141,7 @@ impl Tensors {
                 let elements = info.shape.iter().try_fold(1usize, |product, side| product.checked_mul(*side));
                 elements.and_then(|elements| elements.checked_mul(element.size())) == Some(view.len())
             });
-            let view = view.ok_or_else(|| header(format!("tensor {name} lies outside the file")))?;
+            let view = view.ok_or_else(|| header(format!("tensor {name} extends outside the file")))?;
             let (shape, offset) = (info.shape.clone(), range.start as u64);
             entries.insert(name, TensorView { element, shape, bytes: view, refine: None, offset, source: 0 });
         }

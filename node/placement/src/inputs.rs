@@ -183,7 +183,7 @@ impl MeshFacts {
             self.served().ok_or(Unplaceable::NotYet("this node does not have the model's manifest yet"))?;
         let candidates = self
             .candidates(model, gone, precisions)
-            .ok_or(Unplaceable::NotYet("not every member has said yet what it can hold"))?;
+            .ok_or(Unplaceable::NotYet("not every member has reported its budgets yet"))?;
         let experts = self.experts(model, gone);
         let planned = plan(&experts, &candidates, &Current::new(), &expected_loss(registered, &self.state));
         planned.map(drop).map_err(|shortfall| {

@@ -50,9 +50,10 @@ pub fn explain_unobtainable(
     let without: Vec<_> = manifest.experts.iter().filter(|(_, slices)| unsliced(slices)).collect();
     if let Some((expert, _)) = without.first() {
         return Some(format!(
-            "{} of the model's {all} experts (the first is {expert}) have no slices and can only be held exactly: the number of \
-             columns of their matrices is not a multiple of 32, or a slice cannot express their weights. Accept exact weights too, \
-             with `coel model precision {lowest}..`, and on nodes that were started with --precision",
+            "{} of the model's {all} experts (the first is {expert}) have no slices and can only be held at exact \
+             precision: the number of columns of their matrices is not a multiple of 32, or a slice cannot express \
+             their weights. Accept exact weights too, with `coel model precision {lowest}..`, and on nodes that were \
+             started with --precision",
             without.len(),
         ));
     }

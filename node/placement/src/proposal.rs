@@ -116,7 +116,7 @@ impl Proposal {
         let gone = facts.down();
         let candidates = facts
             .candidates(model, &gone, facts.state.precisions)
-            .ok_or("not every member has said yet what it can hold; try again in a moment")?;
+            .ok_or("not every member has reported its budgets yet; try again in a moment")?;
         let experts = facts.experts(model, &gone);
         let nothing = Current::new();
         let placement = facts.placement_of(model.id);
@@ -221,7 +221,8 @@ pub(super) fn traffic_of(trace: &RouteTrace, sizes: &ModelSizes) -> Result<Traff
     if experts.eq(sizes.experts().keys().copied()) && trace.num_experts_per_tok == sizes.experts_per_token() {
         return Ok(Traffic::of_trace(trace));
     }
-    Err("the trace is of another model: it has other layers or experts; make one of this model with `coel model trace`"
+    Err("the trace is for another model: its layers or experts differ; record one for this model with `coel model \
+         trace`"
         .into())
 }
 

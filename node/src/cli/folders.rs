@@ -161,7 +161,7 @@ impl Inspection {
         };
         writeln!(
             out,
-            "In {}, beside a KV cache of {} tokens, so many of the {} experts fit:",
+            "In {}, beside a KV cache of {} tokens, this many of the {} experts fit:",
             Size(budget.memory_bytes),
             budget.kv_tokens,
             inventory.experts_total

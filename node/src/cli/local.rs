@@ -307,7 +307,7 @@ impl FitGateBias {
             .map_err(|error| Failure { message: format!("{}: {error}", self.text.display()), code: 1 })?;
         let tokens = model.text.tokenizer.encode(&text, false)?;
         if tokens.len() < 2 {
-            return Err(Failure { message: format!("{}: there is too little in it", self.text.display()), code: 1 });
+            return Err(Failure { message: format!("{}: the text is too short", self.text.display()), code: 1 });
         }
         let trace = block_on(RouteTrace::record(&model.engine, &tokens))?;
         let mut near = vec![Vec::new(); model.engine.config().num_hidden_layers];

@@ -365,7 +365,7 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
 async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     until_ctrl_c(work)
         .await
-        .unwrap_or_else(|| Err(Failure::new("interrupted. Progress is saved; the same command goes on from there")))
+        .unwrap_or_else(|| Err(Failure::new("interrupted. Progress is saved; run the same command again to resume")))
 }
 
 /// Runs other work until Ctrl-C.
@@ -384,7 +384,7 @@ async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
 /// A time in which somebody can join.
 fn lifetime(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        Duration::ZERO => Err("nobody could join; the time must be greater than zero, e.g. 30m".into()),
+        Duration::ZERO => Err("the invite's lifetime must be greater than zero, e.g. 30m".into()),
         some => Ok(some),
     }
 }

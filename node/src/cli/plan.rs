@@ -127,7 +127,7 @@ impl NodeTable {
             return fault("kv_tokens = 0: a node needs at least one token of KV cache");
         }
         if self.ping_ms.is_some_and(|ping_ms| !(0.0..=60e3).contains(&ping_ms)) {
-            return fault("ping_ms is no time of a round trip in milliseconds");
+            return fault("ping_ms is not a round-trip time in milliseconds");
         }
         let limits = Limits {
             memory_bytes,

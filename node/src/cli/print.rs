@@ -44,7 +44,7 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
         "free memory",
         "remote rounds",
         "decode tokens/s",
-        "waits for",
+        "bottleneck",
         "routing from",
     ];
     // Of machines that are in no mesh it is not known how fast they compute.

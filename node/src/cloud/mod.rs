@@ -158,7 +158,7 @@ impl CloudModels {
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {
-                let part = checkpoint.part(kind).ok_or_else(|| format!("it has no {kind} any more"))?;
+                let part = checkpoint.part(kind).ok_or_else(|| format!("it no longer has any {kind}"))?;
                 checkpoint.read_whole(part, start..end).await
             }
         };

@@ -160,7 +160,7 @@ async fn while_heard(
         tokio::select! {
             answer = &mut work => break answer,
             Some(reply) = said.recv() => conversation.say(&reply).await,
-            () = conversation.closed() => return Err("nobody listens any more".into()),
+            () = conversation.closed() => return Err("the client has disconnected".into()),
         }
     };
     while let Ok(reply) = said.try_recv() {
@@ -216,7 +216,8 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
             while view.log().peers().contains_key(&node) {
                 if Instant::now() > deadline {
                     return Err(format!(
-                        "node {node} is no member any more, but its vote still counts; wait until it has passed on before you invite anybody"
+                        "node {node} was removed, but its vote still counts; wait until the vote has been handed \
+                         over before you invite another node"
                     ));
                 }
                 sleep(ASKED_AGAIN).await;
@@ -321,7 +322,7 @@ async fn once_known(view: &MeshView, asked: impl Fn(&MeshFacts) -> Result<(), Un
         };
         check_quorum(view)?;
         if !timeout_at(deadline, changes.changed()).await.unwrap_or(false) {
-            return Err(format!("{missing}; `coel status` says which node is silent; try again in a moment"));
+            return Err(format!("{missing}; `coel status` shows which node is not responding; try again in a moment"));
         }
     }
 }
@@ -374,13 +375,14 @@ async fn leave(handles: &CommandHandles) -> Result<(), String> {
     let handed_over = timeout(HANDOVER_DEADLINE, handed_over).await.map(drop);
     if handed_over.is_err() {
         return Err(
-            "the other nodes did not take over this node's experts in time, so it stays. `coel status` says why".into(),
+            "the other nodes did not take over this node's experts in time, so it stays. `coel status` shows why"
+                .into(),
         );
     }
     // Other nodes compute for the answers being written here meanwhile. Once this node is no member, none does.
     handles.answers.close();
     if timeout(ANSWERS_DEADLINE, handles.answers.idle()).await.is_err() {
-        warn!("leaving while answers are still being written");
+        warn!("leaving while requests are still running");
     }
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {

@@ -227,7 +227,7 @@ async fn exchange<T: DeserializeOwned>(
             Reply::Failed(reason) => return Err(ControlError::Refused(reason)),
         }
     }
-    Err(broken(&"it closed the connection before it had answered"))
+    Err(broken(&"it closed the connection before it responded"))
 }
 
 /// The node's end of one conversation.
@@ -311,7 +311,7 @@ impl Listener {
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut self.is_told, true) {
-                        tracing::warn!(%error, "the control socket cannot accept a connection; trying on");
+                        tracing::warn!(%error, "the control socket cannot accept a connection; retrying");
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }

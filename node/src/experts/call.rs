@@ -99,7 +99,7 @@ pub enum LocalError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostFailure {
     /// It was too late.
-    #[error("did not answer within {0:?}")]
+    #[error("did not respond within {0:?}")]
     Late(Duration),
     /// It could not be reached, or the connection broke.
     #[error("could not be asked: {0}")]

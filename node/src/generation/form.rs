@@ -29,7 +29,7 @@ pub(super) struct Guide {
 
 /// A form that cannot be enforced, which may show only in the middle of an answer.
 fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
-    let message = format!("the answer cannot be held to the form that `{param}` asks for: {error}");
+    let message = format!("cannot enforce the structured output that `{param}` asks for: {error}");
     ServiceError::Invalid { param: Some(param), message }
 }
 

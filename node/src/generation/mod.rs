@@ -187,8 +187,8 @@ impl Generator {
             let waiting = self.waiting(&model);
             let running = self.taken().saturating_sub(waiting);
             ServiceError::Busy(format!(
-                "{running} answers are being written and {waiting} wait for memory or their turn; try again in a moment or ask \
-                 another node"
+                "{running} requests are running and {waiting} are queued for memory or a slot; try again in a moment \
+                 or ask another node"
             ))
         })?;
         let starts_text = matches!(request.prompt, Prompt::Chat(_)) && request.form.is_none();
@@ -443,8 +443,8 @@ fn engine_error(error: &EngineError) -> ServiceError {
     match error {
         EngineError::TooLong { limit, .. } | EngineError::Decode(DecodeError::CacheFull { capacity: limit, .. }) => {
             ServiceError::ContextExceeded(format!(
-                "the request no longer fits: this node's KV cache has shrunk to {limit} tokens to make room for experts; shorten it, or \
-             reserve more with --kv-tokens"
+                "the request no longer fits: this node's KV cache has shrunk to {limit} tokens to free memory for \
+                 experts; shorten it, or reserve more with --kv-tokens"
             ))
         }
         error => internal(error),

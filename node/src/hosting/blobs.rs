@@ -163,7 +163,7 @@ impl Hosting {
             .map(|part| async {
                 let restored = self.hold(part, state, meta).await;
                 restored.map_err(|error| HostingError::Gone { what: part.what.clone(), why: error.to_string() })?;
-                info!(part = part.what, "its weights were gone from the disk, and are there again");
+                info!(part = part.what, "its weights were missing from the disk and have been restored");
                 Ok(())
             })
             .collect();
@@ -291,7 +291,7 @@ impl PartStore {
             Ok(()) => {
                 let repaired = missing.iter().filter(|(_, entry)| self.fetcher.note_repaired(entry)).count();
                 if repaired > 0 {
-                    info!(part = wanted.what, slices = repaired, "damaged slices were made again from exact weights");
+                    info!(part = wanted.what, slices = repaired, "damaged slices were rebuilt from exact weights");
                 } else {
                     debug!(part = wanted.what, slices = missing.len(), "sliced here");
                 }

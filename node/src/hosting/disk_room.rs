@@ -69,7 +69,7 @@ impl Hosting {
             Ok(blobs) => {
                 info!(blobs, budget = %Size(budget), "discarded weights that this node was not assigned, to keep within --disk")
             }
-            Err(error) => warn!(%error, "no room could be made on the disk"),
+            Err(error) => warn!(%error, "cannot free any disk space"),
         }
     }
 }

@@ -136,13 +136,13 @@ pub enum HostingError {
     #[error("{what} cannot be loaded: {why}")]
     Load { what: String, why: String },
     #[error(
-        "{what} waits for room: with it {total} bytes would be taken of the {budget} that --memory gives. The placement was made \
-         for a larger budget; the leader plans a new one"
+        "{what} is waiting for free memory: loading it would use {total} bytes of the {budget} that --memory allows. \
+         The placement was made for a larger budget; the leader plans a new one"
     )]
     Room { what: String, total: u64, budget: u64 },
-    #[error("{what} is served from memory, but its weights are gone from the disk and cannot be had again: {why}")]
+    #[error("{what} is served from memory, but its weights are gone from the disk and cannot be fetched again: {why}")]
     Gone { what: String, why: String },
-    #[error("the log cannot be told that this node leaves: {0}")]
+    #[error("cannot record in the log that this node is leaving: {0}")]
     Leave(#[from] ProposalError),
 }
 
@@ -212,7 +212,7 @@ impl Hosting {
                 (self.failures, self.stuck) = (0, None);
                 self.node.loaded.set_problem(None);
                 if self.logged.take().is_some() {
-                    info!("everything that this node was assigned is loaded after all");
+                    info!("all weights assigned to this node are now loaded");
                 }
             }
             Err(error) => {
@@ -220,7 +220,7 @@ impl Hosting {
                 let fault = error.to_string();
                 // Once, not with every try.
                 if self.logged.as_ref() != Some(&fault) {
-                    warn!(error = fault, "trying again until it is over");
+                    warn!(error = fault, "retrying until it succeeds");
                     self.logged = Some(fault);
                 }
                 self.stuck = error.blob().map(|blob| (blob, self.arrived(&blob)));
@@ -315,7 +315,7 @@ impl Hosting {
         let begun = Some(begun).filter(|_| !self.node.imports.is_running());
         let (complete, holds) = run_blocking(move || {
             if let Some(Err(error)) = begun.map(|blobs| blobs.discard_drafts()) {
-                warn!(%error, "what an interrupted pull left behind stays on the disk");
+                warn!(%error, "cannot delete the files left by an interrupted pull");
             }
             fetcher.inventory(seen.id, &seen.manifest)
         })

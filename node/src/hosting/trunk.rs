@@ -104,7 +104,7 @@ impl Hosting {
             node.loaded.set_model(swapped.clone());
             match self.load_trunk(state, &model.meta, engine, offered).await {
                 Ok(()) => return Ok(swapped),
-                Err(error) => warn!(%error, "going back to the previous trunk"),
+                Err(error) => warn!(%error, "reverting to the previous trunk"),
             }
             node.offer.set_trunk(model.trunk);
             node.loaded.set_model(model.clone());

@@ -158,7 +158,7 @@ fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
     let mut logged = app.ignored.lock().unwrap_or_else(PoisonError::into_inner);
     for name in ignored {
         if logged.len() < IGNORED_LOGGED_MAX && logged.insert(name.clone()) {
-            tracing::info!(name, "requests ask for something that this API does not know; it is ignored");
+            tracing::info!(name, "ignoring request fields that this API does not know");
         }
     }
     Ok(())

@@ -90,7 +90,7 @@ impl Auth {
         }
         let name: String = name.chars().take(100).collect();
         let message = format!(
-            "this node was asked as {name}, which is none of its names: ask localhost, or start the node with \
+            "this node was addressed as {name}, which is not an allowed host: use localhost, or start the node with \
              --api-name {name} or with an API key"
         );
         Err(ApiError::refused(StatusCode::FORBIDDEN, message).code("unknown_host"))

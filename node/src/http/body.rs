@@ -217,7 +217,8 @@ impl Packing {
             "gzip" | "x-gzip" => Ok(Self::Gzip),
             "deflate" => Ok(Self::Deflate),
             other => {
-                let message = format!("the body is packed with {other}: send it plain, or packed with gzip");
+                let message =
+                    format!("the body is compressed with {other}: send it uncompressed, or compressed with gzip");
                 Err(ApiError::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message).code("unsupported_encoding"))
             }
         }

@@ -72,7 +72,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
     if let Some(ip) = twin {
         match TcpListener::bind((ip, port)).await {
             Ok(listener) => listeners.push(listener),
-            Err(error) => tracing::info!(%ip, port, %error, "`localhost` may not lead to this node"),
+            Err(error) => tracing::info!(%ip, port, %error, "`localhost` may not resolve to this node"),
         }
     }
     Ok(listeners)
@@ -117,7 +117,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
             Ok((connection, _)) => return connection,
             Err(error) => {
                 if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!(%error, "no connection can be accepted; trying on");
+                    tracing::warn!(%error, "cannot accept connections; retrying");
                 }
                 sleep(ACCEPT_PAUSE).await;
             }
@@ -323,7 +323,7 @@ impl Impatient {
         let patience = self.patience;
         let until = self.until.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + patience)));
         ready!(until.as_mut().poll(cx));
-        tracing::info!(after = ?patience, "a client that does not read loses its connection");
+        tracing::info!(after = ?patience, "closing the connection of a client that is not reading");
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }

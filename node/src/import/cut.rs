@@ -46,21 +46,21 @@ pub enum CutError {
     Keep(#[from] BlobError),
     /// There is no room for the slices.
     #[error(
-        "the slices of this model need {} more in {}, where {} are free: {missing_bytes} bytes are missing. Make room there, or \
-         give the node a data folder on a larger disk, and import again: it goes on where it stopped ({done} of {total} parts \
-         are done)",
+        "the slices of this model need {} more in {}, where {} are free: {missing_bytes} bytes are missing. Free \
+         some space there, or give the node a data folder on a larger disk, and import again to resume ({done} of \
+         {total} parts are done)",
         Size(*.needed_bytes), .folder.display(), Size(*.free_bytes)
     )]
     Full { folder: PathBuf, needed_bytes: u64, free_bytes: u64, missing_bytes: u64, done: usize, total: usize },
     /// The node may not keep the slices.
     #[error(
-        "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {missing_bytes} bytes are missing. \
-         Raise --disk and import again: it goes on where it stopped ({done} of {total} parts are done)",
+        "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {missing_bytes} \
+         bytes are missing. Raise --disk and import again to resume ({done} of {total} parts are done)",
         Size(*.needed_bytes), Size(*.budget_bytes), Size(*.used_bytes)
     )]
     OverBudget { needed_bytes: u64, budget_bytes: u64, used_bytes: u64, missing_bytes: u64, done: usize, total: usize },
     /// The node is stopping.
-    #[error("the node is stopping; import again once it is up: it goes on where it stopped")]
+    #[error("the node is stopping; import again once it is up to resume")]
     Stopped,
 }
 

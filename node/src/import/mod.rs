@@ -219,7 +219,7 @@ async fn served(importer: &Importer) -> Result<Option<Served>, String> {
             model.name
         )),
         Err(error) => {
-            warn!(%error, "whether this is the model that the mesh serves is only known once it is cut");
+            warn!(%error, "whether this is the model that the mesh serves is only known once it is sliced");
             Ok(None)
         }
     }

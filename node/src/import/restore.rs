@@ -28,7 +28,8 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
     let blobs = importer.blobs.clone();
     let found = run_blocking(move || find(&blobs)).await;
     let (id, manifest_bytes, manifest) = found.ok_or(
-        "no model's weights lie in this data folder; import its checkpoint (coel model import DIR), or pull it (coel model pull)",
+        "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
+         model pull)",
     )?;
     let held = manifest.experts.values().filter(|slices| is_held(&importer.blobs, slices)).count();
     let name = name.unwrap_or_else(|| NAME.into());

@@ -230,7 +230,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
         let speaks = Some(formats::spoken());
         let encoded = encode(&Facts { offer, log: progress, has_lost_log, speaks, about: own.about(), addresses });
         if let Err(error) = gossip.set_facts(encoded, is_urgent) {
-            warn!(%error, "what this node says of itself is too long to be gossiped");
+            warn!(%error, "this node's advertisement is too large to gossip");
         }
         let changed = loop {
             let changed = tokio::select! {

@@ -53,11 +53,11 @@ pub async fn follow(view: MeshView, lifecycle: Lifecycle) {
                 lifecycle.fail(REMOVED.into());
                 return std::future::pending().await;
             }
-            found = Some((node, format!("{} does not let this node in: {why}", member.name)));
+            found = Some((node, format!("{} refuses to admit this node: {why}", member.name)));
             break;
         }
         if let Some((node, why)) = found.as_ref().filter(|(node, _)| said_by != Some(*node)) {
-            warn!(%node, why, "a member does not let this node in");
+            warn!(%node, why, "a member refuses to admit this node");
         }
         said_by = found.as_ref().map(|(node, _)| *node);
         view.set_exclusion(found.map(|(_, why)| why));

@@ -20,8 +20,8 @@ pub enum IdentityError {
     Write { path: PathBuf, cause: io::Error },
     /// The file holds no key.
     #[error(
-        "the identity file {} is damaged; restore it from a backup. Without one, remove it: the node gets a new identity, and joins its mesh \
-         anew with `coel join INVITE`, or goes on alone with `coel recover`",
+        "the identity file {} is damaged; restore it from a backup. Without one, remove it: the node gets a new \
+         identity, and rejoins its mesh with `coel join INVITE`, or continues alone with `coel recover`",
         path.display()
     )]
     Damaged { path: PathBuf },

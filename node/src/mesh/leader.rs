@@ -65,8 +65,8 @@ async fn carry_out(view: &MeshView, effect: Effect, report: &watch::Sender<Leade
             let name = view.state().members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
             match view.log().propose(Command::Forget { node }, PROPOSE_DEADLINE).await {
                 Ok(Outcome::Refused(refusal)) => info!(%node, name, %refusal, "the member is kept"),
-                Ok(_) => warn!(%node, name, "the member was admitted and never came: it is removed"),
-                Err(error) => warn!(%error, "a member that never came could not be removed; trying again"),
+                Ok(_) => warn!(%node, name, "removing a member that was admitted but never connected"),
+                Err(error) => warn!(%error, "cannot remove a member that never connected; retrying"),
             }
         }
         Effect::Report(said) => {

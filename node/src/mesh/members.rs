@@ -26,8 +26,9 @@ pub const FAREWELL: Duration = Duration::from_secs(2);
 const VOUCHED_FOR: Duration = Duration::from_secs(30);
 
 /// Why a node stops that others have removed.
-pub(super) const REMOVED: &str = "this node is no member of the mesh any more: it has left, or another member has removed it (`coel kick`, `coel forget`). To use it \
-                       again, join anew with `coel join INVITE`, on the same data folder: its weights are kept";
+pub(super) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
+     removed it (`coel kick`, `coel forget`). To use it again, rejoin with `coel join INVITE`, on the same data \
+     folder: its weights are kept";
 
 /// Held while this node hands over what it holds and leaves: until then its entry does not say that it is leaving.
 pub type Departure = Arc<tokio::sync::Mutex<()>>;
@@ -195,7 +196,7 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     let removed = state.wait_for(|state| state.next_node_id > node.0 && state.node_of(&peer).is_none());
     let is_removed = removed.await.is_ok();
     if is_removed && !lifecycle.is_leaving() {
-        warn!("this node is no member of the mesh any more, and stops as soon as the others agree without its vote");
+        warn!("this node is no longer a member of the mesh, and stops as soon as the others have a quorum without it");
         log.vote_passed_on().await;
         lifecycle.fail(REMOVED.into());
     }
@@ -236,11 +237,11 @@ async fn correct(view: &MeshView, command: Command) -> bool {
     match view.propose(command).await {
         Ok(_) => true,
         Err(ProposalError::Refused { refusal }) => {
-            warn!(%refusal, "the log refuses a change of this node's entry");
+            warn!(%refusal, "the log rejected a change to this node's entry");
             true
         }
         Err(error) => {
-            warn!(%error, "the log does not have this node's entry as it is yet; trying again");
+            warn!(%error, "this node's entry in the log is not up to date yet; retrying");
             false
         }
     }

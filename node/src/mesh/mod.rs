@@ -58,7 +58,7 @@ pub enum ProposalError {
     #[error("{why}")]
     NoQuorum { why: String },
     /// The voters went down while the command was under way.
-    #[error("{why}. The command may still happen when they are back; `coel status` says what is agreed")]
+    #[error("{why}. The command may still take effect when they are back; `coel status` shows the committed state")]
     QuorumLost { why: String },
     /// No answer came in time; the command may still have happened.
     #[error(transparent)]

@@ -49,9 +49,10 @@ impl Quorum {
         (is_known && reached < self.needed()).then(|| {
             if !self.disqualified.is_empty() {
                 return format!(
-                    "{reached} of {} voters can vote, and {} must: {} lost a part of their logs when disks were put back to an earlier state. \
-                     If this goes on, stop every node and run `coel recover` on each, which says where its log ends; then `coel recover \
-                     --yes` on the one to go on with, and `coel join INVITE` on the others",
+                    "{reached} of {} voters can vote, and {} must: {} lost a part of their logs when disks were \
+                     restored to an earlier state. If this persists, stop every node and run `coel recover` on each, \
+                     which shows where its log ends; then `coel recover --yes` on the one to keep, and `coel join \
+                     INVITE` on the others",
                     self.voters.len(),
                     self.needed(),
                     self.disqualified.len()

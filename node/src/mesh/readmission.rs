@@ -140,7 +140,7 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     let noted = noted.and_then(|()| welcome::write(&data, &Greeted::all(view.log())));
     match noted.and_then(|()| readmitted.write(&data)) {
         Ok(()) => {
-            info!(%id, former = %node, "admitted anew under another id; starting again with an empty log");
+            info!(%id, former = %node, "readmitted under a new id; restarting with an empty log");
             lifecycle.restart();
         }
         Err(error) => lifecycle.fail(format!("{}: {error}", data.display())),

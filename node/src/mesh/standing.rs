@@ -3,44 +3,46 @@
 use coel_store::Standing;
 
 /// What ends a mesh whose only voter has lost what another member has.
-pub const A_PERSON_DECIDES: &str = "a person says what counts: stop both nodes and run `coel recover` on each, which says where its log ends; \
-    then `coel recover --yes` on the one to go on with, and `coel join INVITE` on the other";
+pub const A_PERSON_DECIDES: &str = "you choose which log to keep: stop both nodes and run `coel recover` on each, \
+     which shows where its log ends; then `coel recover --yes` on the one to keep, and `coel join INVITE` on the \
+     other";
 
 /// What has happened to the log of a node that votes alone or not, and what follows, for people.
 pub fn explain(standing: Standing, votes_alone: bool) -> String {
     let what = match standing {
         Standing::WentBack { remembered, found } => format!(
-            "this node's log went back: other members remember that it had entry {} and voted in term {}, and it ends at entry {}, term {}. \
-             A backup or a snapshot of the machine was restored",
+            "this node's log was rolled back: other members remember that it had entry {} and voted in term {}, and \
+             it ends at entry {}, term {}. A backup or a snapshot of the machine was restored",
             remembered.index, remembered.term, found.index, found.term
         ),
         Standing::Parted { index } => format!(
-            "this node's log has parted from that of others: up to entry {index} they have something else. The data folder was copied, or a \
-             backup restored"
+            "this node's log has diverged from that of other members: up to entry {index} they have different \
+             entries. The data folder was copied, or a backup restored"
         ),
         Standing::Replaced { by } => {
-            format!("this node was admitted anew, as node {by}, and the log of that is not here")
+            format!("this node was readmitted as node {by}, and that node's log is missing here")
         }
         Standing::Outdated { index } => {
             format!(
-                "this node was away for so long that no member can say whether its log up to entry {index} is a part of theirs"
+                "this node was away for so long that no member can verify whether its log up to entry {index} is a \
+                 part of theirs"
             )
         }
         Standing::Confirmed | Standing::Unconfirmed => return String::new(),
     };
     if votes_alone {
-        return format!("{what}. Only this node votes, so nothing is agreed until {A_PERSON_DECIDES}");
+        return format!("{what}. Only this node votes, so nothing is committed until {A_PERSON_DECIDES}");
     }
     format!(
-        "{what}. It votes no more, and comes back under a new id with the log of the others as soon as they can agree on that; its own is kept \
-         under another name. Weights stay"
+        "{what}. It no longer votes, and rejoins under a new id with the others' log as soon as they can commit \
+         that; its own log is kept under another name. Weights are kept"
     )
 }
 
 /// What it means that the log of the only voter, which is called so, has parted from this node's.
 pub fn parted_from_voter(name: &str) -> String {
     format!(
-        "the log of {name}, the only voter, has parted from this node's: a backup was restored on one of them. Nothing is agreed until \
-         {A_PERSON_DECIDES}"
+        "the log of {name}, the only voter, has diverged from this node's: a backup was restored on one of them. \
+         Nothing is committed until {A_PERSON_DECIDES}"
     )
 }

@@ -64,7 +64,7 @@ pub(super) async fn open(
             let joined = match own {
                 Some((_, mesh)) if mesh == invite.mesh => timeout(REJOIN_DEADLINE, joining)
                     .await
-                    .unwrap_or_else(|_| Err(JoinError::Broken("no answer in time".into()))),
+                    .unwrap_or_else(|_| Err(JoinError::Broken("timed out".into()))),
                 _ => joining.await,
             };
             match (joined, own) {
@@ -73,7 +73,7 @@ pub(super) async fn open(
                     open_existing(gossip, data, transport, timing).await?
                 }
                 (Err(error), Some((_, mesh))) if mesh == invite.mesh => {
-                    info!(%error, "this node has joined before; it goes on with its log");
+                    info!(%error, "this node has joined before; resuming with its log");
                     match open_existing(gossip, data, transport, timing).await {
                         // It had been removed, so it did need the invite.
                         Err(RunError::NoMesh(_)) => return Err(error.into()),
@@ -84,7 +84,7 @@ pub(super) async fn open(
                 (Ok(admitted), _) => {
                     if Log::exists(data) {
                         let kept = Log::set_aside(data).await?;
-                        info!(kept = %kept.display(), "this node joins anew; its former log is kept");
+                        info!(kept = %kept.display(), "this node is rejoining; its former log is kept");
                     }
                     welcome::write(data, &admitted.members).map_err(io("the members of the mesh"))?;
                     let note = Readmitted { node: admitted.node, mesh: invite.mesh };
@@ -107,7 +107,7 @@ async fn own_membership(data: &Path) -> Result<Option<(NodeId, MeshId)>, LogErro
     match Log::membership(data).await {
         Ok(own) => Ok(Some(own)),
         Err(LogError::Damaged(log)) => {
-            warn!(damage = %log.damage, "this node cannot go on as {}; it joins anew", log.member);
+            warn!(damage = %log.damage, "this node cannot continue as {}; rejoining", log.member);
             Ok(None)
         }
         Err(error) => Err(error),

@@ -109,9 +109,9 @@ impl StatusView {
     pub fn warnings(&self, state: &State) -> Vec<String> {
         let log = self.view.log();
         let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|said| !said.is_empty());
-        let fault = log
-            .fault()
-            .map(|why| format!("the placement log has failed: {why}. This node serves what was placed; restart it"));
+        let fault = log.fault().map(|why| {
+            format!("the placement log has failed: {why}. This node keeps serving the last placement; restart it")
+        });
         let parted = log.parted().borrow().keys().copied().collect();
         let exclusion = self.view.exclusion();
         // What its voters do is no matter to a node that is not let in.

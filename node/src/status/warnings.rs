@@ -32,14 +32,14 @@ pub(super) fn warnings(
     }
     if !parted.is_empty() {
         warnings.push(format!(
-            "the log of {} has parted from this node's: they have agreed on different things under the same number. A backup was restored, \
-             or a copied data folder was in use. {}",
+            "the log of {} has diverged from this node's: they have committed different entries at the same index. A \
+             backup was restored, or a copied data folder was in use. {}",
             names(parted),
             if voters == 1 {
-                format!("Only one node votes, so nothing is agreed until {A_PERSON_DECIDES}")
+                format!("Only one node votes, so nothing is committed until {A_PERSON_DECIDES}")
             } else {
-                "Those that differ from a majority come back under new ids by themselves; what only they had agreed on is kept beside their \
-                 data, in log-of-*"
+                "Those that differ from a majority rejoin under new ids automatically; entries that only they had \
+                 committed are kept beside their data, in log-of-*"
                     .into()
             }
         ));
@@ -48,8 +48,8 @@ pub(super) fn warnings(
         // It has happened.
         _ if quorum.missing().is_some() => {}
         (1, 2) => warnings.push(format!(
-            "only {} votes: if it is lost for good, its last decisions are lost with it, and the other node goes on by `coel recover`. \
-             With a third node, any one may be lost",
+            "only {} votes: if it is lost for good, its last decisions are lost with it, and the other node \
+             continues with `coel recover`. With a third node, any one may be lost",
             names(quorum.voters.clone())
         )),
         (1, 3..) => warnings.push(format!(
@@ -79,9 +79,9 @@ pub(super) fn warnings(
 /// The warning about the former `log` of a node that had parted from the others.
 pub(super) fn parted_log(log: &Path) -> String {
     format!(
-        "the others have lost what this node had agreed on with members that were away then, because a backup was restored on one of them. \
-         Invites, models or members from that time may be missing: add them again. This node's log of it is kept in {}; delete it to end \
-         this warning",
+        "the others have lost entries that this node had committed with members that were away then, because a \
+         backup was restored on one of them. Invites, models or members from that time may be missing: add them \
+         again. This node's log of it is kept in {}; delete it to clear this warning",
         log.display()
     )
 }
@@ -90,10 +90,11 @@ pub(super) fn parted_log(log: &Path) -> String {
 pub(super) fn wrong_weights(source: &Distrusted) -> String {
     let (name, what, seconds) = (&source.name, &source.what, source.at.elapsed().as_secs());
     let then = if source.is_cloud {
-        "what lies there has changed since the model was imported, or it was damaged on the way. Peers are asked first; if this goes on, fetch from another place \
-         (`coel weights fetch --cloud URL`)"
+        "the source has changed since the model was imported, or it was damaged in transit. Peers are asked first; \
+         if this persists, fetch from another location (`coel weights fetch --cloud URL`)"
     } else {
-        "the copy there is damaged. It was told and repairs itself; until then others are asked. If this goes on, check its disk"
+        "the copy there is damaged. It was notified and repairs itself; until then others are asked. If this \
+         persists, check its disk"
     };
     format!("{name} sent wrong weights ({what}) {seconds} s ago: {then}")
 }
@@ -102,11 +103,12 @@ pub(super) fn wrong_weights(source: &Distrusted) -> String {
 pub(super) fn full_disk(log: Option<FullDisk>, weights: Option<FullDisk>) -> Option<String> {
     match (log, weights) {
         (Some(full), _) => Some(format!(
-            "{full}. Until there is, this node's log takes nothing, so it neither votes nor leads, and it takes no weights. What it holds is \
-             safe and served, and it goes on by itself"
+            "{full}. Until space is freed, this node's log accepts no writes, so it neither votes nor leads, and it \
+             accepts no weights. What it holds is safe and served, and it resumes automatically"
         )),
         (None, Some(full)) => Some(format!(
-            "{full}. Until there is, this node takes no more weights; if less is left, its log takes nothing either"
+            "{full}. Until space is freed, this node accepts no more weights; if free space drops further, its log \
+             accepts no writes either"
         )),
         (None, None) => None,
     }
@@ -170,7 +172,7 @@ mod tests {
             "{weights}"
         );
         let log = full_disk(Some(full(16)), Some(full(64))).unwrap();
-        assert!(log.contains("16 are needed") && log.contains("log takes nothing"), "{log}");
+        assert!(log.contains("16 are needed") && log.contains("log accepts no writes"), "{log}");
         assert_eq!(full_disk(None, None), None);
     }
 

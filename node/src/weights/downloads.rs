@@ -272,7 +272,8 @@ impl Downloads {
         let Some(job) = self.jobs.get(&blob) else { return };
         let (name, what) = (self.name(source), job.what.clone());
         if was_trusted {
-            warn!(source = name, what, %error, "a source sent weights that do not match the manifest; it is told, and others are asked");
+            warn!(source = name, what, %error, "a source sent weights that do not match the manifest; notifying it \
+                 and trying other sources");
         }
         self.metrics.note_wrong_chunk(&name);
         self.watch.distrust(name, matches!(source, Source::Cloud(_)), what);

@@ -154,7 +154,7 @@ impl Fetcher {
             Err(fault) => {
                 // Later tries find only that its file is not where it should be.
                 if let Entry::Vacant(first) = self.damaged().entry(entry.id) {
-                    warn!(what, %fault, "a stored blob is damaged; what is bad of it is replaced");
+                    warn!(what, %fault, "a stored blob is damaged; replacing the damaged parts");
                     first.insert(fault.to_string());
                 }
                 // One whose file is gone may just be arriving.
@@ -365,7 +365,7 @@ impl Fetcher {
         for wanted in 0..chunks {
             while asked < chunks.min(wanted + MANIFEST_WINDOW) {
                 let sent = timeout(CHUNK_DEADLINE, stream.send(&request(Ask::Chunk { blob, chunk: asked }))).await;
-                sent.map_err(|_| unreachable(&"no answer in time"))?.map_err(|error| unreachable(&error))?;
+                sent.map_err(|_| unreachable(&"timed out"))?.map_err(|error| unreachable(&error))?;
                 asked += 1;
             }
             let payload = next_chunk(&mut stream, wanted).await?;
@@ -375,7 +375,7 @@ impl Fetcher {
         if BlobId::of(&received) == blob {
             Ok(received)
         } else {
-            Err(SourceFault::Corrupt("its hash is another one".into()))
+            Err(SourceFault::Corrupt("its hash does not match".into()))
         }
     }
 }
@@ -385,14 +385,14 @@ fn unreachable(why: &dyn fmt::Display) -> SourceFault {
 }
 
 async fn next_chunk(stream: &mut FrameStream, wanted: u32) -> Result<Bytes, SourceFault> {
-    let frame = timeout(CHUNK_DEADLINE, stream.recv()).await.map_err(|_| unreachable(&"no answer in time"))?;
+    let frame = timeout(CHUNK_DEADLINE, stream.recv()).await.map_err(|_| unreachable(&"timed out"))?;
     let frame = frame.map_err(|error| unreachable(&error))?.ok_or_else(|| unreachable(&"the stream ended"))?;
     match decode(&frame) {
         Ok(ChunkReply::Chunk(chunk)) if chunk == wanted => Ok(frame.payload),
         Ok(ChunkReply::Chunk(chunk)) => Err(unreachable(&format!("chunk {chunk} instead of {wanted}"))),
         Ok(ChunkReply::NotHeld) => Err(SourceFault::NotHeld),
         Ok(ChunkReply::Unreadable(why)) => Err(SourceFault::Unreadable(why)),
-        Ok(ChunkReply::Held | ChunkReply::Verified) => Err(unreachable(&"an answer to another question")),
+        Ok(ChunkReply::Held | ChunkReply::Verified) => Err(unreachable(&"mismatched response")),
         Ok(ChunkReply::Refused(reason)) => Err(unreachable(&reason)),
         Err(reason) => Err(unreachable(&reason)),
     }

@@ -187,7 +187,7 @@ async fn converse(
             match timeout(SEND_DEADLINE, stream.send(&request(ask))).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return broken(&error),
-                Err(_) => return broken(&"it takes no more questions"),
+                Err(_) => return broken(&"it accepts no more requests"),
             }
         }
         tokio::select! {
@@ -203,11 +203,11 @@ async fn converse(
                     Ok(reply) => reply,
                     Err(reason) => return broken(&reason),
                 };
-                let Some((blob, chunk)) = awaited.pop_front() else { return broken(&"an answer to no question") };
+                let Some((blob, chunk)) = awaited.pop_front() else { return broken(&"unexpected response") };
                 report.send(match reply {
                     ChunkReply::Chunk(sent) if sent == chunk => Answer::Chunk { blob, chunk, bytes: frame.payload },
                     ChunkReply::Chunk(sent) => return broken(&format!("chunk {sent} instead of {chunk}")),
-                    ChunkReply::Held | ChunkReply::Verified => return broken(&"an answer to another question"),
+                    ChunkReply::Held | ChunkReply::Verified => return broken(&"mismatched response"),
                     ChunkReply::NotHeld | ChunkReply::Refused(_) => {
                         Answer::Lacks { blob, chunk, fault: SourceFault::NotHeld }
                     }

@@ -424,7 +424,7 @@ impl Schedule {
             let silence_max = if matches!(source, Source::Cloud(_)) { CLOUD_SILENCE_MAX } else { SILENCE_MAX };
             if self.links[&source].silence(now) > silence_max {
                 self.effects.push(Effect::HangUp { source });
-                self.broke(now, source, &format!("nothing came for {} s", silence_max.as_secs()), true);
+                self.broke(now, source, &format!("no data received for {} s", silence_max.as_secs()), true);
             } else if !self.links[&source].lent {
                 self.lend(source);
             }

@@ -74,7 +74,7 @@ async fn answer(
     handles: &ServeHandles,
 ) -> Result<(), String> {
     loop {
-        let asked_in_time = timeout(patience, stream.recv()).await.map_err(|_| "nothing was asked for long")?;
+        let asked_in_time = timeout(patience, stream.recv()).await.map_err(|_| "the stream was idle for too long")?;
         let Some(frame) = asked_in_time.map_err(|error| error.to_string())? else { return Ok(()) };
         match asked(&frame) {
             Ok(Ask::Chunk { blob, chunk }) => {
@@ -103,7 +103,7 @@ async fn answer(
                 send(&mut stream, &encode(&reply, Bytes::new()), patience).await?;
             }
             Ok(Ask::Damaged { blob, chunk }) => {
-                warn!(%peer, %blob, chunk, "a peer found a chunk wrong that this node sent; its copy is checked");
+                warn!(%peer, %blob, chunk, "a peer reported a corrupt chunk from this node; verifying the local copy");
                 let _ = handles.damaged.try_send(blob);
             }
             Err(reason) => {
@@ -116,7 +116,8 @@ async fn answer(
 }
 
 async fn send(stream: &mut FrameStream, frame: &Frame, patience: Duration) -> Result<(), String> {
-    let sent = timeout(patience, stream.send(frame)).await.map_err(|_| "it asks and does not read")?;
+    let sent =
+        timeout(patience, stream.send(frame)).await.map_err(|_| "it sends requests but does not read the responses")?;
     sent.map_err(|error| error.to_string())
 }
 

@@ -107,7 +107,7 @@ pub fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String
 pub fn asked(frame: &Frame) -> Result<Ask, String> {
     let Head { version } = decode(frame)?;
     if version != VERSION {
-        return Err(format!("weight protocol version {version}; this node speaks version {VERSION}"));
+        return Err(format!("weight protocol version {version}; this node uses version {VERSION}"));
     }
     decode::<Request>(frame).map(|request| request.ask)
 }
@@ -124,7 +124,7 @@ mod tests {
         let ask = Ask::Chunk { blob: BlobId([1; 32]), chunk: 3 };
         assert_eq!(asked(&request(ask.clone())), Ok(ask.clone()));
         let newer = encode(&Request { version: 7, ask }, Bytes::new());
-        assert!(asked(&newer).unwrap_err().contains("version 7; this node speaks version 5"));
+        assert!(asked(&newer).unwrap_err().contains("version 7; this node uses version 5"));
         // Whatever else it says.
         #[derive(Serialize)]
         struct Older {

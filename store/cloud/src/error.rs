@@ -39,13 +39,13 @@ pub enum Problem {
     #[error("sends nothing for {} s", .0.as_secs_f32())]
     Stalled(Duration),
     /// The body ended early.
-    #[error("the answer broke off {missing} bytes before its end")]
+    #[error("the response was cut off {missing} bytes before its end")]
     BrokenOff {
         /// How many bytes did not come.
         missing: u64,
     },
     /// Too many requests, or the server is out of order.
-    #[error("the server is busy or out of order ({status})")]
+    #[error("the server is busy or unavailable ({status})")]
     Busy {
         /// The HTTP status.
         status: u16,
@@ -65,16 +65,16 @@ pub enum Problem {
     #[error("there is nothing of this name")]
     Missing,
     /// The bucket is in another region, or moved.
-    #[error("the server sends this request elsewhere, to region {}", .region.as_deref().unwrap_or("unknown"))]
+    #[error("the server redirects this request to region {}", .region.as_deref().unwrap_or("unknown"))]
     Elsewhere {
         /// The region in which the bucket is, as the server says.
         region: Option<String>,
     },
     /// Another status than a reader can do anything with.
-    #[error("the server answers with status {0}")]
+    #[error("the server returned status {0}")]
     Status(u16),
     /// A range was asked for, and the whole file came.
-    #[error("the server ignores ranges: it answers 200 where 206 is due")]
+    #[error("the server ignores ranges: it returned 200 instead of 206")]
     NoRanges,
     /// Other bytes came than those asked for.
     #[error("bytes {}-{} were asked for, and the server sends {got:?}", .asked.start, .asked.end.saturating_sub(1))]
@@ -88,7 +88,7 @@ pub enum Problem {
     #[error("the file ends before the range that was asked for")]
     PastEnd,
     /// More than the reader takes.
-    #[error("{bytes} bytes, where at most {most} are taken")]
+    #[error("{bytes} bytes, where at most {most} are accepted")]
     TooLong {
         /// How many there are.
         bytes: u64,
@@ -96,10 +96,10 @@ pub enum Problem {
         most: u64,
     },
     /// The file is another one than before.
-    #[error("the file is another one than before: it has changed, or the server is wrong about its length")]
+    #[error("the file is not the same as before: it has changed, or the server is wrong about its length")]
     Changed,
     /// A name that would leave the folder, or is none.
-    #[error("{0:?} is no name of a file inside of a folder")]
+    #[error("{0:?} is not a valid file name inside a folder")]
     UnsafeName(String),
     /// What came cannot be understood.
     #[error("{0}")]
@@ -217,8 +217,8 @@ fn advice(location: &Location, problem: &Problem) -> String {
         (Problem::Unreachable(_) | Problem::Stalled(_), _) => "check the network, HTTPS_PROXY and NO_PROXY",
         (Problem::Busy { wait: Some(wait), .. }, _) => return format!("; try again in {} s", wait.as_secs().max(1)),
         (Problem::Busy { .. } | Problem::BrokenOff { .. }, _) => "try again later",
-        (Problem::NoRanges | Problem::WrongRange { .. }, _) => "take a server or a proxy that serves ranges",
-        (Problem::Changed, _) => "begin again, from a source that stays as it is",
+        (Problem::NoRanges | Problem::WrongRange { .. }, _) => "use a server or a proxy that supports range requests",
+        (Problem::Changed, _) => "start again, from a source that does not change",
         _ => return String::new(),
     };
     format!("; {advice}")

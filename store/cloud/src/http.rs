@@ -75,7 +75,7 @@ impl fmt::Debug for Http {
 impl Http {
     pub(crate) fn new(environment: &Environment, limits: &Limits) -> Result<Self, Problem> {
         let unusable =
-            |name: &str| Problem::Environment(format!("the environment's {name} is no address of an HTTP proxy"));
+            |name: &str| Problem::Environment(format!("the environment's {name} is not an HTTP proxy address"));
         let mut proxies = Vec::new();
         let excluded = format!("{METADATA_HOSTS},{}", environment.proxy("no").unwrap_or_default());
         for (scheme, proxy) in [("http", Proxy::http as fn(String) -> _), ("https", Proxy::https), ("all", Proxy::all)]

@@ -53,12 +53,12 @@ impl Scheme {
 pub enum LocationError {
     /// Nothing that coel reads has such an address.
     #[error(
-        "{0:?} is no place of a checkpoint; write ORG/NAME[@REVISION], hf://ORG/NAME, s3://BUCKET/FOLDER, gs://, \
-         az://, https://HOST/FOLDER/, or a folder as ./FOLDER or /FOLDER"
+        "{0:?} is not a valid checkpoint location; expected ORG/NAME[@REVISION], hf://ORG/NAME, s3://BUCKET/FOLDER, \
+         gs://, az://, https://HOST/FOLDER/, or a folder as ./FOLDER or /FOLDER"
     )]
     Unknown(String),
     /// It holds a secret, or may hold one. The text is not repeated.
-    #[error("an address must not contain a password or a query; credentials belong into the environment")]
+    #[error("an address must not contain a password or a query; credentials belong in the environment")]
     Secret,
     /// It is longer than any address.
     #[error("an address of {0} bytes; at most {LENGTH_MAX} are read")]

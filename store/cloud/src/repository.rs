@@ -318,7 +318,7 @@ impl Repository {
             }
             let mut body = self.get(name, Some(0..1), is_repeat).await?;
             while body.next().await?.is_some() {}
-            body.part.total.ok_or_else(|| Problem::Malformed(format!("the server does not say how long {name} is")))
+            body.part.total.ok_or_else(|| Problem::Malformed(format!("the server does not report the size of {name}")))
         });
         match length.await {
             // An empty file has no first byte.

@@ -68,7 +68,7 @@ pub enum BlobError {
     },
     /// What was made here to be a blob is another one.
     #[error(
-        "what was made here in place of blob {id} is blob {got}: another version of coel sliced this model; fetch it"
+        "slicing here produced blob {got} instead of blob {id}: another version of coel sliced this model; fetch it"
     )]
     MadeOther {
         /// What it should be.
@@ -91,8 +91,8 @@ pub enum BlobError {
     /// The checkpoint that the blob lies in has changed since it was imported. It may change back: the blob stays in the
     /// index.
     #[error(
-        "blob {id} lies in a checkpoint that was imported here and has changed: {what}; put it back as it was, or import it again \
-         from where it is now: coel model import DIR"
+        "blob {id} is stored in a checkpoint that was imported here and has changed: {what}; restore it, or import \
+         it again from where it is now: coel model import DIR"
     )]
     SourceChanged {
         /// Which blob.

@@ -107,7 +107,8 @@ fn open_index(dir: &Path) -> Result<(Disk, bool), BlobError> {
             fs::rename(&path, &kept).map_err(io(&path))?;
             sync_folder(dir).map_err(io(dir))?;
             let (file, kept) = (file.display(), kept.display());
-            tracing::warn!(%file, error, %kept, "the index of the weights is damaged; it is set aside and made anew from the files");
+            tracing::warn!(%file, error, %kept, "the index of the weights is damaged; moving it aside and rebuilding \
+                 it from the files");
             Ok((Disk::open(&path, None)?, true))
         }
         opened => Ok((opened?, false)),

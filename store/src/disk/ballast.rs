@@ -24,7 +24,7 @@ pub fn drop_ballast(folder: &Path) {
         && Room::of(folder, DATABASE_RESERVE_BYTES).probe().is_err()
         && fs::remove_file(folder.join(NAME)).is_ok()
     {
-        tracing::warn!(folder = %folder.display(), "the disk is full; what was set aside for that is used now. Make room on it");
+        tracing::warn!(folder = %folder.display(), "the disk is full; using the emergency reserve. Free some space");
     }
 }
 

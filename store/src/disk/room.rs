@@ -22,7 +22,8 @@ const PROBE_BYTES: usize = 64 << 10;
 /// There is too little room on a disk. Retryable: nothing was written, and what was on the disk is there.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the disk of {path} is full: {free_bytes} bytes are free there, and {needed_bytes} are needed; make room on it"
+    "the disk of {path} is full: {free_bytes} bytes are free there, and {needed_bytes} are needed; free some space \
+     on it"
 )]
 pub struct FullDisk {
     /// What was to be written there.
@@ -156,7 +157,9 @@ impl Hold {
                 Err(full) if *when_full == WhenFull::Refuse => break Err(full),
                 Err(full) => {
                     if !std::mem::replace(&mut is_said, true) {
-                        tracing::error!("{full}. The database takes no writes until there is; what it holds is safe");
+                        tracing::error!(
+                            "{full}. The database accepts no writes until space is freed; its data is safe"
+                        );
                     }
                     self.full.send_replace(Some(full));
                 }
@@ -167,7 +170,7 @@ impl Hold {
         if is_said {
             self.full.send_replace(None);
             if waited.is_ok() {
-                tracing::warn!("the disk has room again; the database goes on");
+                tracing::warn!("the disk has free space again; the database accepts writes");
             }
         }
         waited

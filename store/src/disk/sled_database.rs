@@ -283,7 +283,7 @@ impl Writer {
     fn guard(&mut self, result: Result<(), String>) -> Result<(), DiskError> {
         if let Err(error) = result {
             let error = DiskError::Write { path: self.path.clone(), error };
-            tracing::error!(%error, "the database takes no more writes");
+            tracing::error!(%error, "the database accepts no more writes");
             self.failed = Some(error);
         }
         self.failed.clone().map_or(Ok(()), Err)

@@ -24,7 +24,7 @@ pub enum LogError {
     },
     /// The log is that of a newcomer which had heard nothing yet, so no mesh can go on from it.
     #[error(
-        "the log in {path} has not heard of any member yet, so there is nothing to go on from; join a mesh (coel join INVITE)"
+        "the log in {path} has no members yet, so there is nothing to recover from; join a mesh (coel join INVITE)"
     )]
     NothingToRecover {
         /// The data folder.
@@ -34,7 +34,7 @@ pub enum LogError {
     #[error(transparent)]
     Damaged(#[from] Box<DamagedLog>),
     /// The times contradict each other.
-    #[error("the log's timing makes no sense: {0}")]
+    #[error("the log's timing is invalid: {0}")]
     Timing(String),
     /// The log stopped, for good.
     #[error("the placement log stopped: {0}; check the disk, then restart the node")]
@@ -54,11 +54,12 @@ impl From<StoreError> for LogError {
 /// lost already: it deletes nothing.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{damage}. This node cannot go on as {member}. Keep the data folder: the weights in it are not affected. If another member is \
-     left, use a new invite of its mesh here (coel join INVITE): the damaged log is set aside as {kept}, and this node joins anew, \
-     under a new id. If this node had the only vote, the members, invites and models that no other member has heard of are lost \
-     with this log: where another member is left, run `coel recover` on that one first; where none is, move {log} away, begin \
-     a mesh with `coel up --new`, and register the model that lies here with `coel model restore --name NAME`"
+    "{damage}. This node cannot continue as {member}. Keep the data folder: the weights in it are not affected. If \
+     another member is left, use a new invite of its mesh here (coel join INVITE): the damaged log is set aside as \
+     {kept}, and this node rejoins under a new id. If this node had the only vote, the members, invites and models \
+     that no other member knows of are lost with this log: where another member is left, run `coel recover` on that \
+     one first; where none is, move {log} away, create a mesh with `coel up --new`, and register the model that is \
+     stored here with `coel model restore --name NAME`"
 )]
 pub struct DamagedLog {
     /// Which file, and what is wrong with it.

@@ -76,7 +76,7 @@ pub(super) fn follow(sources: Sources) -> Followed {
         }
         leader.send_replace(None);
         let Some(why) = failure(&metrics.borrow()) else { return };
-        tracing::error!(why, "the placement log has failed; this node goes on serving what was placed. Restart it");
+        tracing::error!(why, "the placement log has failed; this node keeps serving the last placement. Restart it");
         fault.send_replace(Some(why));
         tokio::join!(leader.closed(), voters.closed(), fault.closed(), state.closed());
     });

@@ -406,7 +406,7 @@ impl Log {
             if let Change::SetVoters(target) = &change
                 && let Some(silent) = self.silent(target).await
             {
-                tracing::info!(node = %silent, "a member that is to vote does not answer; the voters stay as they are for now");
+                tracing::info!(node = %silent, "a prospective voter is not responding; the voters are unchanged for now");
                 return Ok(());
             }
             tracing::info!(?change, "changing the consensus group");
@@ -414,7 +414,7 @@ impl Log {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {
-                    tracing::warn!("the change of the consensus group takes long; trying again later");
+                    tracing::warn!("the Raft membership change is slow; retrying later");
                     return Ok(());
                 }
             }

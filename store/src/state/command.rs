@@ -228,7 +228,7 @@ pub enum Refusal {
         actual: Epoch,
     },
     /// The author says something that only another node may say.
-    #[error("node {author} may not speak for node {node}")]
+    #[error("node {author} may not act for node {node}")]
     SpeaksForAnother {
         /// The author.
         author: NodeId,
@@ -250,7 +250,7 @@ pub enum Refusal {
     #[error("node {0} is the last member of the mesh")]
     LastMember(NodeId),
     /// No other member that is up could vote in its place.
-    #[error("the mesh cannot go on without node {0} now: no other member is up that could vote in its place")]
+    #[error("the mesh cannot continue without node {0} now: no other member is up that could vote in its place")]
     Needed(NodeId),
     /// A member that the leader hears is not forgotten.
     #[error("node {0} is up")]
@@ -303,7 +303,7 @@ impl Refusal {
             Self::ExpiredInvite { .. } | Self::UsedUpInvite | Self::RevokedInvite => {
                 "ask a member for a new one (coel invite)"
             }
-            Self::StaleEpoch { .. } => "read the placement again and decide anew",
+            Self::StaleEpoch { .. } => "read the placement again and retry",
             Self::SpeaksForAnother { .. } => "run the command on that node",
             Self::NotTheLeader { .. } => "leave it to the leader, which plans again by itself",
             Self::NotAMember(_) => "join the mesh first (coel join INVITE)",

@@ -137,5 +137,5 @@ pub async fn place(mesh: &mut Mesh, replicas: &Assignment) -> Result<()> {
         }
         tokio::time::sleep(PLACE_POLL).await;
     }
-    bail!("the nodes do not come to hold what was placed\n{}", mesh.last_words().await)
+    bail!("the nodes did not load their assigned experts\n{}", mesh.last_words().await)
 }

@@ -26,7 +26,7 @@ fn speeds(scenario: &Scenario) -> Vec<String> {
         .collect();
     let cores: BTreeSet<_> = nodes().flat_map(|node| &node.cores).collect();
     if !speeds.is_empty() {
-        speeds.push("Nothing is computed: answers mean nothing, and experts are as popular as chance has it.".into());
+        speeds.push("Nothing is computed: replies are meaningless, and expert popularity is random.".into());
     } else if nodes().all(|node| !node.cores.is_empty())
         && nodes().map(|node| node.cores.len()).sum::<usize>() == cores.len()
     {

@@ -73,7 +73,7 @@ async fn experiment(
     progress.done("the disturbed run has ended");
     let remote_rounds = match scenario.expect.remote_rounds {
         Some(wanted) => {
-            progress.step("comparing what is placed with the best placement for the last answers");
+            progress.step("comparing the current placement with the best placement for the last requests");
             Some(rounds::judge(scenario, stage.mesh, &requests, &disturbed, wanted).await?)
         }
         None => None,

@@ -174,7 +174,7 @@ struct Found {
 async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &mut Progress) -> Result<Found> {
     let links = machines::start(scenario, mesh, progress).await?;
     let texts = |max_tokens, round| Texts { prompt_words: PROMPT_WORDS, max_tokens, round };
-    progress.step("each node writes, and learns what it needs");
+    progress.step("each node decodes, to collect routing statistics");
     ask(scenario, mesh, texts(LEARNT_TOKENS, 0), scenario.nodes.len()).await?;
     reshape(scenario, mesh, &links);
     notice_links(scenario, mesh).await?;
@@ -190,7 +190,7 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     let plans = plans(experts, &nodes, &rooms, least);
     let name = describe(&proposal.replicas, &nodes);
     let chosen =
-        plans.iter().find(|plan| describe(plan, &nodes) == name).with_context(|| format!("{name} is no plan"))?;
+        plans.iter().find(|plan| describe(plan, &nodes) == name).with_context(|| format!("{name} is not a plan"))?;
     let mut judged: Vec<Judged> = Vec::new();
     for (number, plan) in plans.iter().enumerate() {
         progress.step(format!("mesh {}: plan {} of {}", scenario.seed, number + 1, plans.len()));

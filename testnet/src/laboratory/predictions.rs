@@ -124,7 +124,7 @@ async fn predict_and_ask(
     progress: &mut Progress,
 ) -> Result<Vec<(usize, [Found; 2])>> {
     let links = machines::start(scenario, mesh, progress).await?;
-    progress.step("each node writes, and learns what it needs");
+    progress.step("each node decodes, to collect routing statistics");
     let nodes = scenario.nodes.len();
     let texts = |max_tokens, round| Texts { prompt_words: PROMPT_WORDS, max_tokens, round };
     ask(scenario, mesh, texts(LEARNT_TOKENS, 0), nodes).await?;

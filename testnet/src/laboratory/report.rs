@@ -167,7 +167,7 @@ impl Report {
                 figure(summary.pause_s_max, ms),
             ]
         });
-        table(["run", "answered", "first token", "95 % within", "tokens/s", "95 % above", "longest pause"], rows)
+        table(["run", "completed", "first token", "p95", "tokens/s", "p5", "longest pause"], rows)
     }
 }
 
@@ -292,7 +292,7 @@ fn failures(expect: &Expect, undisturbed: &[Outcome], disturbed: &[Outcome]) -> 
     if errors.len() > expect.errors {
         let first = errors.first().unwrap_or(&"");
         failures.push(format!(
-            "{} answers are not whole, at most {} may be; the first: {first}",
+            "{} replies are incomplete, at most {} may be; the first: {first}",
             errors.len(),
             expect.errors
         ));
@@ -304,7 +304,7 @@ fn failures(expect: &Expect, undisturbed: &[Outcome], disturbed: &[Outcome]) -> 
         && let Some((before, after)) = undisturbed.iter().zip(disturbed).find(differs)
     {
         failures.push(format!(
-            "an answer is not that of the undisturbed run: {:?} instead of {:?}",
+            "a reply differs from that of the undisturbed run: {:?} instead of {:?}",
             after.text, before.text
         ));
     }
@@ -313,7 +313,7 @@ fn failures(expect: &Expect, undisturbed: &[Outcome], disturbed: &[Outcome]) -> 
         && found > expected.0.as_secs_f64()
     {
         failures.push(format!(
-            "95 % of the answers begin within {}, not within {}",
+            "95 % of the replies begin within {}, not within {}",
             ms(found),
             ms(expected.0.as_secs_f64())
         ));
@@ -321,13 +321,15 @@ fn failures(expect: &Expect, undisturbed: &[Outcome], disturbed: &[Outcome]) -> 
     if let (Some(expected), Some(found)) = (expect.tokens_per_s, summary.tokens_per_s_median)
         && found < expected
     {
-        failures.push(format!("half of the answers come at less than {found:.1} tokens/s; {expected:.1} are expected"));
+        failures.push(format!(
+            "half of the replies are decoded at less than {found:.1} tokens/s; {expected:.1} are expected"
+        ));
     }
     if let (Some(expected), Some(found)) = (expect.pause, summary.pause_s_max)
         && found > expected.0.as_secs_f64()
     {
         let expected = ms(expected.0.as_secs_f64());
-        failures.push(format!("an answer stood still for {}; at most {expected} are expected", ms(found)));
+        failures.push(format!("a reply stalled for {}; at most {expected} are expected", ms(found)));
     }
     failures
 }

@@ -50,7 +50,8 @@ impl fmt::Display for RemoteRounds {
         let over = self.over_fewest();
         write!(
             f,
-            "The last answers need another node in {placed:.2} layers a token, {over:.2} times the fewest ({fewest:.2})."
+            "The last requests need another node in {placed:.2} layers a token, {over:.2} times the fewest \
+             ({fewest:.2})."
         )
     }
 }
@@ -82,7 +83,7 @@ pub async fn judge(
     let (mut traffic, mut candidates) = (BTreeMap::new(), Vec::new());
     for (index, node) in mesh.nodes().iter().enumerate() {
         let id = status.nodes.iter().find(|member| member.name == node.name()).map(|member| member.node_id);
-        let id = id.with_context(|| format!("{} is no member", node.name()))?;
+        let id = id.with_context(|| format!("{} is not a member", node.name()))?;
         candidates.push(Candidate {
             node: id,
             expert_bytes_max: node.spec().memory_bytes.saturating_sub(budget.fixed_bytes),
@@ -95,7 +96,7 @@ pub async fn judge(
     let experts = traffic.values().flat_map(|trace| trace.experts.iter().copied()).collect();
     let popularity =
         traffic.values().next().map(|first| Popularity::of_trace(&RouteTrace { experts, ..(*first).clone() }));
-    let popularity = popularity.context("nobody was asked")?;
+    let popularity = popularity.context("no requests were sent")?;
     let evidence = Evidence {
         assumed: Traffic::assumed(&popularity, sizes.experts().keys().copied(), sizes.experts_per_token()),
         traffic: sampled,

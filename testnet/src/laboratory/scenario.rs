@@ -317,7 +317,7 @@ impl Scenario {
             })?,
         };
         let folder = path.parent().unwrap_or(Path::new(""));
-        Self::parse(&text, folder).with_context(|| format!("{} is no scenario", path.display()))
+        Self::parse(&text, folder).with_context(|| format!("{} is not a valid scenario", path.display()))
     }
 
     fn parse(text: &str, folder: &Path) -> Result<Self> {
@@ -390,7 +390,7 @@ impl Scenario {
         let emulated = self.nodes.iter().filter(|node| node.compute.is_some()).count();
         if emulated != 0 && emulated != self.nodes.len() {
             bail!(
-                "nodes: {emulated} of {} have compute; answers are comparable only where all or none have",
+                "nodes: {emulated} of {} have compute; replies are comparable only where all or none have",
                 self.nodes.len()
             );
         }
@@ -436,7 +436,8 @@ impl Scenario {
             let saved = |other: &&Event| matches!(&other.action, Action::SaveDisk(node) if node == name);
             ensure!(
                 self.events.iter().filter(saved).any(|saved| saved.at <= event.at),
-                "events: the disk of {name} is put back, but was not saved before; add an earlier save_disk = \"{name}\""
+                "events: the disk of {name} is restored, but was not saved before; add an earlier save_disk = \
+                 \"{name}\""
             );
         }
         Ok(())
@@ -446,7 +447,7 @@ impl Scenario {
         let Workload { requests, concurrency, arrivals_per_s, domains, writes_per_s, .. } = &self.workload;
         ensure!(
             writes_per_s.is_none_or(|rate| rate.is_finite() && rate > 0.0),
-            "workload: writes_per_s = {} is no rate; write a number above 0",
+            "workload: writes_per_s = {} is not a valid rate; expected a number above 0",
             writes_per_s.unwrap_or_default()
         );
         ensure!(
@@ -461,7 +462,7 @@ impl Scenario {
         ensure!(*concurrency != Some(0), "workload: concurrency = 0 asks nothing; write 1 or more");
         ensure!(
             arrivals_per_s.is_none_or(|rate| rate.is_finite() && rate > 0.0),
-            "workload: arrivals_per_s = {} is no rate; write a number above 0",
+            "workload: arrivals_per_s = {} is not a valid rate; expected a number above 0",
             arrivals_per_s.unwrap_or_default()
         );
         ensure!(
@@ -585,7 +586,7 @@ mod tests {
             ("events = [{ at = '1s', kil = 'a' }]", &["kil", "kill"]),
             ("events = [{ at = '1s', kill = 'c' }]", &["events", "\"c\"", "a, b"]),
             ("events = [{ at = '1s', fill_disk = 'a' }]", &["a has no disk", "disk ="]),
-            ("events = [{ at = '1s', put_back_disk = 'a' }]", &["of a is put back", "save_disk = \"a\""]),
+            ("events = [{ at = '1s', put_back_disk = 'a' }]", &["of a is restored", "save_disk = \"a\""]),
             ("workload.writes_per_s = 0.0", &["writes_per_s = 0", "above 0"]),
             ("workload.ask = ['c']", &["workload.ask", "\"c\"", "a, b"]),
             ("workload.domains = []", &["domains", "chat"]),

@@ -217,7 +217,7 @@ impl<'a> Stage<'a> {
                 std::fs::remove_dir_all(node.data())?;
                 disk::copy_folder(&node.folder().join(SAVED), &node.data())?;
                 self.settle(name)?;
-                format!("{name} is killed, and its disk is put back")
+                format!("{name} is killed, and its disk is restored")
             }
             Action::TruncateLog(name) => {
                 let node = self.mesh.node(index(name));
@@ -238,10 +238,10 @@ impl<'a> Stage<'a> {
                 self.resume_all();
                 let invite = self.mesh.nodes()[host].ask::<String>(&request, |_, _, _| ());
                 let invite = tokio::time::timeout(INVITE_LIMIT, invite).await;
-                let invite = invite.with_context(|| format!("{name} cannot join: nobody gives it an invite"))??;
+                let invite = invite.with_context(|| format!("{name} cannot join: no node issued an invite"))??;
                 self.suspended[index] = false;
                 self.mesh.node(index).spawn(&Start::Join(invite))?;
-                format!("{name} joins anew")
+                format!("{name} rejoins")
             }
             Action::CopyFolder(name) => {
                 let original = &self.mesh.nodes()[index(name)];
@@ -259,7 +259,7 @@ impl<'a> Stage<'a> {
             }
             Action::FreeDisk(name) => {
                 disk::free(&self.mesh.nodes()[index(name)].data())?;
-                format!("{name}'s disk has room")
+                format!("{name}'s disk has free space")
             }
         })
     }

@@ -45,7 +45,7 @@ pub fn eval_qa(model: &LocalModel, file: &Path) -> Result<QaReport, EvalError> {
     let (mut questions, mut right, mut references, mut equal) = (0usize, 0usize, 0usize, 0usize);
     for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let line: Question = serde_json::from_str(line).map_err(|error| {
-            let why = format!("line {} is no question with an answer: {error}", index + 1);
+            let why = format!("line {} is not a valid question/answer record: {error}", index + 1);
             EvalError::Input { file: name(), why }
         })?;
         let said = model.chat(&line.question, params.clone(), |_| {})?.text;
@@ -57,7 +57,7 @@ pub fn eval_qa(model: &LocalModel, file: &Path) -> Result<QaReport, EvalError> {
         }
     }
     if questions == 0 {
-        return Err(EvalError::Input { file: name(), why: "it holds no question".into() });
+        return Err(EvalError::Input { file: name(), why: "it contains no questions".into() });
     }
     let reference_equal = (references > 0).then(|| equal as f64 / references as f64);
     Ok(QaReport {

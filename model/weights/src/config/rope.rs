@@ -50,7 +50,7 @@ impl RopeScaling {
     pub(super) fn parse(name: &'static str, fields: &Fields, context: &Context) -> Result<Self, ConfigError> {
         let refuse = |value: String, supported| Err(ConfigError::Unsupported { field: name, value, supported });
         if let Some((key, _)) = fields.iter().find(|(_, value)| value.is_object()) {
-            return refuse(format!("{key}: {{...}}"), "it computes one rotary form for all layers");
+            return refuse(format!("{key}: {{...}}"), "it uses one RoPE configuration for all layers");
         }
         if let Some(part) = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0)) {
             return refuse(format!("partial_rotary_factor {part}"), "it rotates whole heads");

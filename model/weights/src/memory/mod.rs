@@ -19,7 +19,7 @@ mod lost;
 /// Why weights cannot stay on disk or cannot be read from it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("tensor {tensor} lies in no file; only weights that do can stay on disk")]
+    #[error("tensor {tensor} is not file-backed, so it cannot be offloaded to disk")]
     NotInAFile { tensor: String },
     #[error("{file}: {why}", file = file.display())]
     Io { file: PathBuf, why: String },

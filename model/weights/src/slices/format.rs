@@ -60,13 +60,13 @@ pub enum SliceError {
     NotFinite { tensor: String, row: usize, column: usize },
     #[error(
         "tensor {tensor}, row {row}, columns {column} to {last}: weights from {min:e} to {max:e} are beyond what a \
-         slice's scale can express; hold it exactly: a mesh does so by itself (coel model import), and \
-         `--precision exact` says so elsewhere"
+         slice's scale can express; use exact precision: a mesh does so automatically (coel model import); \
+         elsewhere, pass `--precision exact`"
     )]
     Range { tensor: String, row: usize, column: usize, last: usize, min: f32, max: f32 },
     #[error(
-        "tensor {tensor} has {cols} columns, and slices need a multiple of 32; hold it exactly: a mesh does so by itself (coel \
-         model import), and `--precision exact` says so elsewhere"
+        "tensor {tensor} has {cols} columns, and slices need a multiple of 32; use exact precision: a mesh does so \
+         automatically (coel model import); elsewhere, pass `--precision exact`"
     )]
     Columns { tensor: String, cols: usize },
     #[error("tensor {tensor} cannot be read: {source}")]

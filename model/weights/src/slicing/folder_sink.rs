@@ -48,8 +48,8 @@ pub enum SlicingError {
     #[error("{file}: {source}")]
     Io { file: String, source: io::Error },
     #[error(
-        "the disk is full: {file} could not be written ({done} of {total} parts are finished); make room and run the \
-         same command again, it goes on from there"
+        "the disk is full: {file} could not be written ({done} of {total} parts are finished); free some space and \
+         run the same command again to resume"
     )]
     Full { file: String, done: usize, total: usize },
     #[error("{dir} holds another model already; name a folder that does not exist yet, or remove this one")]

@@ -136,7 +136,7 @@ fn show(report: &Report, output: Output) -> Result<(), Failure> {
         cells
     });
     let mut header = vec!["experts", "bytes", "at q8", "perplexity", "KL divergence", "same top"];
-    header.extend(asked.then_some("answers right"));
+    header.extend(asked.then_some("accuracy"));
     writeln!(std::io::stdout(), "{}", print::table(&header, 1, rows))?;
     writeln!(
         std::io::stdout(),

@@ -42,7 +42,8 @@ pub async fn clean(stock: &Stock, keep_bytes: u64, dry_run: bool, talk: &Talk) -
             continue;
         }
         if confirmed.get(&file.id).is_some_and(|at| at.elapsed() > Blobs::PROMISE / 2) {
-            let why = "it was long ago that another node had a good copy; the same command goes on from here";
+            let why =
+                "the check that another node has a good copy is out of date; run the same command again to resume";
             talk.did(step(Did::Kept, file).because(why)).await;
             continue;
         }
@@ -55,7 +56,7 @@ pub async fn clean(stock: &Stock, keep_bytes: u64, dry_run: bool, talk: &Talk) -
                 talk.did(step(Did::Dropped, file)).await;
             }
             Err(BlobError::Busy { .. }) => {
-                let why = "it arrives just now, or another node drops its copy because of this one";
+                let why = "it is being downloaded, or another node is deleting its copy and relies on this one";
                 talk.did(step(Did::Kept, file).because(why)).await;
             }
             Err(error) => return Err(error.to_string()),

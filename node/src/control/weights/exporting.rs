@@ -95,8 +95,8 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), Strin
         return Ok(());
     }
     Err(format!(
-        "{count} of {} parts ({}) do not lie here as in the checkpoint; start the node and export again: it gets them from its peers \
-         (`coel up --data {}`)",
+        "{count} of {} parts ({}) are not stored here at exact precision; start the node and export again: it \
+         fetches them from its peers (`coel up --data {}`)",
         weights.len(),
         Size(bytes),
         stock.data.display()
@@ -176,7 +176,7 @@ async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
     }
     let from = running.sources(stock, FetchFrom::Anyone)?;
     let got = running.bring(stock, part, &[(Slice::Exact, part.exact())], &from).await;
-    got.map_err(|error| format!("{error}. What was written is kept; the same export goes on from there"))
+    got.map_err(|error| format!("{error}. Progress is saved; run the same export again to resume"))
 }
 
 /// How the writing of one part ended.
@@ -312,7 +312,8 @@ impl Target {
         let free = free_disk_bytes(dir).unwrap_or(u64::MAX);
         if missing > free {
             return Err(format!(
-                "{} has {} free, and the checkpoint needs {} more; make room there, or name a folder on a larger disk",
+                "{} has {} free, and the checkpoint needs {} more; free some space there, or choose a folder on a \
+                 larger disk",
                 dir.display(),
                 Size(free),
                 Size(missing)
@@ -417,7 +418,7 @@ fn take_turn(dir: &Path) -> Result<File, String> {
 }
 
 fn occupied(dir: &Path, name: &str) -> String {
-    format!("{} has something else in it ({name}); name a new folder, or an empty one", dir.display())
+    format!("{} contains other files ({name}); choose a new folder, or an empty one", dir.display())
 }
 
 fn has_content(path: &Path, bytes: &[u8]) -> bool {
@@ -434,13 +435,11 @@ fn is_own(found: &str, own: &BTreeSet<&str>) -> bool {
 /// Why a file of the export cannot be written, and what to do.
 fn explain(path: &Path, error: &io::Error) -> String {
     let remedy = match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "make room there and export again: it goes on from there"
-        }
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free some space there and export again to resume",
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
             "name a folder that the node's user may write, or change its permissions"
         }
-        _ => "check the folder and export again: it goes on from there",
+        _ => "check the folder and export again to resume",
     };
     format!("{}: {error}; {remedy}", path.display())
 }
@@ -475,7 +474,7 @@ mod tests {
     #[test]
     fn a_fault_of_the_disk_comes_with_what_to_do() {
         let said = |kind: io::ErrorKind| explain(Path::new("/mnt/x"), &kind.into());
-        assert!(said(io::ErrorKind::StorageFull).contains("make room"));
+        assert!(said(io::ErrorKind::StorageFull).contains("free some space"));
         assert!(said(io::ErrorKind::PermissionDenied).contains("may write"));
         assert!(said(io::ErrorKind::ReadOnlyFilesystem).starts_with("/mnt/x: "));
     }

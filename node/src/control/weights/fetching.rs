@@ -68,7 +68,7 @@ pub async fn fetch(
     let fault = faults.first().map(|first| {
         let failed = count(report.blobs(Did::Failed));
         let also = unasked.map(|source| format!(", and without --no-cloud it also asks {source}")).unwrap_or_default();
-        format!("{failed} could not be had: {first}. What has come is kept; the same command goes on from there{also}")
+        format!("{failed} could not be fetched: {first}. Progress is saved; run the same command again to resume{also}")
     });
     Ok(Report { fault, ..report })
 }
@@ -101,13 +101,14 @@ pub async fn prefer(
     }
     if !state.precisions.has(precision) {
         return Ok(Some(format!(
-            "the mesh goes on serving experts at {}, as `coel model precision` has set",
+            "the mesh keeps serving experts at {}, as set by `coel model precision`",
             state.precisions
         )));
     }
     if state.preference == Preference::Speed {
         return Ok(Some(
-            "the mesh goes on serving them as they are, since it prefers speed; `coel model precision --prefer exact` ends that"
+            "the mesh keeps serving them at their current precision, since it prefers speed; `coel model precision \
+             --prefer exact` changes that"
                 .into(),
         ));
     }
@@ -117,7 +118,8 @@ pub async fn prefer(
         format!("everything is on the disk, but the mesh does not serve it at {precision}: {error}")
     })?;
     Ok(Some(format!(
-        "the mesh makes room to serve {count} of these experts at {precision}, before others; `coel model precision {}` ends that",
+        "the mesh frees memory to serve {count} of these experts at {precision}, before others; `coel model \
+         precision {}` undoes that",
         state.precisions
     )))
 }
@@ -141,12 +143,13 @@ fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), String>
     let needs = |room: u64| format!("these weights need {} more on the disk, and {} ", Size(needed), Size(room));
     match budget {
         Some(room) if needed > room => Err(format!(
-            "{}are left of the node's budget; make room with `coel weights gc`, raise --disk, or fetch less",
+            "{}are left of the node's budget; free some space with `coel weights gc`, raise --disk, or fetch less",
             needs(room)
         )),
-        _ if needed > free => {
-            Err(format!("{}are free there; make room, for example with `coel weights gc`, or fetch less", needs(free)))
-        }
+        _ if needed > free => Err(format!(
+            "{}are free there; free some space, for example with `coel weights gc`, or fetch less",
+            needs(free)
+        )),
         _ => Ok(()),
     }
 }
@@ -191,7 +194,7 @@ impl Meter<'_> {
             true => *bytes,
             false => watch.arrived(id).unwrap_or(0).min(*bytes),
         });
-        let what = if self.from.are_silent() { "waiting for nodes that do not answer" } else { &self.what };
+        let what = if self.from.are_silent() { "waiting for nodes that are not responding" } else { &self.what };
         self.talk.progress(what, done.sum(), self.wanted.values().sum());
     }
 }

@@ -43,7 +43,7 @@ struct PushRequest {
 fn encode(message: &impl Serialize) -> Result<Frame, String> {
     let header = cbor::to_vec(message).map_err(|error| error.to_string())?;
     if header.len() > FRAME_BYTES_MAX {
-        return Err("that is too much to ask for at once; name layers instead of experts".into());
+        return Err("the request is too large; specify layers instead of experts".into());
     }
     Ok(Frame { header: header.into(), payload: Bytes::new() })
 }
@@ -72,13 +72,14 @@ pub async fn push(
     let peer = peer.ok_or_else(|| format!("node {node} has no address"))?;
     let name = stock.name(node);
     let broken =
-        |error: &dyn std::fmt::Display| format!("{name} cannot be asked: {error}; `coel status` says how it is");
+        |error: &dyn std::fmt::Display| format!("{name} cannot be reached: {error}; `coel status` shows its state");
     let mut stream = running.view.gossip().open(peer, PROTOCOL).await.map_err(|error| broken(&error))?;
     let request = PushRequest { version: VERSION, model: stock.model, which, precision };
     stream.send(&encode(&request)?).await.map_err(|error| broken(&error))?;
     loop {
         let heard = timeout(SILENCE, stream.recv()).await.map_err(|_| broken(&"it has stopped answering"))?;
-        let frame = heard.map_err(|error| broken(&error))?.ok_or_else(|| broken(&"it takes no more at the moment"))?;
+        let frame =
+            heard.map_err(|error| broken(&error))?.ok_or_else(|| broken(&"it accepts no more at the moment"))?;
         match decode(&frame)? {
             Reply::Progress { what, done, total } => talk.progress(&format!("{name} is {what}"), done, total),
             Reply::Step(step) => talk.did(step).await,
@@ -112,13 +113,13 @@ async fn answer(mut stream: FrameStream, node: &CommandHandles) -> Result<(), St
     let answer = async {
         let request: PushRequest = decode(&frame)?;
         if request.version != VERSION {
-            return Err(format!("pushes of version {}; this node speaks version {VERSION}", request.version));
+            return Err(format!("push protocol version {}; this node uses version {VERSION}", request.version));
         }
         let stock = Stock::of(node).await?;
         if request.model != stock.model {
             return Err(format!("this node serves the model {}, not {}", stock.model, request.model));
         }
-        let from = stock.state.node_of(&ids::peer_key(peer)).ok_or("the one that pushes is no member")?;
+        let from = stock.state.node_of(&ids::peer_key(peer)).ok_or("the pushing node is not a member")?;
         Ok((stock, request, FetchFrom::Node(from.to_string())))
     };
     let (stock, PushRequest { which, precision, .. }, from) = match answer.await {
@@ -175,6 +176,6 @@ mod tests {
     fn a_list_that_does_not_fit_a_message_is_refused() {
         let experts = (0..60_000).map(|index| coel_store::ExpertId::new(0, index)).collect();
         let which = Selection::These { experts, layers: Vec::new() };
-        assert!(encode(&which).unwrap_err().contains("name layers"));
+        assert!(encode(&which).unwrap_err().contains("specify layers"));
     }
 }

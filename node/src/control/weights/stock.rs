@@ -87,7 +87,7 @@ impl Stock {
             true => match Recovery::open(data).await {
                 Ok(log) => (log.state().clone(), Some(log.node())),
                 Err(error) => {
-                    warn!(%error, "the log does not say what this node is to hold");
+                    warn!(%error, "the log has no assignment for this node");
                     (State::default(), None)
                 }
             },
@@ -215,7 +215,10 @@ impl Stock {
 const NO_MODEL: &str = "no model is known here; import one with `coel model import DIR`";
 
 fn no_manifest(id: ModelId) -> String {
-    format!("the manifest of the model {id} does not lie here whole; start the node, which gets it from its peers")
+    format!(
+        "the manifest of the model {id} is missing or incomplete on this node; start the node, which fetches it from \
+         its peers"
+    )
 }
 
 fn manifest_of(blobs: &Blobs, id: ModelId) -> Option<Manifest> {

@@ -161,8 +161,7 @@ pub fn completion(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     }
     asked.params.logprobs = fields.integer("logprobs", 0, TEXT_LOGPROBS_MAX)?.map(|count| count as usize);
     if asked.echo && asked.params.logprobs.is_some() && asked.answers > 1 {
-        let message =
-            "`n` must be 1 where `echo` and `logprobs` ask how likely the prompt is: every answer would say the same";
+        let message = "`n` must be 1 where `echo` and `logprobs` score the prompt: every completion would be the same";
         return Err(ApiError::field("n", message).code("invalid_value"));
     }
     finish(asked, fields)
@@ -202,7 +201,8 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
     let wanted = asked.prompts.len() * asked.answers;
     if wanted > ANSWERS_MAX {
         let message = format!(
-            "{} prompts with `n` {} ask for {wanted} answers, but a request may ask for {ANSWERS_MAX}: send several requests",
+            "{} prompts with `n` {} ask for {wanted} completions, but a request may ask for {ANSWERS_MAX}: send \
+             several requests",
             asked.prompts.len(),
             asked.answers
         );

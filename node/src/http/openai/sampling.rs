@@ -51,7 +51,7 @@ pub(in crate::http) fn token_limit(fields: &mut Fields, name: &str) -> Result<Op
     match fields.integer(name, -1, MAX_TOKENS_MAX)? {
         Some(0) => {
             let message = format!(
-                "`{name}` is 0, but an answer has at least one token: give 1 or more, or leave it out for no limit"
+                "`{name}` is 0, but a completion has at least one token: give 1 or more, or leave it out for no limit"
             );
             Err(ApiError::field(name, message).code("invalid_value"))
         }

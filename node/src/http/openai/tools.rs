@@ -208,7 +208,9 @@ pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiErro
             ("json", Value::String(text)) => {
                 let schema = serde_json::from_str(&text);
                 Form::Json(
-                    schema.map_err(|error| ApiError::field(&path, format!("`{path}` is no JSON schema: {error}")))?,
+                    schema.map_err(|error| {
+                        ApiError::field(&path, format!("`{path}` is not a valid JSON schema: {error}"))
+                    })?,
                 )
             }
             ("json", schema) => Form::Json(schema),
@@ -224,6 +226,6 @@ pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiErro
     }
     match forms.len() {
         0 | 1 => Ok(forms.pop()),
-        _ => Err(ApiError::request("the request gives several forms for its answer: give one of them")),
+        _ => Err(ApiError::request("the request specifies several structured output formats: give only one")),
     }
 }

@@ -171,7 +171,7 @@ fn a_field_out_of_range_is_named_with_value_and_range() {
     refused(json!({"max_completion_tokens": 0}), "max_completion_tokens", &["0", "at least one token"]);
     refused(json!({"logit_bias": {"5": 101}}), "logit_bias.5", &["101", "from -100 to 100"]);
     refused(json!({"logit_bias": {"Paris": 1}}), "logit_bias", &["Paris", "token id"]);
-    refused_text(json!({"n": 33, "prompt": ["a", "b"]}), "n", &["2 prompts", "66 answers", "64"]);
+    refused_text(json!({"n": 33, "prompt": ["a", "b"]}), "n", &["2 prompts", "66 completions", "64"]);
 }
 
 #[test]

@@ -55,12 +55,12 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles) -> Result<(), St
     let Some(first) = stream.recv().await.map_err(|error| error.to_string())? else { return Ok(()) };
     let location = match decode(&first)? {
         Ask::Kept { version: VERSION, location } => location,
-        Ask::Kept { version, .. } => return Err(format!("pull version {version}; this node speaks version {VERSION}")),
+        Ask::Kept { version, .. } => return Err(format!("pull version {version}; this node uses version {VERSION}")),
         Ask::Part(_) => return Err("no checkpoint was named".into()),
     };
     let location: Location = location.parse().map_err(|error: coel_cloud::LocationError| error.to_string())?;
     if location.folder().is_some() {
-        return Err("a folder of one machine is not another's".into());
+        return Err("a local folder cannot be pulled by another machine".into());
     }
     let checkpoint = helper.cloud.open(&location).await.map_err(|error| error.to_string())?;
     let bytes = checkpoint.parts().iter().map(Part::data_bytes).sum();

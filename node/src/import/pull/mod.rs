@@ -118,8 +118,8 @@ pub async fn pull(
     let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
     let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
     if !changed.is_empty() {
-        warn!(files = changed, "changed there since the last pull; their weights are pulled anew");
-        what = format!("pulling weights anew of {changed} which changed, bytes");
+        warn!(files = changed, "changed there since the last pull; their weights are pulled again");
+        what = format!("pulling weights again for {changed} which changed, bytes");
     }
     let mut lanes = Lanes::open(importer, &checkpoint).await?;
     let (arrivals, arrived) = watch::channel(vec![None; checkpoint.parts().len()]);
@@ -149,7 +149,7 @@ pub async fn pull(
     let found = match (registered, found?) {
         (Some(registered), _) => registered,
         (None, Some(found)) => registration(called, &meta, &found),
-        (None, None) => return Err("the mesh has just given up this model; pull it again".into()),
+        (None, None) => return Err("the mesh has just dropped this model; pull it again".into()),
     };
     let model = Model { source, ..found };
     // Members keep what they pulled for as long as they help; then the mesh knows what it is.
@@ -230,7 +230,7 @@ type Arrived = Vec<Option<Pulled>>;
 /// Waits for a part. An error once it will not come.
 async fn arrival(arrived: &mut watch::Receiver<Arrived>, index: usize) -> Result<Pulled, String> {
     let found = arrived.wait_for(|parts| parts[index].is_some()).await;
-    found.ok().and_then(|parts| parts[index].clone()).ok_or_else(|| "the pull was given up".into())
+    found.ok().and_then(|parts| parts[index].clone()).ok_or_else(|| "the pull was abandoned".into())
 }
 
 /// Who pulls parts: this node and members that help, each several at once.
@@ -303,7 +303,7 @@ impl Lanes {
     fn note(&mut self, name: &str, why: &str) {
         let fault = format!("{name}: {why}");
         if !self.faults.contains(&fault) {
-            warn!(node = name, why, "does not pull the model, or not any more");
+            warn!(node = name, why, "is not pulling the model, or has stopped");
             self.faults.push(fault);
         }
     }
@@ -430,7 +430,9 @@ impl Lane {
                 let limit = PART_DEADLINE + Duration::from_secs(bytes / LEAST_BYTES_S);
                 match timeout(limit, ask_for(stream, checkpoint, index, checks, came)).await {
                     Ok(slices) => slices,
-                    Err(_) => Err(format!("{} did not come in {} s", checkpoint.parts()[index].kind, limit.as_secs())),
+                    Err(_) => {
+                        Err(format!("{} did not arrive within {} s", checkpoint.parts()[index].kind, limit.as_secs()))
+                    }
                 }
             }
         };
@@ -439,7 +441,7 @@ impl Lane {
 }
 
 async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Answer, String> {
-    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "no answer in time")?;
+    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out")?;
     decode(&frame.map_err(|error| error.to_string())?.ok_or("it broke off")?)
 }
 
@@ -463,7 +465,7 @@ async fn check_sample(
     if !is_drawn || has_chunk_of(checkpoint, part, &slices.exact).await? {
         return Ok(());
     }
-    Err(format!("it has other weights of {} than the cloud", part.kind))
+    Err(format!("its weights of {} differ from the cloud's", part.kind))
 }
 
 /// Whether a checkpoint looks like the model of `manifest`: it has the same parts, as long, and a few of them have the same bytes somewhere.
@@ -519,7 +521,7 @@ async fn ask_for(
                 ));
             }
             Answer::Refused(why) => return Err(why),
-            Answer::Kept(_) => return Err("an answer to no question".into()),
+            Answer::Kept(_) => return Err("unexpected response".into()),
         }
     }
 }
@@ -535,7 +537,7 @@ async fn greet(gossip: &Handle, peer: PeerId, name: &str, location: String) -> G
         match hear(&mut stream, GREETING_DEADLINE).await? {
             Answer::Kept(kept) => lying = kept,
             Answer::Refused(why) => return Err(why),
-            _ => return Err("an answer to no question".into()),
+            _ => return Err("unexpected response".into()),
         }
         pullers.push(Puller::Member { stream: Box::new(stream), holder: holder.clone() });
     }

@@ -34,7 +34,7 @@ pub fn check(theirs: &str, they: &str, we: &str) -> Result<(), String> {
     }
     // It may be anything, and goes into a log.
     let theirs: String = theirs.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(200).collect();
-    Err(format!("{they} speaks {theirs}; {we} speaks {ours}: run the same release of coel on all nodes"))
+    Err(format!("{they} uses {theirs}; {we} uses {ours}: run the same release of coel on all nodes"))
 }
 
 #[cfg(test)]

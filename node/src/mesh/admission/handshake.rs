@@ -30,8 +30,8 @@ pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 pub const ADDRESSES_MAX: usize = 16;
 
 /// The refusal of a node that asks for a mesh which was recovered.
-const SUCCEEDED: &str = "the mesh was recovered without its other members; ask for an invite to the mesh that goes on from it \
-                             (coel invite), and use it here (coel join INVITE)";
+const SUCCEEDED: &str = "the mesh was recovered without its other members; ask for an invite to the recovered mesh \
+     (coel invite), and use it here (coel join INVITE)";
 
 const CONTEXT: &[u8] = b"coel admission 1";
 
@@ -85,7 +85,7 @@ pub enum Exclusion {
     #[error("{SUCCEEDED}")]
     Succeeded,
     /// It was removed, and its vote counts no more.
-    #[error("this node was removed from the mesh; `coel join INVITE` on its data folder admits it anew")]
+    #[error("this node was removed from the mesh; `coel join INVITE` on its data folder readmits it")]
     Removed,
 }
 
@@ -154,7 +154,7 @@ pub fn check_hello(hello: &Message, mesh: MeshId, state: &State) -> Result<(), S
         // Which mesh this is, a stranger is not told.
         Message::Hello { version: VERSION, .. } => Err("the invite is for another mesh".into()),
         Message::Hello { version, .. } => Err(format!(
-            "admission version {version}; this node speaks version {VERSION}: run the same release of coel on all nodes"
+            "admission version {version}; this node uses version {VERSION}: run the same release of coel on all nodes"
         )),
         _ => Err("expected Hello".into()),
     }
@@ -221,8 +221,8 @@ impl Handshake {
             .ok_or("this mesh knows no such invite; ask a member for a new one with `coel invite`")?;
         if let Some(former) = former.filter(|former| !state.follows(*former)) {
             return Err(format!(
-                "the node belongs to mesh {former}, and this mesh does not go on from that one; leave it first (coel leave), or use \
-                 another data folder (--data)"
+                "the node belongs to mesh {former}, and this mesh was not recovered from that one; leave it first \
+                 (coel leave), or use another data folder (--data)"
             ));
         }
         let peer = ids::peer_key(self.joiner);
@@ -304,7 +304,7 @@ mod tests {
             assert!(check_invite(&invite, 7).unwrap_err().contains(why), "{why}");
         }
         refused(answer(token, |me| me.addresses = vec![String::new(); ADDRESSES_MAX + 1]), "addresses");
-        refused(answer(token, |me| me.former = Some(MeshId([9; 16]))), "does not go on from that one");
+        refused(answer(token, |me| me.former = Some(MeshId([9; 16]))), "was not recovered from that one");
         refused(handshake.admit(Message::Challenge { nonce: [0; 32] }, &state, 7), "expected Proof");
     }
 

@@ -42,11 +42,13 @@ const ADDRESSES_OF_OTHERS: usize = 2;
 pub enum JoinError {
     /// No member answered at the invite's addresses.
     #[error(
-        "no member answers at the invite's addresses ({tried}): {why}; is the node that issued it running and reachable?"
+        "no member responds at the invite's addresses ({tried}): {why}; is the node that issued it running and \
+         reachable?"
     )]
     Unreachable { tried: String, why: String },
     /// Members are there, and could not admit anybody.
-    #[error("members answer at the invite's addresses, but could not let this node in for {} s: {why}", tried_for.as_secs())]
+    #[error("members respond at the invite's addresses, but could not admit this node for {} \
+             s: {why}", tried_for.as_secs())]
     Busy { tried_for: Duration, why: String },
     /// The mesh said no.
     #[error("the mesh refused: {0}")]
@@ -190,7 +192,7 @@ pub async fn join(gossip: &Handle, invite: &Invite, me: Newcomer) -> Result<Admi
             }
             Heard::Nobody(error) => {
                 if why.is_none() && silence.is_none() {
-                    info!(%error, "no member answers yet; trying for {} s", PATIENCE.as_secs());
+                    info!(%error, "no member has responded yet; retrying for {} s", PATIENCE.as_secs());
                 }
                 silence = Some(error);
             }
@@ -253,12 +255,12 @@ fn unreachable_at(invite: &Invite, error: &DialError) -> JoinError {
 async fn say(stream: &mut FrameStream, message: &Message) -> Result<(), String> {
     let frame = Frame::new(Bytes::new(), cbor::to_vec(message).expect("messages are plain data"));
     let sent = timeout(MESSAGE_DEADLINE, stream.send(&frame)).await;
-    sent.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.to_string())
+    sent.map_err(|_| "timed out".to_owned())?.map_err(|error| error.to_string())
 }
 
 async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Message, String> {
-    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "no answer in time".to_owned())?;
-    let frame = frame.map_err(|error| error.to_string())?.ok_or("the other side hung up")?;
+    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out".to_owned())?;
+    let frame = frame.map_err(|error| error.to_string())?.ok_or("the peer closed the connection")?;
     cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(|error| error.to_string())
 }
 

@@ -287,7 +287,10 @@ fn an_only_source_that_never_sends_is_given_up_by_name() {
     only.want(1, 3);
     let took = only.run();
     let [(_, tried)] = &only.failed[..] else { panic!("{:?}", only.failed) };
-    assert!(matches!(&tried[..], [(_, SourceFault::Unreachable(why))] if why.contains("nothing came")), "{tried:?}");
+    assert!(
+        matches!(&tried[..], [(_, SourceFault::Unreachable(why))] if why.contains("no data received")),
+        "{tried:?}"
+    );
     assert!(took < SILENCE_MAX.as_secs_f64() + 1.0, "{took}");
 }
 

@@ -82,7 +82,7 @@ impl Cloud {
 
     fn hub_endpoint(&self) -> Result<Url, Problem> {
         let endpoint = Url::parse(self.0.environment.hugging_face_endpoint()).ok().filter(|url| url.has_host());
-        endpoint.ok_or_else(|| Problem::Environment("HF_ENDPOINT is no URL".into()))
+        endpoint.ok_or_else(|| Problem::Environment("HF_ENDPOINT is not a URL".into()))
     }
 
     /// The commit and files of a revision: from the Hub, or from the cache if the Hub is off limits or fails.

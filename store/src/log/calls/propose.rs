@@ -39,7 +39,7 @@ pub enum ProposeError {
     #[error("no leader: a majority of the mesh's voters is not reachable; the last agreed placement stays in force")]
     NoLeader,
     /// The leader is known but did not answer.
-    #[error("the leader, node {leader}, did not answer: {why}")]
+    #[error("the leader, node {leader}, did not respond: {why}")]
     Unreachable {
         /// The leader.
         leader: NodeId,
@@ -48,7 +48,8 @@ pub enum ProposeError {
     },
     /// The leader took the command but could not commit it in time. It may still happen.
     #[error(
-        "a majority of the mesh's voters did not agree within {} ms (it may still happen); see with `coel status` who is up",
+        "a majority of the mesh's voters did not agree within {} ms (the change may still take effect); `coel \
+         status` shows which nodes are up",
         waited.as_millis()
     )]
     TimedOut {
@@ -56,7 +57,7 @@ pub enum ProposeError {
         waited: Duration,
     },
     /// This node's log takes no writes, and no other node is known to lead. It goes on by itself once there is room.
-    #[error("this node's log takes nothing now (it may still happen): {0}")]
+    #[error("this node's log accepts no writes now (the change may still take effect): {0}")]
     Full(FullDisk),
     /// The log of this node stopped.
     #[error("the placement log stopped: {0}; restart the node")]
@@ -216,7 +217,7 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, command: &Comm
         Ok(Ok(RpcReply::Refused(refusal))) => unreachable(refusal.to_string()),
         Ok(Ok(_)) => unreachable("it answered another request".into()),
         Ok(Err(error)) => unreachable(error.to_string()),
-        Err(_) => unreachable(format!("no answer within {} ms", patience.as_millis())),
+        Err(_) => unreachable(format!("no response within {} ms", patience.as_millis())),
     }
 }
 

@@ -62,7 +62,7 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
         check_vote(vote, local.recollection.term())?;
         let node = vote.leader_id.node_id;
         if local.peer_of(node).is_some_and(|peer| peer != *from) {
-            return Err(RpcRefusal::Nonsense(format!("the sender is not node {node}, for which it speaks")));
+            return Err(RpcRefusal::Nonsense(format!("the sender is not node {node}, which it claims to be")));
         }
     }
     match &request {

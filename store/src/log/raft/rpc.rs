@@ -218,7 +218,7 @@ pub enum RpcRefusal {
     #[error("malformed request: {0}")]
     Malformed(String),
     /// Another version of the protocol.
-    #[error("protocol version {got} is not spoken here, only {known}; run the same release on all nodes")]
+    #[error("protocol version {got} is not supported here, only {known}; run the same release on all nodes")]
     Version {
         /// What the request has.
         got: u8,

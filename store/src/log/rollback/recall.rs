@@ -143,7 +143,7 @@ impl Recollection {
     /// Looks at who has parted from this node, after news of it.
     fn compare(&self, local: &LocalMember, news: Option<(NodeId, u64)>) {
         if let Some((node, index)) = news {
-            tracing::error!(%node, index, "the log of another member has parted from this node's");
+            tracing::error!(%node, index, "the log of another member has diverged from this node's");
         }
         let state = Arc::clone(&local.state.borrow());
         let voters = local.electors().voters;
