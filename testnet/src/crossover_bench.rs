@@ -24,7 +24,7 @@ const GB_S: [f64; 4] = [10.0, 30.0, 100.0, 300.0];
 const SHARE: f64 = 0.6;
 /// All experts, and what the planner leaves free on each node to exchange a replica.
 const ALL: f64 = 1.05;
-/// Of the experts that a token needs, what a machine with so much room reads from its disk (docs/figures.md), and the disk's speed.
+/// Of the experts that a token needs, what a machine with so much room reads from its disk (docs/benchmarks.md), and the disk's speed.
 const MISSES: f64 = 0.08;
 const DISK_BYTES_S: f64 = 3e9;
 const PINGS_MS: [f64; 9] = [0.0, 0.1, 0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0];

@@ -2,7 +2,7 @@
 //!
 //! It is libp2p's own protocol, and `libp2p-tls` makes and checks the certificates. What differs is the order of ciphers, which that crate
 //! does not let anyone choose: it always takes ChaCha20. AES-GCM costs a small part of that where both processors have instructions
-//! for it, and encryption is what bounds a fast transfer (docs/decisions/aes.md). QUIC keeps libp2p's order.
+//! for it, and encryption bounds a fast transfer (docs/design/membership.md). QUIC keeps libp2p's order.
 //!
 //! Invariant: each side has proved its peer id before a byte of it counts. Deliberately does not know: who may connect.
 

@@ -5,7 +5,7 @@
 //! BF16, which rounds each host's sum, and `auto`, which follows the links, give that up.
 //!
 //! What a rounding costs the answer hangs on what it is added to, not on the value that is rounded. So the step of outputs follows the
-//! residual, and that of a row is the finer the more its experts count ([wire-precision](../../../docs/decisions/wire-precision.md)).
+//! residual, and that of a row is the finer the more its experts count (docs/design/expert-calls.md).
 
 use std::{fmt, str::FromStr};
 

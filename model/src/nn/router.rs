@@ -17,7 +17,7 @@ pub struct Route {
 /// Has the router prefer experts that are near, which changes answers.
 ///
 /// The logits of near experts count for more when a row's experts are chosen, by so many standard deviations of the row's logits. The
-/// likeliest expert is chosen in any case, and outputs are weighted as the router said (METHODS: lossy gate bias).
+/// likeliest expert is chosen in any case, and outputs are weighted as the router said.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GateBias {
     /// In standard deviations, by layer; the last one holds for all others too.

@@ -2,7 +2,7 @@
 //!
 //! Owns [`ExpertSums`]. A weighted output is rounded to multiples of its row's [`SumStep`], and multiples are added as whole numbers.
 //! So each host of a row's experts returns one partial sum, and the total has the same bits for every placement. The step is
-//! finer than the f32 values that the total is added to ([expert-sums](../../../docs/decisions/expert-sums.md)).
+//! finer than the f32 values that the total is added to (docs/design/kernels.md).
 //!
 //! The invariant: whole numbers stay below 2^53, up to which f64 holds and adds them exactly.
 

@@ -21,7 +21,7 @@ use crate::budget::ExpertSizes;
 
 /// Share of its time that some home must gain.
 const GAIN_MIN: f64 = 0.05;
-/// Tokens that choose by popularity, beside the 256 that a home wrote. Of 0, 32, 64, 128 and 256 it did best (docs/decisions/home-coverage.md).
+/// Tokens that choose by popularity, beside the 256 that a home wrote. Of 0, 32, 64, 128 and 256 it did best (docs/design/placement.md).
 const ASSUMED_TOKENS: usize = 64;
 /// Steps in which a plan must be reached. Each frees room for the next.
 const STEPS_MAX: usize = 16;

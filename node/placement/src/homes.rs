@@ -5,7 +5,7 @@
 //! tokens miss least. What too few others keep has a price, which rises from turn to turn until every expert is held often enough.
 //!
 //! Invariants: no home keeps more bytes than it has room for; the same input gives the same result. It is a heuristic; how close it comes is
-//! in docs/decisions/home-coverage.md. It does not know what a move costs beyond a preference for what a home has already, nor at which
+//! in docs/design/placement.md. It does not know what a move costs beyond a preference for what a home has already, nor at which
 //! precision an expert is held: it sees bytes.
 
 use std::cmp::Reverse;

@@ -6,7 +6,7 @@
 //!
 //! Lossless first: while every expert fits once as in the checkpoint, everything is exact. Only below that are experts held at
 //! fewer bits: each at the fewest accepted, the hot ones twice, and the remaining room goes where it saves the most expected loss per
-//! byte ([`upgrade`]; METHODS: popularity times measured sensitivity). Disks come last ([`paging`]): only where the memories do not
+//! byte ([`upgrade`]: popularity times measured sensitivity). Disks come last ([`paging`]): only where the memories do not
 //! hold every expert once at the fewest bits accepted.
 //!
 //! Where everything is exact, speed is left to gain: [`arrange`] moves experts to the homes whose tokens need them. Elsewhere a node that

@@ -1,4 +1,4 @@
-//! How long a token takes for a placement (DESIGN: the planner's objective).
+//! How long a token takes for a placement: the planner's objective.
 //!
 //! Owns [`Speeds`], what is counted on of nodes and links, and [`decode`]. In each layer a home computes the experts that it has while
 //! others compute the rest, so the layer takes as long as the slower of both. The shared expert is among the home's. A row travels to each

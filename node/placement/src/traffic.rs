@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::Popularity;
 use crate::budget::ExpertSizes;
 
-/// Tokens that stand for a text. More made plans for held-out text no better (docs/decisions/home-coverage.md).
+/// Tokens that stand for a text. More made plans for held-out text no better (docs/design/placement.md).
 const TOKENS: usize = 256;
 /// Once there are so many, one token in four takes the place of another one: a sample of some thousand.
 const LATER: f64 = 1.0 / 4.0;

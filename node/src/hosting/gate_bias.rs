@@ -1,7 +1,7 @@
 //! Has routers prefer the experts that this node holds, where people asked for it.
 //!
 //! Owns nothing: it tells the engine what is held whenever that changes. It does not know what the preference costs answers
-//! (docs/decisions/gate-bias.md).
+//! (docs/design/placement.md).
 
 use coel_model::nn::router::GateBias;
 use tokio::select;

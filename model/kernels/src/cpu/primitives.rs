@@ -1,7 +1,7 @@
 //! The CPU kernels, on plain slices.
 //!
 //! Owns the loops of norm and gated activation and the tile of dot products, each written once over [`Lanes`] and
-//! compiled for every instruction set. The invariant is DESIGN's exactness: each output element is one fixed sequence of operations on its
+//! compiled for every instruction set. The invariant is exactness: each output element is one fixed sequence of operations on its
 //! own row, so a row's bits are the same in any batch, block or instruction set. Nothing here knows tensors or layers.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
