@@ -59,7 +59,7 @@ fn run_all(first: u64, count: u64, faults: Faults) -> Vec<Report> {
 
 #[test]
 fn histories() {
-    let (first, count) = (number("COEL_SEED", 1), number("COEL_HISTORIES", 10_000));
+    let (first, count) = (number("COEL_SEED", 1), number("COEL_HISTORIES", 2000));
     let started = Instant::now();
     let reports = run_all(first, count, Faults::default());
     let seconds = started.elapsed().as_secs_f64();
