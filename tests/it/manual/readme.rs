@@ -114,7 +114,7 @@ async fn the_commands_run() {
                 continue;
             }
             ["coel", args @ ..] => machine.coel(&substitute(args)),
-            ["coel-testnet", args @ ..] => {
+            ["coel-testnet", args @ ..] | ["cargo", "run", "--release", "-p", "coel-testnet", "--", args @ ..] => {
                 let mut command = Command::new(program());
                 command.args(substitute(args)).current_dir(machine.folder.path()).env("HF_HUB_OFFLINE", "1");
                 command
