@@ -77,9 +77,7 @@ pub async fn get_nothing(mesh: &mut Mesh) {
         let said = handshake(&stranger, peer, &wrong).await;
         assert!(matches!(&said[..], [Message::Refused { reason, .. }] if reason.contains("mesh")), "{said:?}");
         let mesh = before.mesh.parse().unwrap();
-        for (version, speaks, why) in
-            [(VERSION + 1, "", "version"), (VERSION, "log 1", "speaks log 1; the mesh speaks")]
-        {
+        for (version, speaks, why) in [(VERSION + 1, "", "version"), (VERSION, "log 1", "uses log 1; the mesh uses")] {
             let other = Message::Hello { version, mesh, speaks: speaks.into() };
             let said = handshake(&stranger, peer, &other).await;
             assert!(matches!(&said[..], [Message::Refused { reason, .. }] if reason.contains(why)), "{said:?}");

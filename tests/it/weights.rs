@@ -210,7 +210,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let mut command = launcher().coel(["weights".as_ref(), "ls".as_ref(), "--data".as_ref(), first.as_os_str()]);
     // SAFETY: it makes system calls alone.
     unsafe { command.pre_exec(obey_permissions) };
-    run(command).await.refused(1, &["Permission denied", "run this as the user"]);
+    run(command).await.refused(1, &["Permission denied", "run this as the node's user"]);
     closed(0o700);
     // Its own checkpoint is recognised, and left alone.
     let model = mesh.nodes()[0].folder().join("model");

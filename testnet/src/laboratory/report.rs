@@ -361,7 +361,7 @@ mod tests {
             (outcome("c", 0.2, 10.0), "\"c\" instead of \"b\""),
             (outcome("b", 0.4, 10.0), "within 400.0 ms"),
             (outcome("b", 0.2, 9.0), "9.0 tokens/s"),
-            (Outcome { pause_s: Some(0.2), ..outcome("b", 0.2, 10.0) }, "still for 200.0 ms"),
+            (Outcome { pause_s: Some(0.2), ..outcome("b", 0.2, 10.0) }, "stalled for 200.0 ms"),
         ] {
             let failures = failures(&strict, &good, &[good[0].clone(), second]);
             assert!(failures.len() == 1 && failures[0].contains(named), "{named}: {failures:?}");

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use coel_cloud::Location;
-use coel_gossip::{FrameStream, Handle, PeerId};
+use coel_gossip::{FrameStream, Handle, OpenError, PeerId};
 use coel_model::text::model::TextModel;
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::Part;
@@ -30,7 +30,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, instrument, warn};
 
 use super::cut::{are_parts_of, slices_in};
@@ -62,6 +62,9 @@ const COMPARED: usize = 16;
 const GREETING_DEADLINE: Duration = Duration::from_secs(120);
 /// How long the pull waits for that before it begins: a member may have parts since an earlier pull. Who comes later joins in.
 const GREETING_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a member that has just joined may take to register the protocol, and how often it is tried meanwhile.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const STARTUP_RETRY: Duration = Duration::from_millis(50);
 
 /// Pulls the model at `location` and registers it under `name`; without one, under the name the mesh knows it by, or its own.
 ///
@@ -440,6 +443,16 @@ impl Lane {
     }
 }
 
+async fn open_stream(gossip: &Handle, peer: PeerId) -> Result<FrameStream, OpenError> {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    loop {
+        match gossip.open(peer, PROTOCOL).await {
+            Err(OpenError::Unsupported { .. }) if Instant::now() < deadline => sleep(STARTUP_RETRY).await,
+            opened => return opened,
+        }
+    }
+}
+
 async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Answer, String> {
     let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out")?;
     decode(&frame.map_err(|error| error.to_string())?.ok_or("it broke off")?)
@@ -531,7 +544,7 @@ async fn greet(gossip: &Handle, peer: PeerId, name: &str, location: String) -> G
     let holder = BlobSource { source: Source::Peer(peer), name: name.to_owned(), likelihood: Likelihood::Serves };
     let (mut pullers, mut lying) = (Vec::new(), Vec::new());
     for _ in 0..PARTS_AT_ONCE {
-        let mut stream = gossip.open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+        let mut stream = open_stream(gossip, peer).await.map_err(|error| error.to_string())?;
         let ask = Ask::Kept { version: VERSION, location: location.clone() };
         stream.send(&encode(&ask)).await.map_err(|error| error.to_string())?;
         match hear(&mut stream, GREETING_DEADLINE).await? {

@@ -323,7 +323,7 @@ mod tests {
         }
         let other = Message::Hello { version: VERSION, mesh: state.mesh, speaks: "log 1".into() };
         let refused = check_hello(&other, state.mesh, &state).unwrap_err();
-        assert!(refused.contains("speaks log 1;") && refused.contains(&formats::spoken()), "{refused}");
+        assert!(refused.contains("uses log 1;") && refused.contains(&formats::spoken()), "{refused}");
     }
 
     #[test]
