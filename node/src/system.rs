@@ -4,6 +4,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use coel_model::system::{machine_bytes, memory_bytes};
@@ -13,6 +14,22 @@ use serde::{Deserialize, Serialize};
 
 pub use coel_model::system::resident_bytes;
 pub use coel_store::free_disk_bytes;
+
+static RELEASE: OnceLock<String> = OnceLock::new();
+
+/// Records the commit that this program was built from. `main` calls it first; only the first call has an effect.
+///
+/// The commit is passed at run time so that a new commit recompiles the binaries and not this library.
+pub fn set_commit(commit: Option<&str>) {
+    if let Some(commit) = commit {
+        RELEASE.get_or_init(|| format!("{} ({commit:.7})", env!("CARGO_PKG_VERSION")));
+    }
+}
+
+/// This program's version and, if known, its commit: `0.1.0 (e0d1c02)`. At most 32 characters.
+pub fn release() -> &'static str {
+    RELEASE.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
+}
 
 /// What this process may take of its machine. Containers and services may have less than all.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
