@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use libp2p::{Multiaddr, PeerId};
@@ -16,9 +16,11 @@ use crate::config::Config;
 use crate::driver::neighbours::{self, GOSSIP};
 use crate::driver::{Command, DesiredState, Driver};
 use crate::error::{DialError, Duplicate, FactsTooLarge, OpenError, RequestError, ServeError, StartError};
+use crate::membership::identified::{Identified, printable};
 use crate::membership::message::FACTS_BYTES_MAX;
 use crate::membership::status::Status;
 use crate::membership::view::Peers;
+use crate::sync::lock;
 use crate::transport::endpoint::{Endpoint, Standing};
 use crate::transport::frame::{Frame, Protocol};
 use crate::transport::pool::StreamPool;
@@ -48,8 +50,16 @@ pub struct Handle {
 /// # Errors
 /// [`StartError`], naming the address that cannot be listened on and why.
 pub async fn start(config: Config) -> Result<Handle, StartError> {
+    start_as(config, swarm::DEFAULT_AGENT.to_owned()).await
+}
+
+/// Like [`start`], with the agent version that members read from [`Handle::identified`]. It is truncated to 200 characters.
+///
+/// # Errors
+/// As for [`start`].
+pub async fn start_as(config: Config, agent: String) -> Result<Handle, StartError> {
     let members = watch::Sender::default();
-    let mut swarm = swarm::build(&config, &members.subscribe())?;
+    let mut swarm = swarm::build(&config, &printable(&agent), &members.subscribe())?;
     let listening = swarm::listen(&mut swarm, &config).await?;
     let (me, control) = (*swarm.local_peer_id(), swarm.behaviour().streams.new_control());
     let (wanted, to_reach) = mpsc::channel(WANTED);
@@ -121,6 +131,15 @@ impl Handle {
     /// second with everything else.
     pub fn peers(&self) -> watch::Receiver<Peers> {
         self.endpoint.peers.subscribe()
+    }
+
+    /// What a member last reported about its software, even if it speaks another gossip protocol. `None` for a stranger, and for a
+    /// member that has not been connected since this node started.
+    pub fn identified(&self, peer: PeerId) -> Option<Identified> {
+        if !self.endpoint.is_member(&peer) {
+            return None;
+        }
+        lock(&self.endpoint.identified).get(&peer, Instant::now())
     }
 
     /// Connects to the peer that answers first at `addresses`. With `peer`, or an address that ends in `/p2p/ID`, only that

@@ -43,10 +43,11 @@ pub const GOSSIP_PROTOCOL: &str = driver::neighbours::GOSSIP.name;
 
 pub use config::Config;
 pub use error::{DialError, Duplicate, FactsTooLarge, OpenError, RequestError, ServeError, StartError, StreamError};
-pub use handle::{Handle, start};
+pub use handle::{Handle, start, start_as};
 pub use identity::Identity;
 pub use libp2p::{Multiaddr, PeerId};
 pub use membership::addresses::{is_global, is_of_one_link};
+pub use membership::identified::Identified;
 pub use membership::liveness::Liveness;
 pub use membership::measure::Rtt;
 pub use membership::message::FACTS_BYTES_MAX;

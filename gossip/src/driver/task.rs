@@ -37,6 +37,7 @@ use crate::membership::process::Process;
 use crate::membership::state::{self, State};
 use crate::membership::status::Status;
 use crate::membership::view::PeerView;
+use crate::sync::lock;
 use crate::transport::endpoint::Endpoint;
 use crate::transport::places::Places;
 use crate::transport::pool::StreamPool;
@@ -58,6 +59,9 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 const QUESTION_PERIOD: Duration = Duration::from_secs(3);
 /// How long a former member keeps its connection.
 const FAREWELL: Duration = Duration::from_secs(5);
+
+/// How long a disconnected member with another gossip protocol is redialled although it is not a ring neighbour.
+const OTHER_RELEASE_REDIAL: Duration = Duration::from_secs(60);
 
 /// What the node wants to be true; only the latest value counts.
 #[derive(Clone, Debug, Default)]
@@ -269,6 +273,7 @@ impl Driver {
             self.farewells.insert(*peer, Instant::now() + FAREWELL);
         }
         self.strangers.retain(|(peer, _)| !members.contains(peer));
+        lock(&self.endpoint.identified).set_members(&members);
         let moved = self.book.set_members(&given);
         self.farewells.retain(|peer, _| !members.contains(peer));
         self.paths.set_members(&given);
@@ -408,6 +413,7 @@ impl Driver {
             }
             return;
         }
+        lock(&self.endpoint.identified).disconnected(&peer, self.members.contains(&peer), Instant::now());
         self.cut_link(&peer);
         self.unlink(peer);
         self.feed_detector(liveness::Input::ConnectionLost(peer));
@@ -444,6 +450,9 @@ impl Driver {
 
     fn on_identified(&mut self, peer: PeerId, id: ConnectionId, info: &identify::Info) {
         let Some(remote) = self.connections.remote(&peer, id) else { return };
+        let protocols = info.protocols.iter().map(AsRef::<str>::as_ref);
+        lock(&self.endpoint.identified).received(peer, &info.agent_version, protocols, Instant::now());
+        self.urgent |= self.members.contains(&peer);
         // Through a relay one sees where the relay is.
         let remote = if is_relayed(remote) { &Multiaddr::empty() } else { remote };
         if self.book.identified(peer, &info.listen_addrs, remote) {
@@ -616,6 +625,9 @@ impl Driver {
         }
         if now >= self.questions_at {
             self.questions_at = now + QUESTION_PERIOD;
+            // Gossip carries no news of a member on another release, so a large mesh has to stay connected to it.
+            let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
+            others.into_iter().for_each(|peer| self.feed_state(state::Input::Used(peer)));
             for (peer, connection) in self.connections.all() {
                 self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
             }

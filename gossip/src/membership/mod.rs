@@ -13,6 +13,7 @@
 //! | [`news`] | the load of one member in eleven bytes |
 //! | [`hash`] | short marks for what both sides know |
 //! | [`measure`] | round-trip time and throughput |
+//! | `identified` | what peers report about their software |
 //! | [`view`] | a member as the rest of the node sees it |
 //!
 //! Invariant: nothing here does I/O, reads a clock or draws a random number. `now` and the generator are arguments, effects
@@ -20,6 +21,7 @@
 
 pub mod addresses;
 pub mod hash;
+pub(crate) mod identified;
 pub mod liveness;
 pub mod measure;
 pub mod message;

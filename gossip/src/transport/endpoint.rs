@@ -5,7 +5,7 @@
 //! an await.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use libp2p::{Multiaddr, PeerId};
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::link::Link;
 use crate::error::Duplicate;
+use crate::membership::identified::IdentifiedPeers;
 use crate::membership::view::Peers;
 
 /// After so long a pending request makes its peer's connections doubtful.
@@ -56,6 +57,8 @@ pub(crate) struct Endpoint {
     pub listening: watch::Sender<Vec<Multiaddr>>,
     /// The members as the rest of the node sees them.
     pub peers: watch::Sender<Peers>,
+    /// The latest identify message of each peer; written by the driver.
+    pub identified: Mutex<IdentifiedPeers>,
     /// Members that somebody waits for: the driver connects to them, or sees whether their connections still lead anywhere.
     pub wanted: mpsc::Sender<PeerId>,
     /// Strangers that asked for a protocol of the members.
@@ -85,6 +88,7 @@ impl Endpoint {
             links: watch::Sender::default(),
             listening: watch::Sender::new(listening),
             peers: watch::Sender::default(),
+            identified: Mutex::default(),
             wanted,
             unauthorized: broadcast::Sender::new(unauthorized_max),
             standing: watch::Sender::default(),

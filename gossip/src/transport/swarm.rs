@@ -29,6 +29,8 @@ use super::traversal::{Members, Traversal};
 use crate::config::Config;
 use crate::error::StartError;
 
+/// The agent version of a node that was not given one.
+pub(crate) const DEFAULT_AGENT: &str = concat!("coel/", env!("CARGO_PKG_VERSION"));
 const IDENTIFY_PROTOCOL: &str = "/coel/1";
 /// Above the silence that is death, so that a late answer still counts as a word.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,7 +59,13 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    fn new(keypair: &Keypair, relayed: relay::client::Behaviour, config: &Config, members: &Members) -> Behaviour {
+    fn new(
+        keypair: &Keypair,
+        relayed: relay::client::Behaviour,
+        config: &Config,
+        agent: &str,
+        members: &Members,
+    ) -> Behaviour {
         let local = keypair.public().to_peer_id();
         let mdns = config.mdns.then(|| mdns::tokio::Behaviour::new(mdns::Config::default(), local));
         let mdns = mdns.and_then(|started| {
@@ -66,7 +74,7 @@ impl Behaviour {
         });
         // Addresses go to the address book, which knows which to trust; identify's own cache does not.
         let identify = identify::Config::new(IDENTIFY_PROTOCOL.to_owned(), keypair.public())
-            .with_agent_version(format!("coel/{}", env!("CARGO_PKG_VERSION")))
+            .with_agent_version(agent.to_owned())
             .with_push_listen_addr_updates(true)
             .with_cache_size(0);
         Behaviour {
@@ -114,14 +122,14 @@ fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<Newcomers<(Pee
     Ok(Newcomers::new(either, strangers_max as usize))
 }
 
-/// A swarm with all transports, not listening yet. It relays for `members`.
-pub(crate) fn build(config: &Config, members: &Members) -> Result<Swarm<Behaviour>, StartError> {
+/// A swarm with all transports, not listening yet. It identifies itself as `agent` and relays for `members`.
+pub(crate) fn build(config: &Config, agent: &str, members: &Members) -> Result<Swarm<Behaviour>, StartError> {
     let failed = |cause: &dyn std::fmt::Display| StartError::Transport { cause: cause.to_string() };
     let transports = || {
         let builder = SwarmBuilder::with_existing_identity(config.identity.keypair().clone()).with_tokio();
         builder.with_other_transport(|keypair| Ok(transport(keypair, config.strangers_max)?))
     };
-    let behaviour = |keypair: &Keypair, relayed| Behaviour::new(keypair, relayed, config, members);
+    let behaviour = |keypair: &Keypair, relayed| Behaviour::new(keypair, relayed, config, agent, members);
     // The default of 10 s would close connections between two words of a quiet mesh.
     let idle = |swarm: libp2p::swarm::Config| swarm.with_idle_connection_timeout(config.idle_timeout);
     match transports().map_err(|error| failed(&error))?.with_dns() {
@@ -277,6 +285,7 @@ mod tests {
     async fn failure(address: &str) -> DialError {
         let mut swarm = build(
             &Config { mdns: false, ..Config::new(Identity::generate()) },
+            "test",
             &tokio::sync::watch::Sender::default().subscribe(),
         )
         .expect("builds");
