@@ -46,7 +46,7 @@ pub use error::{DialError, Duplicate, FactsTooLarge, OpenError, RequestError, Se
 pub use handle::{Handle, start, start_as};
 pub use identity::Identity;
 pub use libp2p::{Multiaddr, PeerId};
-pub use membership::addresses::{is_global, is_of_one_link};
+pub use membership::addresses::{is_global, is_of_one_link, rank_addresses};
 pub use membership::identified::Identified;
 pub use membership::liveness::Liveness;
 pub use membership::measure::Rtt;

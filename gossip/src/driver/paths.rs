@@ -16,7 +16,7 @@ use libp2p::multiaddr::Protocol;
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId};
 
-use crate::membership::addresses::{ip, is_global, is_tcp, split_peer};
+use crate::membership::addresses::{ip, is_global, is_tcp, rank_circuits, split_peer};
 use crate::membership::view::Path;
 use crate::transport::traversal::{relay_of, relays};
 
@@ -199,7 +199,7 @@ impl Paths {
         let leads_there =
             |address: &Multiaddr| relay_of(address).is_some_and(|relay| relay != self.me && relay != peer);
         let usable = addresses.iter().filter(|address| relays(address) == 1 && leads_there(address));
-        usable.take(CIRCUITS_MAX).cloned().collect()
+        rank_circuits(usable.cloned()).into_iter().take(CIRCUITS_MAX).collect()
     }
 
     fn has_circuit(&self, peer: &PeerId) -> bool {

@@ -9,14 +9,19 @@
 //! addresses: learned of a peer elsewhere, such an address leads back to this node or to a neighbour. A mesh on one
 //! machine, on the other hand, has nothing but loopback.
 
+mod ranking;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
 
+pub use ranking::rank_addresses;
+pub(crate) use ranking::rank_circuits;
+
 /// Most learned addresses of one peer; the one that was confirmed longest ago makes room.
-const LEARNED_MAX: usize = 16;
+pub(crate) const LEARNED_MAX: usize = 16;
 /// Most strangers whose addresses are remembered, in case they become members.
 const STRANGERS_MAX: usize = 256;
 /// Tries in a row for which TCP is dialled alone: two refusals are a verdict, and a process that is just ending may break one off instead.
@@ -37,6 +42,8 @@ struct Entry {
     given: Vec<Multiaddr>,
     /// Most recently confirmed first.
     learned: VecDeque<Multiaddr>,
+    /// The last address that a dial succeeded at. Addresses that the peer merely claims do not evict it.
+    proven: Option<Multiaddr>,
     /// Where it said last that it listens.
     listens: Vec<Multiaddr>,
     /// Where this node has reached it last over TCP.
@@ -57,7 +64,11 @@ impl Entry {
             self.learned.remove(before);
         }
         self.learned.push_front(address);
-        self.learned.truncate(LEARNED_MAX);
+        if self.learned.len() > LEARNED_MAX
+            && let Some(oldest) = self.learned.iter().rposition(|known| Some(known) != self.proven.as_ref())
+        {
+            self.learned.remove(oldest);
+        }
         unknown
     }
 }
@@ -141,6 +152,7 @@ impl AddressBook {
         if let (Some(ip), Some(Protocol::Tcp(port))) = (ip(&address), address.iter().last()) {
             entry.reached = Some(SocketAddr::new(ip, port));
         }
+        entry.proven = Some(address.clone());
         entry.learn(address)
     }
 
@@ -148,7 +160,7 @@ impl AddressBook {
     /// any was unknown.
     pub fn identified(&mut self, peer: PeerId, listens: &[Multiaddr], remote: &Multiaddr) -> bool {
         let neighbour = ip(remote).is_some_and(|ip| self.is_here(ip));
-        self.learn_all(peer, listens, neighbour)
+        self.learn_all(peer, listens, neighbour, ip(remote))
     }
 
     /// Forgets the addresses that a peer named before and does not name any more. Returns them: it has moved.
@@ -156,7 +168,11 @@ impl AddressBook {
         let direct = listens.iter().filter(|address| !is_of_one_link(address));
         let direct: Vec<_> = direct.filter_map(|address| stripped(peer, address)).collect();
         let entry = self.entry(peer);
-        let mut gone = std::mem::replace(&mut entry.listens, direct.iter().take(LEARNED_MAX).cloned().collect());
+        // The learned ones must be among those kept, or they could never be retracted.
+        let mut kept = rank_addresses(direct.iter().cloned());
+        kept.sort_by_key(|address| !entry.learned.contains(address));
+        kept.truncate(LEARNED_MAX);
+        let mut gone = std::mem::replace(&mut entry.listens, kept);
         gone.retain(|address| !direct.contains(address));
         entry.learned.retain(|address| !gone.contains(address));
         entry.reached.take_if(|port| gone.contains(&Multiaddr::from(port.ip()).with(Protocol::Tcp(port.port()))));
@@ -169,18 +185,21 @@ impl AddressBook {
         // elsewhere leads here.
         let mut elsewhere = addresses.iter().filter_map(ip).filter(|ip| !ip.is_loopback()).peekable();
         let neighbour = elsewhere.peek().is_some() && elsewhere.all(|ip| self.own.contains(&ip));
-        self.learn_all(peer, addresses, neighbour)
+        self.learn_all(peer, addresses, neighbour, None)
     }
 
-    fn learn_all(&mut self, peer: PeerId, addresses: &[Multiaddr], neighbour: bool) -> bool {
-        let mut news = false;
+    /// Learns the best of `addresses`, preferring those at `remote`, the IP address that the peer is connected from.
+    fn learn_all(&mut self, peer: PeerId, addresses: &[Multiaddr], neighbour: bool, remote: Option<IpAddr>) -> bool {
+        let leads_there = |address: &Multiaddr| neighbour || !ip(address).is_some_and(|ip| self.is_here(ip));
+        let mut best =
+            rank_addresses(addresses.iter().filter_map(|address| stripped(peer, address)).filter(leads_there));
+        best.sort_by_key(|address| remote.is_none() || ip(address) != remote);
         // Bounded before anything is stored: a peer can claim any number of addresses.
-        for address in addresses.iter().take(LEARNED_MAX) {
-            let leads_there = |ip: IpAddr| !ip.is_unspecified() && (neighbour || !self.is_here(ip));
-            let usable = !is_of_one_link(address) && ip(address).is_none_or(leads_there);
-            if let Some(address) = stripped(peer, address).filter(|_| usable) {
-                news |= self.entry(peer).learn(address);
-            }
+        best.truncate(LEARNED_MAX);
+        let mut news = false;
+        // The address learned last is dialled first.
+        for address in best.into_iter().rev() {
+            news |= self.entry(peer).learn(address);
         }
         news
     }
@@ -344,6 +363,25 @@ mod tests {
         }
         assert_eq!(book.of(&peer).len(), LEARNED_MAX);
         assert_eq!(book.of(&peer)[0], addresses(&["/ip4/10.0.0.1/tcp/100"])[0]);
+    }
+
+    #[test]
+    fn addresses_are_ranked_before_they_are_truncated() {
+        let (peer, mut book) = (PeerId::random(), book_at(&HERE));
+        let useful = addresses(&["/ip4/10.99.0.1/tcp/9", "/ip4/192.168.1.5/tcp/9", "/ip4/203.0.113.1/tcp/4600"]);
+        let (connected_from, lan, forwarded) = (&useful[0], &useful[1], &useful[2]);
+        let containers = (1..=40).flat_map(|n| [format!("/ip6/fe80::{n}/tcp/9"), format!("/ip4/10.{n}.0.1/tcp/9")]);
+        let mut listens: Vec<Multiaddr> = containers.map(|text| text.parse().expect("a multiaddress")).collect();
+        listens.extend([lan.clone(), connected_from.clone()]);
+        book.confirm(peer, forwarded);
+        book.identified(peer, &listens, connected_from);
+        let known = book.of(&peer);
+        assert_eq!((&known[..2], known.len()), (&useful[..2], LEARNED_MAX));
+        assert!(known.contains(forwarded), "a proven address is not evicted");
+
+        book.retract(peer, &listens);
+        listens.pop();
+        assert_eq!(book.retract(peer, &listens), useful[..1]);
     }
 
     #[test]

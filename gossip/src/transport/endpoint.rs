@@ -13,6 +13,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::link::Link;
+use super::substreams::Substreams;
 use crate::error::Duplicate;
 use crate::membership::identified::IdentifiedPeers;
 use crate::membership::view::Peers;
@@ -49,7 +50,7 @@ impl Drop for Pending<'_> {
 
 pub(crate) struct Endpoint {
     pub me: PeerId,
-    pub control: libp2p_stream::Control,
+    pub streams: Substreams,
     /// Who may use protocols for members; this node excluded.
     pub members: watch::Sender<Arc<BTreeSet<PeerId>>>,
     links: watch::Sender<HashMap<PeerId, Arc<Link>>>,
@@ -75,7 +76,7 @@ impl Endpoint {
     /// looked at.
     pub fn new(
         me: PeerId,
-        control: libp2p_stream::Control,
+        streams: Substreams,
         members: watch::Sender<Arc<BTreeSet<PeerId>>>,
         listening: Vec<Multiaddr>,
         wanted: mpsc::Sender<PeerId>,
@@ -83,7 +84,7 @@ impl Endpoint {
     ) -> Endpoint {
         Endpoint {
             me,
-            control,
+            streams,
             members,
             links: watch::Sender::default(),
             listening: watch::Sender::new(listening),

@@ -8,6 +8,8 @@
 //! | [`places`] | which strangers have a place, and who loses its own |
 //! | [`newcomers`] | connections that others begin, until it is known who they are |
 //! | [`traversal`] | relays and hole punching, for members only |
+//! | [`advertiser`] | identify, with a bounded and ranked set of addresses |
+//! | [`substreams`] | raw streams, opened concurrently |
 //! | [`swarm`] | the libp2p swarm: transports, behaviours, listening |
 //! | [`original`] | whether another process with this node's identity listens |
 //! | [`frame`] | frames over any byte stream |
@@ -18,6 +20,7 @@
 //!
 //! Each module imports only those above it.
 
+pub(crate) mod advertiser;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
 pub(crate) mod knock;
@@ -28,6 +31,7 @@ pub(crate) mod places;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod stream;
+pub(crate) mod substreams;
 pub(crate) mod swarm;
 pub(crate) mod tls;
 pub(crate) mod traversal;

@@ -15,13 +15,14 @@ use super::endpoint::Endpoint;
 use super::frame::{Frame, Protocol};
 use super::link::STREAMS_PER_PEER_MAX;
 use super::stream::{self, FrameStream};
+use super::substreams::NEGOTIATING_MAX;
 use crate::error::{OpenError, RequestError, StreamError};
 use crate::sync::lock;
 
 /// Requests on the wire to one (member, protocol): enough for every layer of a few sequences, and far below the
 /// streams one connection may have.
 const CONCURRENT_MAX: usize = 32;
-const _: () = assert!(2 * CONCURRENT_MAX <= STREAMS_PER_PEER_MAX);
+const _: () = assert!(2 * CONCURRENT_MAX <= STREAMS_PER_PEER_MAX && CONCURRENT_MAX <= NEGOTIATING_MAX);
 /// Idle streams kept of one (member, protocol).
 const IDLE_MAX: usize = 8;
 

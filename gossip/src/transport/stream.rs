@@ -6,16 +6,15 @@
 //! peer's link is cut.
 //! Deliberately does not know: what frames mean, and which streams are reused (`pool` does).
 //!
-//! The byte has two reasons. The queue between the swarm and a protocol's server holds one stream, and drops the next in
+//! The byte has two reasons. The queue between the swarm and a protocol's server is bounded, and drops further streams in
 //! silence: without an answer the opener could not tell a dropped stream from a slow server; with one, a few quick tries
 //! make up for the drop. And a stranger gets nothing at all, not even a reason.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{AsyncReadExt, AsyncWriteExt, StreamExt};
-use libp2p::{PeerId, Stream, StreamProtocol};
-use libp2p_stream::OpenStreamError;
+use futures::{AsyncReadExt, AsyncWriteExt};
+use libp2p::{PeerId, Stream};
 use rand::Rng;
 use tokio::sync::mpsc;
 
@@ -34,8 +33,8 @@ const OPEN_TRIES: u32 = 6;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for the link of a stream that came before the driver heard of its connection.
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Accepted streams that wait for their server; more are dropped, and their openers try again.
-const BACKLOG: usize = 64;
+/// Accepted streams that wait for their server; more are dropped, and their openers try again. Enough for a full burst from each of eight peers.
+const BACKLOG: usize = 256;
 
 /// Who may open streams of a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,13 +184,7 @@ async fn open_once(
     peer: PeerId,
     protocol: Protocol,
 ) -> Result<Option<FrameStream>, OpenError> {
-    let name = protocol.name;
-    let opened = endpoint.control.clone().open_stream(peer, StreamProtocol::new(name)).await;
-    let mut stream = opened.map_err(|error| match error {
-        OpenStreamError::UnsupportedProtocol(_) => OpenError::Unsupported { peer, protocol: name },
-        OpenStreamError::Io(cause) => OpenError::Io { peer, protocol: name, cause },
-        other => OpenError::Io { peer, protocol: name, cause: std::io::Error::other(other) },
-    })?;
+    let mut stream = endpoint.streams.open(peer, protocol.name).await?;
     let mut answer = [0];
     match stream.read(&mut answer).await {
         Ok(1) if answer[0] == ACCEPTED => Ok(Some(FrameStream::new(stream, link.clone(), peer, protocol, None))),
@@ -244,17 +237,16 @@ impl std::fmt::Debug for FrameStream {
 }
 
 pub(crate) fn serve(endpoint: &Arc<Endpoint>, protocol: Protocol, access: Access) -> Result<Incoming, ServeError> {
-    let registered = endpoint.control.clone().accept(StreamProtocol::new(protocol.name));
-    let opened = registered.map_err(|_| ServeError { protocol: protocol.name })?;
+    let opened = endpoint.streams.accept(protocol.name, BACKLOG)?;
     let (accepted, streams) = mpsc::channel(BACKLOG);
     endpoint.runtime.spawn(accept(endpoint.clone(), opened, protocol, access, accepted));
     Ok(Incoming { streams })
 }
 
-/// Takes streams off the swarm's queue of one as fast as they come; everything that waits happens in other tasks.
+/// Takes streams off the swarm's queue as fast as they come; everything that waits happens in other tasks.
 async fn accept(
     endpoint: Arc<Endpoint>,
-    mut opened: libp2p_stream::IncomingStreams,
+    mut opened: mpsc::Receiver<(PeerId, Stream)>,
     protocol: Protocol,
     access: Access,
     accepted: mpsc::Sender<(PeerId, FrameStream)>,
@@ -264,7 +256,7 @@ async fn accept(
         let next = tokio::select! {
             () = accepted.closed() => break,
             () = endpoint.stopped.cancelled() => break,
-            next = opened.next() => next,
+            next = opened.recv() => next,
         };
         let Some((peer, mut stream)) = next else { break };
         if access == Access::Members && !endpoint.is_member(&peer) {

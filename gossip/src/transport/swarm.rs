@@ -22,8 +22,10 @@ use libp2p::{Multiaddr, PeerId, Swarm, SwarmBuilder, TransportError, identify, m
 #[cfg(target_os = "linux")]
 use socket2::SockRef;
 
+use super::advertiser::Advertiser;
 use super::newcomers::Newcomers;
 use super::probe;
+use super::substreams::Substreams;
 use super::tls::Tls;
 use super::traversal::{Members, Traversal};
 use crate::config::Config;
@@ -50,11 +52,11 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Behaviour {
     // First, so that the others never see what it denies.
     pub limits: connection_limits::Behaviour,
-    pub identify: identify::Behaviour,
+    pub identify: Advertiser,
     pub ping: ping::Behaviour,
     pub probe: probe::Behaviour,
     pub mdns: Toggle<mdns::tokio::Behaviour>,
-    pub streams: libp2p_stream::Behaviour,
+    pub streams: Substreams,
     pub traversal: Traversal,
 }
 
@@ -79,13 +81,13 @@ impl Behaviour {
             .with_cache_size(0);
         Behaviour {
             limits: connection_limits::Behaviour::new(connection_limits(config.strangers_max, 0)),
-            identify: identify::Behaviour::new(identify),
+            identify: Advertiser::new(identify),
             ping: ping::Behaviour::new(
                 ping::Config::new().with_interval(config.ping_interval).with_timeout(PING_TIMEOUT),
             ),
             probe: probe::Behaviour::default(),
             mdns: mdns.into(),
-            streams: libp2p_stream::Behaviour::new(),
+            streams: Substreams::default(),
             traversal: Traversal::new(local, relayed, members),
         }
     }

@@ -5,6 +5,8 @@ mod bench;
 mod copies;
 mod crowd;
 mod failure;
+mod identify;
+mod latency;
 mod membership;
 mod moved;
 mod relays;

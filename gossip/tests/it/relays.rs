@@ -4,7 +4,7 @@
 
 use coel_gossip::{Config, Handle, Identity, Multiaddr, relay_of};
 
-use crate::bench::{GUARD, Members, QUIC, TCP, config, guarded, join, members, node, serve_echo};
+use crate::bench::{GUARD, Members, QUIC, TCP, config, guarded, join, members, node, serve_echo, until};
 
 const BEHIND_NAT: &str = "/ip4/127.0.0.2/tcp/0";
 
@@ -52,4 +52,23 @@ async fn a_node_that_is_told_not_to_relay_does_not() {
     let relays = |addresses: &Vec<Multiaddr>| addresses.iter().filter_map(relay_of).collect::<Vec<_>>();
     let found = guarded("a relay", listening.wait_for(|addresses| !relays(addresses).is_empty())).await;
     assert_eq!(relays(&found.expect("the node runs")), [willing.local_peer_id()]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_hundreds_of_addresses_is_identified_and_relays() {
+    // Together with the longest agent version, these addresses exceed the 4,096 bytes of an identify message.
+    let interface = |nth: u16| format!("/ip4/127.1.{}.{}/tcp/0", nth / 200, nth % 200 + 2).parse().expect("an address");
+    let host = Config { listen: (0..320).map(interface).collect(), ..config(&Identity::generate(), TCP) };
+    let relay = coel_gossip::start_as(host, "🦀".repeat(200)).await.expect("starts");
+    let hidden = node(BEHIND_NAT).await;
+    let (peer, last) = (relay.local_peer_id(), relay.listen_addresses().pop().expect("listens"));
+    let everyone: Members = members(&[&hidden]).into_iter().chain([(peer, vec![last.clone()])]).collect();
+    [&relay, &hidden].into_iter().for_each(|node| node.set_members(everyone.clone()));
+
+    let mut listening = hidden.listen_address_changes();
+    let is_relayed = |addresses: &Vec<Multiaddr>| addresses.iter().any(|address| relay_of(address) == Some(peer));
+    guarded("a reservation", listening.wait_for(is_relayed)).await.map(drop).expect("the node runs");
+    assert_eq!(hidden.identified(peer).expect("identified").agent.chars().count(), 200);
+    until(&hidden, |peers| peers[&peer].addresses.len() >= 16).await;
+    assert!(hidden.peers().borrow()[&peer].addresses.contains(&last));
 }

@@ -69,7 +69,7 @@ async fn one_stream_serves_many_requests_and_a_dead_idle_one_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_of_streams_at_once_is_served_although_the_swarm_queues_one() {
+async fn a_crowd_of_streams_at_once_is_served() {
     let (a, b, c) = (node(TCP).await, node(TCP).await, node(TCP).await);
     join(&[&a, &b, &c]).await;
     serve_echo(&c, Access::Members);

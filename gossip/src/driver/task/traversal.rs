@@ -79,6 +79,9 @@ impl Driver {
 
     /// A peer says where it sees this node.
     pub(super) fn on_seen(&mut self, peer: PeerId, id: ConnectionId, info: &identify::Info) {
+        if self.members.contains(&peer) {
+            self.swarm.behaviour_mut().identify.observed_at(&info.observed_addr);
+        }
         match self.paths.identified(peer, id, &info.observed_addr, &info.listen_addrs) {
             Seen::Reached(address) => self.on_reached(address),
             Seen::Mapped(address) => self.swarm.behaviour_mut().traversal.set_mapping(&address),
