@@ -1,5 +1,6 @@
 //! The program `coel`; everything is in the library.
 
 fn main() -> std::process::ExitCode {
+    coel_node::system::set_commit(coel_commit::commit!());
     coel_node::cli::run(std::env::args_os())
 }

@@ -41,7 +41,7 @@ const WATCH: Duration = Duration::from_millis(500);
 
 /// Starts a mesh of real nodes on this machine, none of which can hold the model alone, and has it answer a question.
 #[derive(Debug, Parser)]
-#[command(name = "coel-testnet", version, args_conflicts_with_subcommands = true)]
+#[command(name = "coel-testnet", version = coel_node::system::release(), args_conflicts_with_subcommands = true)]
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
@@ -255,7 +255,7 @@ async fn run(args: &Args) -> Result<()> {
     let folder = mesh.folder().to_owned();
     let outcome = tokio::select! {
         outcome = work(args, &mut mesh) => outcome,
-        () = interrupt.next() => Err(anyhow::anyhow!("interrupted before the mesh had answered")),
+        () = interrupt.next() => Err(anyhow::anyhow!("interrupted before the request completed")),
     };
     let outcome = match outcome {
         Ok(()) if !args.once && args.agreement.is_none() && args.command.is_none() => {

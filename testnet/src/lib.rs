@@ -51,6 +51,7 @@ pub mod weights_bench;
 use std::path::PathBuf;
 
 pub use cli::main;
+pub use coel_node::system::set_commit;
 
 /// The folder of the bundled model. It is embedded in the binary, and unpacked into the user's cache folder on first use.
 ///
