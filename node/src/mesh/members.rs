@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, relay_of};
+use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, rank_addresses, relay_of};
 use coel_store::{Command, Log, NodeId, Peer};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep_until};
@@ -51,7 +51,11 @@ pub fn own_addresses(gossip: &Handle, announced: &[Multiaddr]) -> Vec<String> {
 
 fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr]) -> Vec<Multiaddr> {
     let news = listening.into_iter().filter(|address| !announced.contains(address) && !is_of_one_link(address));
-    let (mut relayed, mut direct): (Vec<_>, Vec<_>) = news.partition(|address| relay_of(address).is_some());
+    let (mut relayed, direct): (Vec<_>, Vec<_>) = news.partition(|address| relay_of(address).is_some());
+    let (mut direct, others): (Vec<_>, Vec<_>) =
+        direct.into_iter().partition(|address| distance(address, outward) == 0);
+    // A second network card or a VPN must not be displaced by container bridges.
+    direct.extend(rank_addresses(others));
     relayed.sort_by_key(|address| !is_global(address));
     let mut relays = BTreeMap::<_, usize>::new();
     relayed.retain(|address| {
@@ -266,6 +270,16 @@ mod tests {
         addresses.sort_by_key(|address| distance(address, &outward));
         assert_eq!(addresses, wanted[..]);
         assert_eq!(distance(&"/dns4/attic.example/tcp/1".parse().unwrap(), &outward), 0);
+    }
+
+    #[test]
+    fn container_bridges_do_not_displace_a_vpn_address() {
+        let at = |ip: &str| format!("/ip4/{ip}/tcp/4600").parse::<Multiaddr>().unwrap();
+        let bridges = (0..40).map(|nth| at(&format!("10.{nth}.0.1")));
+        let listening = bridges.chain([at("100.64.3.7"), at("192.168.1.20")]).collect();
+        let told = to_tell(&[], listening, &["192.168.1.20".parse().unwrap()]);
+        assert_eq!(told[..2], [at("192.168.1.20"), at("100.64.3.7")]);
+        assert_eq!(told.len(), ADDRESSES_MAX);
     }
 
     #[test]
