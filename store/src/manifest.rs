@@ -8,6 +8,9 @@
 //! names and not paths, no expert is listed twice, a refine slice comes with its base, and encoding it again gives the same
 //! bytes.
 //!
+//! Format 3 differs only in its chunk values, which are plain hashes and do not add up to the blob's id. It is read as it
+//! is, because converting it would change the model's id.
+//!
 //! The module does not know what the bytes of a blob mean. A model's name and what was measured on it are not part of a
 //! manifest: two machines that import the same checkpoint must come to the same id.
 
@@ -21,8 +24,10 @@ use tree::ChunkValue;
 
 pub(crate) mod tree;
 
-/// The format written and read here.
+/// The format of new manifests.
 pub const FORMAT: u32 = 4;
+/// The oldest format that can be read.
+const OLDEST_FORMAT: u32 = 3;
 /// Bytes of a chunk; the last one of a blob may be shorter.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Longest encoded manifest. A model of 700 GB has 22 MB of chunk hashes.
@@ -35,7 +40,7 @@ const NAME_BYTES_MAX: usize = 256;
 /// Everything a model consists of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// [`FORMAT`].
+    /// [`FORMAT`], or that of the release that imported the model.
     pub format: u32,
     /// The architecture as its configuration names it.
     pub architecture: String,
@@ -170,7 +175,7 @@ pub enum ManifestError {
     Cbor(#[from] CborError),
     /// A newer or foreign format.
     #[error(
-        "manifest format {0} is not known here, only {FORMAT}; run the release that made it, or import the model into a new mesh"
+        "manifest format {0} is not supported, only {OLDEST_FORMAT} to {FORMAT}; run the release that made it, or import the model into a new mesh"
     )]
     Format(u32),
     /// The bytes are not the model that was asked for.
@@ -207,15 +212,29 @@ impl BlobEntry {
 
     /// Whether `bytes` is chunk `index` of this blob.
     pub fn chunk_matches(&self, index: u32, bytes: &[u8]) -> bool {
-        let value = || match self.chunks.len() {
-            1 => *blake3::hash(bytes).as_bytes(),
-            _ => tree::value(index, bytes),
-        };
-        self.chunk_bytes(index) == Some(bytes.len()) && self.chunks.get(index as usize) == Some(&value())
+        let Some(value) = self.chunks.get(index as usize) else { return false };
+        // An entry does not record its format. BLAKE3 separates the two domains, so a match of either kind proves the content.
+        let is_subtree = || self.chunks.len() > 1 && tree::value(index, bytes) == *value;
+        self.chunk_bytes(index) == Some(bytes.len()) && (is_subtree() || blake3::hash(bytes) == *value)
+    }
+
+    /// Whether both entries describe the same bytes, in whichever format.
+    pub fn same_content(&self, other: &Self) -> bool {
+        (self.id, self.bytes) == (other.id, other.bytes)
     }
 
     /// Refuses an entry whose parts contradict each other.
     pub fn check(&self) -> Result<(), ManifestError> {
+        self.check_shape()?;
+        let got = tree::root(self.bytes, &self.chunks);
+        if got != self.id {
+            return Err(ManifestError::Unsound(format!("blob {}: its chunks are those of blob {got}", self.id)));
+        }
+        Ok(())
+    }
+
+    /// The checks that also hold for format 3. Matching chunks prove the id only if [`Self::check`] passes too.
+    pub(crate) fn check_shape(&self) -> Result<(), ManifestError> {
         let unsound = |why: String| ManifestError::Unsound(format!("blob {}: {why}", self.id));
         if self.bytes > BLOB_BYTES_MAX {
             return Err(unsound(format!("{} bytes are more than {BLOB_BYTES_MAX}", self.bytes)));
@@ -225,9 +244,11 @@ impl BlobEntry {
             let (bytes, hashes) = (self.bytes, self.chunks.len());
             return Err(unsound(format!("{bytes} bytes have {wanted} chunks, but {hashes} hashes are listed")));
         }
-        let got = tree::root(self.bytes, &self.chunks);
-        if got != self.id {
-            return Err(unsound(format!("its chunks are those of blob {got}")));
+        if wanted < 2 {
+            let got = tree::root(self.bytes, &self.chunks);
+            if got != self.id {
+                return Err(unsound(format!("its chunks are those of blob {got}")));
+            }
         }
         Ok(())
     }
@@ -324,7 +345,7 @@ impl Manifest {
     /// The manifest in `bytes`, if it is a sound one.
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         let head: Head = cbor::from_slice(bytes, MANIFEST_BYTES_MAX)?;
-        if head.format != FORMAT {
+        if !(OLDEST_FORMAT..=FORMAT).contains(&head.format) {
             return Err(ManifestError::Format(head.format));
         }
         let manifest: Self = cbor::from_slice(bytes, MANIFEST_BYTES_MAX)?;
@@ -347,7 +368,7 @@ impl Manifest {
 
     /// Refuses a manifest that contradicts itself.
     pub fn check(&self) -> Result<(), ManifestError> {
-        if self.format != FORMAT {
+        if !(OLDEST_FORMAT..=FORMAT).contains(&self.format) {
             return Err(ManifestError::Format(self.format));
         }
         check_name("architecture", &self.architecture)?;
@@ -368,12 +389,29 @@ impl Manifest {
         }
         let mut lengths: BTreeMap<BlobId, u64> = BTreeMap::new();
         for blob in self.blobs() {
-            blob.check()?;
+            if self.format == OLDEST_FORMAT {
+                blob.check_shape()?
+            } else {
+                blob.check()?
+            }
             if *lengths.entry(blob.id).or_insert(blob.bytes) != blob.bytes {
                 return Err(ManifestError::Unsound(format!("blob {} has two lengths", blob.id)));
             }
         }
         Ok(())
+    }
+
+    /// Whether both manifests list the same blobs under the same names, in whichever format.
+    pub fn same_content(&self, other: &Self) -> bool {
+        let names = |manifest: &Self| {
+            let files = manifest.files.iter().map(|file| file.name.clone()).collect::<Vec<_>>();
+            (files, manifest.trunk.iter().map(|part| part.name.clone()).collect::<Vec<_>>())
+        };
+        let content = |blob: &BlobEntry| (blob.id, blob.bytes);
+        self.architecture == other.architecture
+            && names(self) == names(other)
+            && self.experts.keys().eq(other.experts.keys())
+            && self.blobs().map(content).eq(other.blobs().map(content))
     }
 
     /// Every blob, in the order of the manifest. Equal contents are listed as often as they are used.
@@ -413,4 +451,4 @@ impl Manifest {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

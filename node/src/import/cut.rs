@@ -311,7 +311,7 @@ impl SliceSink for BlobSink<'_, '_> {
     }
 
     fn belongs(&mut self, index: usize, exact: &BlobEntry) -> bool {
-        matches!(&self.known[index], Known::Slices { of, .. } if of == exact)
+        matches!(&self.known[index], Known::Slices { of, .. } if of.same_content(exact))
     }
 
     fn begin(&mut self, index: usize) -> Result<Option<[Draft; 2]>, CutError> {

@@ -269,16 +269,18 @@ fn cut(
     let before = served.map(|served| &*served.meta.manifest);
     let slices = cut.run(before, progress, &stopped).map_err(|error| words(&error))?;
     let parts = cut.parts().iter().map(|part| part.kind.clone()).zip(slices).collect();
-    let made = assemble(blobs, checkpoint.config().architecture.name(), &files, parts);
+    let made = assemble(blobs, checkpoint.config().architecture.name(), &files, parts, before);
     made.map_err(|why| format!("{}: {why}", checkpoint.dir().display()))
 }
 
-/// Writes the manifest of a model whose parts are there, and keeps its files.
+/// Writes the manifest of a model whose parts are there, and keeps its files. If `served` lists the same content in an
+/// older format, that manifest and its id are kept.
 fn assemble(
     blobs: &Blobs,
     architecture: &str,
     files: &Files,
     parts: Vec<(PartKind, Slices)>,
+    served: Option<&Manifest>,
 ) -> Result<Assembled, String> {
     let put = |bytes: &[u8]| blobs.put(bytes).map_err(|error| error.to_string());
     let listed = files::hashed(files).map(|(name, bytes)| Ok(FileEntry { name: name.clone(), blob: put(bytes)? }));
@@ -297,6 +299,7 @@ fn assemble(
             }
         }
     }
+    let manifest = served.filter(|served| served.same_content(&manifest)).cloned().unwrap_or(manifest);
     let (encoded, id) = manifest.encode().map_err(|error| error.to_string())?;
     put(&encoded)?;
     let meta = ModelMeta::new(id, manifest, encoded.len() as u64, files)?;

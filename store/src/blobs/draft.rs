@@ -287,7 +287,7 @@ impl Blobs {
     /// [`BlobError::MadeOther`] where it has become another one.
     pub fn keep_as(&self, mut draft: Draft, wanted: &BlobEntry) -> Result<(), BlobError> {
         let made = draft.finish()?;
-        if made != *wanted {
+        if !made.same_content(wanted) {
             return Err(BlobError::MadeOther { id: wanted.id, got: made.id });
         }
         self.keep_finished(&draft, &made)

@@ -36,5 +36,8 @@ pub use quota::Usage;
 pub use segment::Segment;
 pub use store::{BlobReader, Blobs};
 
+/// The format of the index and of the folders that hold blobs.
+pub const INDEX_FORMAT: u32 = 1;
+
 #[cfg(test)]
 mod tests;

@@ -53,7 +53,7 @@ fn release(blobs: &Blobs, id: &BlobId) {
 
 impl Partial {
     fn open(blobs: &Blobs, entry: &BlobEntry) -> Result<Self, BlobError> {
-        entry.check()?;
+        entry.check_shape()?;
         if !claim(blobs, entry.id) {
             return Err(BlobError::Busy { id: entry.id });
         }
@@ -177,7 +177,17 @@ impl Partial {
         if missing > 0 {
             return Err(BlobError::Incomplete { id, missing });
         }
-        self.file.set_len(self.entry.bytes).and_then(|()| self.file.sync_all()).map_err(io(&self.path))
+        self.file.set_len(self.entry.bytes).and_then(|()| self.file.sync_all()).map_err(io(&self.path))?;
+        // The chunk hashes of manifest format 3 do not prove the id.
+        if self.entry.check().is_err() {
+            let mut hasher = blake3::Hasher::new();
+            self.file.rewind().and_then(|()| hasher.update_reader(&self.file).map(drop)).map_err(io(&self.path))?;
+            let got = BlobId(*hasher.finalize().as_bytes());
+            if got != id {
+                return Err(BlobError::OtherContent { id, got });
+            }
+        }
+        Ok(())
     }
 
     /// Gives blobs that are on the disk their names, and only then indexes them.

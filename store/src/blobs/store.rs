@@ -206,7 +206,7 @@ impl Blobs {
 
     /// The record, if the blob is held with the length that `entry` says.
     pub(super) fn record_of(&self, entry: &BlobEntry) -> Result<Record, BlobError> {
-        entry.check()?;
+        entry.check_shape()?;
         let record = self.record(&entry.id)?;
         if record.bytes != entry.bytes {
             return Err(BlobError::OtherLength { id: entry.id, held: record.bytes, wanted: entry.bytes });

@@ -644,3 +644,27 @@ fn a_full_disk_refuses_more_and_keeps_what_is_there() {
     assert_eq!(blobs.usage().used_bytes, 100);
     assert!(blobs.put(&[4; 9]).is_ok() && blobs.remove(&held.id).unwrap());
 }
+
+#[test]
+fn a_blob_of_manifest_format_3_is_received_only_under_its_own_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let blobs = Blobs::open(dir.path()).unwrap();
+    let content: Vec<u8> = (0..CHUNK_BYTES + 9).map(|at| (at % 251) as u8).collect();
+    let receive = |entry: &BlobEntry| {
+        let mut partial = blobs.receive(entry)?;
+        (0..).zip(content.chunks(CHUNK_BYTES)).try_for_each(|(index, chunk)| partial.write(index, chunk))?;
+        partial.finish()
+    };
+    let entry = crate::manifest::tests::format_3_entry(&content);
+    let other = BlobEntry { id: BlobId::of(b"other"), ..entry.clone() };
+    assert!(matches!(receive(&other), Err(BlobError::OtherContent { got, .. }) if got == entry.id));
+    assert!(!blobs.has(&other.id));
+    receive(&entry).unwrap();
+    assert_eq!(blobs.read_verified(&entry).unwrap(), content);
+
+    blobs.remove(&entry.id).unwrap();
+    let mut draft = blobs.draft().unwrap();
+    std::io::Write::write_all(&mut draft, &content).unwrap();
+    blobs.keep_as(draft, &entry).unwrap();
+    blobs.verify(&entry).unwrap();
+}

@@ -133,3 +133,30 @@ proptest! {
         }
     }
 }
+
+/// The entry that format 3 has for `content`.
+pub(crate) fn format_3_entry(content: &[u8]) -> BlobEntry {
+    let chunks = content.chunks(CHUNK_BYTES).map(|chunk| *blake3::hash(chunk).as_bytes()).collect();
+    BlobEntry { chunks, ..BlobEntry::of(content) }
+}
+
+#[test]
+fn format_3_keeps_its_id_and_verifies_chunks() {
+    let content: Vec<u8> = (0..2 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
+    let with = |format, blob| {
+        let mut manifest = Manifest { format, ..sample() };
+        manifest.trunk[0].slices.exact = blob;
+        manifest
+    };
+    let (old, new) = (with(3, format_3_entry(&content)), with(FORMAT, BlobEntry::of(&content)));
+    let (bytes, id) = old.encode().unwrap();
+    assert_eq!(Manifest::decode_as(&bytes, id).as_ref(), Ok(&old));
+    let entry = &old.trunk[0].slices.exact;
+    for (index, chunk) in (0..).zip(content.chunks(CHUNK_BYTES)) {
+        assert!(entry.chunk_matches(index, chunk));
+        assert!(!entry.chunk_matches(index, &vec![1; chunk.len()]));
+    }
+    assert!(old.same_content(&new) && !old.same_content(&sample()));
+    assert!(with(FORMAT, entry.clone()).check().is_err(), "format 4 requires subtree values");
+    assert_eq!(with(2, entry.clone()).check(), Err(ManifestError::Format(2)));
+}

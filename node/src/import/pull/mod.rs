@@ -140,9 +140,10 @@ pub async fn pull(
     let pulled = pulled?;
     let parts = checkpoint.parts().iter().zip(pulled).map(|(part, (slices, _))| (part.kind.clone(), slices)).collect();
     let (blobs, headers) = (importer.blobs.clone(), checkpoint.clone());
+    let before = served.as_ref().map(|served| served.meta.manifest.clone());
     let made = run_blocking(move || {
         let architecture = headers.headers().config().architecture.name();
-        assemble(&blobs, architecture, &files, parts)
+        assemble(&blobs, architecture, &files, parts, before.as_deref())
     });
     let meta = made.await.map_err(|why| format!("{location}: {why}"))?;
     if let Some(other) = served.filter(|served| served.meta.id != meta.id) {
