@@ -30,7 +30,7 @@ pub fn accepts_reply(bytes: &[u8]) -> bool {
 
 /// Whether a leader's snapshot is one.
 pub fn accepts_snapshot(bytes: &[u8]) -> bool {
-    state_machine::contents(bytes).is_ok()
+    state_machine::contents(bytes, None).is_ok()
 }
 
 /// Some calls.
@@ -40,7 +40,7 @@ pub fn calls() -> Vec<Vec<u8>> {
     let leave = Command::Leave { node: NodeId(3) };
     let entries = vec![
         Entry::new_blank(place(5)),
-        Entry { payload: super::raft::types::Payload::Normal(leave.clone()), ..Entry::new_blank(place(6)) },
+        Entry::new(place(6), super::raft::types::Payload::Normal(leave.clone()), None),
     ];
     let append = AppendEntriesRequest { vote, prev_log_id: Some(place(4)), entries, leader_commit: Some(place(5)) };
     let requests = [

@@ -65,9 +65,9 @@ pub struct Applied {
 
 impl Applied {
     /// This part and one entry more, given by its bytes and those of its outcome.
-    pub(crate) fn then(self, index: u64, entry: &[u8], outcome: &[u8]) -> Self {
+    pub(crate) fn then(self, index: u64, origin: &[u8], content: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
-        for bytes in [self.digest.as_slice(), &index.to_le_bytes(), entry, outcome] {
+        for bytes in [self.digest.as_slice(), &index.to_le_bytes(), origin, content] {
             hasher.update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
         }
         let mut digest = [0; 16];

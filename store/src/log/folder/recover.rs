@@ -52,7 +52,7 @@ impl Survivor {
         let (mut state, covered) = snapshot(disk)?;
         for entry in log.all_entries()? {
             if Some(entry.log_id) > covered {
-                apply_entry(&mut state, &entry)?;
+                apply_entry(&mut state, &entry);
             }
         }
         let (vote, last) = log.end()?;

@@ -24,11 +24,9 @@ use serde::{Deserialize, Serialize};
 /// 2 MiB, snapshot chunks are 1 MiB.
 pub const RPC_BYTES_MAX: usize = 8 << 20;
 
-/// The version of these messages, and of the log that they carry: those before version 10 have longer heartbeats, members of version 7 kick none
-/// and revoke no invite, snapshots of version 5 have no history, members of version 4 let none join anew and have no digest of what
-/// they applied, those of version 3 cannot forget another and answer no pre-vote, and those of version 2 do not check who authored a
-/// command.
-const VERSION: u8 = 10;
+/// The version of these messages and of the entries that they carry. It changes with any version that members compare, so
+/// that different releases exchange no log traffic.
+const VERSION: u8 = 11;
 
 /// The first byte of every call and reply.
 pub const RPC_VERSION: u8 = VERSION;

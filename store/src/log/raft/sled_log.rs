@@ -34,7 +34,8 @@ const COMMITTED: &[u8] = b"Mc";
 const PURGED: &[u8] = b"Mp";
 const IDENTITY: &[u8] = b"Mi";
 const OTHERS: &[u8] = b"Mo";
-const SHARED: &[u8] = b"Mh";
+/// `Mh` held the digests of entry format 1, which are not comparable.
+const SHARED: &[u8] = b"Mg";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
 const WELCOMED_BY: &[u8] = b"Mw";

@@ -6,6 +6,10 @@
 //!
 //! Invariants: the published state is exactly the state after `applied`. A snapshot on disk is whole: its record names the
 //! slot of its bytes, and both become durable together.
+//!
+//! The digest covers each entry's id and stored bytes, and nothing that this build encodes. It is zero until the first entry
+//! of format 2, which a leader writes when it is elected: earlier releases computed no digest, or one that cannot be
+//! reproduced without their encoder.
 
 use super::sled_log::StoreError;
 use super::types::{Entry, LogId, Payload, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
@@ -13,8 +17,8 @@ use crate::cbor::{self, CborError};
 use crate::disk::{Disk, WriteBatch};
 use crate::log::rollback::standing::History;
 use crate::state::apply::apply;
-use crate::state::command::{Command, Outcome};
-use crate::state::{Model, ModelDetails, State};
+use crate::state::command::Outcome;
+use crate::state::{Applied, State};
 use crate::sync::lock;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
@@ -23,6 +27,8 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
+/// The format of new snapshots, which is their first field. Format 1 has no such field.
+pub const SNAPSHOT_FORMAT: u32 = 2;
 /// Longest encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
@@ -64,7 +70,7 @@ impl StateMachine {
         let mut state = State::default();
         let mut meta = SnapshotMeta::default();
         if let Some((record, bytes)) = load(&disk)? {
-            (state, *lock(&history)) = contents(&bytes)?;
+            (state, *lock(&history)) = contents(&bytes, record.meta.last_log_id)?;
             meta = record.meta;
         }
         let publish = Arc::new(watch::Sender::new(Arc::new(state)));
@@ -120,23 +126,38 @@ pub(in crate::log) fn replace(
 /// The state after the snapshot in `disk`, and the last entry that it covers.
 pub(in crate::log) fn snapshot(disk: &Disk) -> Result<(State, Option<LogId>), StoreError> {
     let Some((record, bytes)) = load(disk)? else { return Ok((State::default(), None)) };
-    Ok((contents(&bytes)?.0, record.meta.last_log_id))
+    Ok((contents(&bytes, record.meta.last_log_id)?.0, record.meta.last_log_id))
 }
 
 /// A snapshot's bytes: the state, and the last entries that led to it.
 pub(in crate::log) fn snapshot_bytes(state: &State, history: &History) -> Result<Vec<u8>, CborError> {
-    cbor::to_vec(&(state, history))
+    cbor::to_vec(&(SNAPSHOT_FORMAT, state, history))
 }
 
-/// What a snapshot's bytes hold. Those that were written before December 2026 hold the state alone.
-pub(in crate::log) fn contents(bytes: &[u8]) -> Result<(State, History), CborError> {
-    cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX).or_else(|error| {
-        cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX).map(|state| (state, History::default())).map_err(|_| error)
-    })
+/// The contents of a snapshot that covers the log up to `last`.
+pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(State, History), CborError> {
+    match cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX) {
+        Ok((SNAPSHOT_FORMAT, state, history)) => Ok((state, history)),
+        Ok((format, ..)) => Err(CborError::Malformed(format!("snapshot format {format} is not supported"))),
+        Err(error) => format_1_contents(bytes, last.map_or(0, |last| last.index)).ok_or(error),
+    }
+}
+
+/// Format 1 holds the state, with or without a history. Every entry up to `index` gets the zero digest, as on a member
+/// that replays them.
+fn format_1_contents(bytes: &[u8], index: u64) -> Option<(State, History)> {
+    let with_history = cbor::from_slice::<(State, History)>(bytes, SNAPSHOT_BYTES_MAX).map(|(state, _)| state);
+    let mut state = with_history.or_else(|_| cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX)).ok()?;
+    let mut history = History::default();
+    for index in index.saturating_sub(History::MAX as u64)..=index {
+        state.applied = Applied { index, ..Applied::default() };
+        history.push(state.applied, History::MAX);
+    }
+    Some((state, history))
 }
 
 /// The step of one entry.
-pub(in crate::log) fn apply_entry(state: &mut State, entry: &Entry) -> Result<Outcome, StoreError> {
+pub(in crate::log) fn apply_entry(state: &mut State, entry: &Entry) -> Outcome {
     let outcome = match &entry.payload {
         Payload::Normal(command) => {
             let outcome = apply(state, command, entry.origin());
@@ -146,15 +167,13 @@ pub(in crate::log) fn apply_entry(state: &mut State, entry: &Entry) -> Result<Ou
         }
         Payload::Blank | Payload::Membership(_) => Outcome::Done,
     };
-    state.applied = state.applied.then(entry.log_id.index, &digested(entry)?, &cbor::to_vec(&outcome)?);
-    Ok(outcome)
-}
-
-/// The bytes of an entry that the log's digest covers: those that every release decodes.
-fn digested(entry: &Entry) -> Result<Vec<u8>, CborError> {
-    let Payload::Normal(Command::RegisterModel { id, model }) = &entry.payload else { return cbor::to_vec(entry) };
-    let model = Model { details: ModelDetails::default(), ..model.clone() };
-    cbor::to_vec(&Entry { payload: Payload::Normal(Command::RegisterModel { id: *id, model }), ..*entry })
+    let LogId { leader_id, index } = entry.log_id;
+    let leader = [leader_id.term.to_le_bytes(), leader_id.node_id.0.to_le_bytes()];
+    state.applied = match entry.body() {
+        Some(body) => state.applied.then(index, leader.as_flattened(), body),
+        None => Applied { index, ..state.applied },
+    };
+    outcome
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -174,7 +193,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         for entry in entries {
             self.applied = Some(entry.log_id);
             let next = Arc::make_mut(&mut state);
-            let outcome = apply_entry(next, &entry).map_err(StoreError::writing)?;
+            let outcome = apply_entry(next, &entry);
             lock(&self.history).push(next.applied, self.digests_kept);
             if let Payload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -207,7 +226,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), StorageError> {
         let bytes = snapshot.into_inner();
         let install = async {
-            let contents = contents(&bytes)?;
+            let contents = contents(&bytes, meta.last_log_id)?;
             save(&self.disk, &self.saving, meta, &bytes).await?;
             Ok(contents)
         };
@@ -257,29 +276,70 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::NodeId;
+    use crate::log::rollback::standing::Comparison;
+    use openraft::CommittedLeaderId;
+    use serde_cbor::Value;
+    use std::collections::BTreeMap;
 
-    #[test]
-    fn snapshots_with_and_without_a_history_are_read() {
-        let (mut state, mut history) = (State::default(), History::default());
-        state.applied.index = 7;
-        history.push(state.applied, 1);
-        assert_eq!(contents(&snapshot_bytes(&state, &history).unwrap()), Ok((state.clone(), history)));
-        assert_eq!(contents(&cbor::to_vec(&state).unwrap()), Ok((state, History::default())));
-        assert!(contents(&[0]).is_err());
+    fn log_id(index: u64) -> LogId {
+        LogId::new(CommittedLeaderId::new(2, NodeId(1)), index)
+    }
+
+    /// An entry as it is read from a disk that holds this one field beside the id.
+    fn stored(index: u64, field: &str, value: Value) -> Entry {
+        let fields = BTreeMap::from([("log_id", serde_cbor::value::to_value(log_id(index)).unwrap()), (field, value)]);
+        cbor::from_slice(&cbor::to_vec(&fields).unwrap(), usize::MAX).unwrap()
+    }
+
+    fn format_1_blank(index: u64) -> Entry {
+        stored(index, "payload", Value::Text("Blank".into()))
+    }
+
+    fn after(mut state: State, entries: impl IntoIterator<Item = Entry>) -> State {
+        entries.into_iter().for_each(|entry| drop(apply_entry(&mut state, &entry)));
+        state
     }
 
     #[test]
-    fn a_member_that_drops_model_details_has_the_same_digest() {
-        let applied = |details| {
-            let model = Model { details, ..Model::default() };
-            let payload = Payload::Normal(Command::RegisterModel { id: crate::ModelId([1; 32]), model });
-            let mut state = State::default();
-            apply_entry(&mut state, &Entry { log_id: LogId::default(), payload, author: None }).unwrap();
-            state
-        };
-        let files = [("added_tokens.json".to_owned(), "{}".to_owned())].into();
-        let (with, without) = (applied(ModelDetails { files, ..Default::default() }), applied(ModelDetails::default()));
-        assert_eq!(with.applied, without.applied);
-        assert_ne!(with.models, without.models);
+    fn a_snapshot_round_trips_and_an_unknown_format_is_named() {
+        let (state, mut history) =
+            (after(State::default(), [Entry::new(log_id(7), Payload::Blank, None)]), History::default());
+        history.push(state.applied, 1);
+        let newer = cbor::to_vec(&(3, &state, &history)).unwrap();
+        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 3"));
+        assert_eq!(contents(&snapshot_bytes(&state, &history).unwrap(), Some(log_id(7))), Ok((state, history)));
+        assert!(contents(&[0], None).is_err());
+    }
+
+    #[test]
+    fn members_agree_wherever_their_format_1_snapshots_end() {
+        let switch_over = || [Entry::new(log_id(10), Payload::Blank, None)];
+        let replayed = after(State::default(), (0..10).map(format_1_blank));
+        let expected = after(replayed.clone(), switch_over());
+        assert_ne!(expected.applied.digest, replayed.applied.digest);
+        let digested = State { applied: Applied { index: 6, digest: [9; 16] }, ..State::default() };
+        let snapshots = [(4, cbor::to_vec(&State::default())), (6, cbor::to_vec(&(digested, History::default())))];
+        for (index, bytes) in snapshots {
+            let (state, history) = contents(&bytes.unwrap(), Some(log_id(index))).unwrap();
+            let lagging = after(State::default(), (0..3).map(format_1_blank));
+            assert_eq!(history.compare(lagging.applied), Comparison::Same);
+            let state = after(state, (index + 1..10).map(format_1_blank));
+            assert_eq!(state, replayed);
+            assert_eq!(after(state, switch_over()), expected);
+        }
+    }
+
+    #[test]
+    fn the_digest_covers_stored_bytes_that_this_build_would_encode_differently() {
+        // `Leave`, with a field that this build does not know.
+        let body = b"\x82\xa1\x66Normal\xa1\x65Leave\xa2\x64node\x04\x63why\x00\x04";
+        let entry = stored(5, "body", Value::Bytes(body.to_vec()));
+        let forwarded: Entry = cbor::from_slice(&cbor::to_vec(&entry).unwrap(), usize::MAX).unwrap();
+        assert_eq!(forwarded.body(), Some(&body[..]));
+        let encoded_here = Entry::new(entry.log_id, entry.payload.clone(), entry.author);
+        let digest = |entry| crate::ids::hex(&after(State::default(), [entry]).applied.digest);
+        assert_ne!(digest(encoded_here), digest(entry));
+        assert_eq!(digest(forwarded), "1e9d5be0fc7c66f3bf17da20a40cf2bb");
     }
 }

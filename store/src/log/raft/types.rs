@@ -1,16 +1,20 @@
 //! The consensus library, told about our types: proposals in, outcomes out, members by `NodeId`.
 //!
-//! [`Entry`] is openraft's own entry and beside it the author. Invariant: its encoding is that of `openraft::Entry` over
-//! [`Command`], with one field more, so that entries of a former build, which have no author, decode here, and a former
-//! build decodes ours and ignores the author.
+//! Invariant: an [`Entry`] is encoded once, by the leader that creates it. Every member stores and forwards those bytes
+//! unchanged, so the log's digest can cover them whatever build reads them. Entries of format 1 have no such bytes.
 
+use crate::cbor::{self, CborError};
 use crate::ids::{NodeId, Peer};
 use crate::state::command::{Command, Origin, Outcome};
 use openraft::entry::{FromAppData, RaftEntry, RaftPayload};
 use openraft::log_id::RaftLogId;
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use std::fmt;
 use std::io::Cursor;
+
+/// The format of new entries. Format 1 has `payload` and `author` in place of `body`.
+pub const ENTRY_FORMAT: u32 = 2;
 
 /// What the consensus group keeps per member: enough to call it. Names and addresses are in the replicated state; this
 /// copy is needed before that state has reached a newcomer.
@@ -31,14 +35,50 @@ pub struct Proposal {
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "StoredEntry", into = "StoredEntry")]
 pub struct Entry {
     /// Its place, and the leader that put it there.
     pub log_id: LogId,
     /// Its content.
     pub payload: Payload,
     /// The member that proposed the command; absent where there is no command, and in entries of a former build.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<NodeId>,
+    /// `payload` and `author` as the leader encoded them; absent in format 1.
+    body: Option<ByteBuf>,
+}
+
+/// An entry on disk and on the wire.
+#[derive(Serialize, Deserialize)]
+struct StoredEntry {
+    log_id: LogId,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    body: Option<ByteBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    payload: Option<Payload>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    author: Option<NodeId>,
+}
+
+impl From<Entry> for StoredEntry {
+    fn from(Entry { log_id, payload, author, body }: Entry) -> Self {
+        match body {
+            Some(_) => Self { log_id, body, payload: None, author: None },
+            None => Self { log_id, body, payload: Some(payload), author },
+        }
+    }
+}
+
+impl TryFrom<StoredEntry> for Entry {
+    type Error = CborError;
+
+    fn try_from(StoredEntry { log_id, body, payload, author }: StoredEntry) -> Result<Self, CborError> {
+        let (payload, author) = match (&body, payload) {
+            (Some(body), None) => cbor::from_slice(body, body.len())?,
+            (None, Some(payload)) => (payload, author),
+            _ => return Err(CborError::Malformed("an entry needs either a body or a payload".into())),
+        };
+        Ok(Self { log_id, payload, author, body })
+    }
 }
 
 /// The content of an entry.
@@ -53,6 +93,17 @@ pub enum Payload {
 }
 
 impl Entry {
+    /// A new entry of the current format.
+    pub fn new(log_id: LogId, payload: Payload, author: Option<NodeId>) -> Self {
+        let body = cbor::to_vec(&(&payload, author)).expect("a payload is plain data");
+        Self { log_id, payload, author, body: Some(body.into()) }
+    }
+
+    /// The content as its leader encoded it; `None` in format 1.
+    pub fn body(&self) -> Option<&[u8]> {
+        self.body.as_ref().map(|body| body.as_slice())
+    }
+
     /// Who stands behind the command, if the entry says so.
     pub fn origin(&self) -> Option<Origin> {
         Some(Origin { author: self.author?, leader: self.log_id.leader_id.node_id })
@@ -94,17 +145,17 @@ impl RaftLogId<NodeId> for Entry {
 
 impl RaftEntry<NodeId, RaftNode> for Entry {
     fn new_blank(log_id: LogId) -> Self {
-        Self { log_id, payload: Payload::Blank, author: None }
+        Self::new(log_id, Payload::Blank, None)
     }
 
     fn new_membership(log_id: LogId, membership: Membership) -> Self {
-        Self { log_id, payload: Payload::Membership(membership), author: None }
+        Self::new(log_id, Payload::Membership(membership), None)
     }
 }
 
 impl FromAppData<Proposal> for Entry {
     fn from_app_data(Proposal { author, command }: Proposal) -> Self {
-        Self { log_id: LogId::default(), payload: Payload::Normal(command), author: Some(author) }
+        Self::new(LogId::default(), Payload::Normal(command), Some(author))
     }
 }
 
@@ -133,7 +184,6 @@ pub(crate) type Metrics = openraft::RaftMetrics<NodeId, RaftNode>;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cbor;
     use openraft::CommittedLeaderId;
     use std::collections::BTreeSet;
 
@@ -171,7 +221,7 @@ mod tests {
             (openraft::EntryPayload::Membership(membership.clone()), Payload::Membership(membership)),
         ] {
             let former = FormerEntry { log_id: log_id(), payload: former };
-            let entry = Entry { log_id: log_id(), payload, author: None };
+            let entry = Entry { log_id: log_id(), payload, author: None, body: None };
             assert_eq!(decoded::<Entry>(&former), entry);
             assert_eq!(entry.origin(), None);
             assert_eq!(cbor::to_vec(&entry).unwrap(), cbor::to_vec(&former).unwrap(), "equal without an author");
@@ -179,14 +229,14 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_its_author_and_a_former_build_reads_the_rest() {
+    fn an_entry_keeps_its_author_in_both_formats() {
         let command = Command::Leave { node: NodeId(4) };
         let mut entry = Entry::from_app_data(Proposal { author: NodeId(4), command: command.clone() });
         entry.set_log_id(&log_id());
         assert_eq!(decoded::<Entry>(&entry), entry);
         assert_eq!(entry.origin(), Some(Origin { author: NodeId(4), leader: NodeId(2) }));
-        let former: FormerEntry = decoded(&entry);
-        assert_eq!(former.log_id, log_id());
-        assert!(matches!(former.payload, openraft::EntryPayload::Normal(read) if read == command));
+        let format_1 = Entry { body: None, ..entry };
+        assert_eq!(decoded::<Entry>(&format_1), format_1);
+        assert_eq!(format_1.payload, Payload::Normal(command));
     }
 }

@@ -36,10 +36,9 @@ async fn voters(configurations: &[&[&[u64]]], agreed: usize) -> [BTreeSet<NodeId
     let identity = Identity { node: NodeId(1), mesh: MeshId([1; 16]) };
     store.begin(identity, &BTreeMap::new()).await.unwrap();
     let nodes: BTreeMap<_, _> = (1..=3).map(|id| (NodeId(id), RaftNode { peer: Peer(vec![id as u8]) })).collect();
-    let membership = |(index, halves): (u64, &&[&[u64]])| Entry {
-        log_id: LogId::new(CommittedLeaderId::new(1, NodeId(2)), index),
-        payload: Payload::Membership(Membership::new(halves.iter().map(|half| set(half)).collect(), nodes.clone())),
-        author: None,
+    let membership = |(index, halves): (u64, &&[&[u64]])| {
+        let membership = Membership::new(halves.iter().map(|half| set(half)).collect(), nodes.clone());
+        Entry::new(LogId::new(CommittedLeaderId::new(1, NodeId(2)), index), Payload::Membership(membership), None)
     };
     let entries: Vec<_> = (0..).zip(configurations).map(membership).collect();
     store.blocking_append(entries.clone()).await.unwrap();

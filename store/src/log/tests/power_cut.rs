@@ -29,7 +29,7 @@ fn log_id(term: u64, index: u64) -> LogId {
 pub(super) fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let name = format!("{term}/{index}/{}", "x".repeat(bytes));
     let command = Command::Readdress { node: NodeId(index), name, addresses: vec![] };
-    Entry { log_id: log_id(term, index), payload: Payload::Normal(command), author: Some(NodeId(index)) }
+    Entry::new(log_id(term, index), Payload::Normal(command), Some(NodeId(index)))
 }
 
 /// The files of a database as they are now: name and content.
