@@ -108,16 +108,28 @@ struct Target {
 impl Leader {
     /// Takes note of the facts and says what is to be done now. To be called when facts change, and now and then on the leader.
     pub fn handle(&mut self, facts: &MeshFacts, now: Instant) -> Vec<Effect> {
+        self.handle_during_upgrade(facts, &BTreeSet::new(), now)
+    }
+
+    /// Like [`Self::handle`], where the members in `incompatible` are running another release. `facts` lists them as down,
+    /// but they keep their votes and their experts for as long as that lasts.
+    pub fn handle_during_upgrade(
+        &mut self,
+        facts: &MeshFacts,
+        incompatible: &BTreeSet<NodeId>,
+        now: Instant,
+    ) -> Vec<Effect> {
         self.up_since.update(&facts.up(), now);
-        self.down_since.update(&facts.down(), now);
+        self.down_since.update(&(&facts.down() - incompatible), now);
         self.mute_since.update(&facts.mute(), now);
         let awaited = facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
-        self.awaited_since.update(&(&awaited - &facts.up()), now);
+        self.awaited_since.update(&(&(&awaited - &facts.up()) - incompatible), now);
         let mut effects = Vec::new();
         let mut report = LeaderReport::default();
         if facts.leads() {
             let mut unavailable = self.down_since.unavailable(facts.state.placement.as_ref(), now);
             unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
+            unavailable.waited_for.extend(incompatible);
             report = self.report.clone();
             let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
             self.moved.retain(|at| now < *at + HOUR);

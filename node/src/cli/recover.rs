@@ -7,13 +7,15 @@ use coel_store::{LogEnd, NodeId, Recovery, State, drop_ballast};
 
 use super::Failure;
 use super::console::printable;
+use crate::config::stored_formats;
 use crate::ids;
 use crate::mesh::identity;
 use crate::mesh::readmission::Readmitted;
-use crate::runtime;
+use crate::runtime::{self, RunError};
 
 /// Says what recovering the mesh from the data folder `data` would do; does it if `yes`.
 pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
+    stored_formats::check(data).map_err(RunError::Fatal)?;
     // A running node has the folder.
     let _lock = runtime::lock(data)?;
     drop_ballast(data);
@@ -24,6 +26,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
         writeln!(out, "Nothing was changed. Run it again with --yes to apply this.")?;
         return Ok(());
     }
+    stored_formats::record(data).map_err(RunError::Fatal)?;
     let identity = identity::load_or_create(&data.join("identity.key"))?;
     // Otherwise the node would go on as whom the former mesh had admitted it anew.
     Readmitted::done(data)?;

@@ -213,6 +213,7 @@ async fn alone(data: &Path, task: Task, screen: &mut Screen) -> Result<Value, Fa
             )));
         }
     }
+    crate::config::stored_formats::check(data).map_err(RunError::Fatal)?;
     let (_lock, stand_in) = match runtime::lock(data) {
         Err(RunError::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => {
             (None, Some(StandIn::of(data)?))

@@ -4,6 +4,7 @@
 mod folder;
 mod remembered;
 mod startup;
+pub(crate) mod stored_formats;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -450,7 +451,7 @@ fn data_folder(data: &Path) -> Result<PathBuf, ConfigError> {
     let data = std::path::absolute(data).map_err(|error| ConfigError::Value(format!("--data: {error}")))?;
     match folder::file_in_the_way(&data) {
         Some(file) => Err(ConfigError::NoFolder { file: file.to_owned(), data }),
-        None => Ok(data),
+        None => stored_formats::check(&data).map(|()| data).map_err(ConfigError::Value),
     }
 }
 

@@ -17,6 +17,7 @@ use super::dispatch::LayerReplicas;
 use crate::hosting::{HeldExperts, Loaded};
 use crate::ids;
 use crate::mesh::MeshView;
+use crate::mesh::releases::Releases;
 
 /// What a home sees of the replicas of some experts, and when it changes.
 pub(super) struct ReplicaWatch {
@@ -26,6 +27,7 @@ pub(super) struct ReplicaWatch {
     held: watch::Receiver<Arc<HeldExperts>>,
     state: watch::Receiver<Arc<State>>,
     peers: watch::Receiver<Peers>,
+    releases: Releases,
 }
 
 impl ReplicaWatch {
@@ -40,6 +42,7 @@ impl ReplicaWatch {
             held: loaded.held_changes(),
             state: view.log().state(),
             peers: view.gossip().peers(),
+            releases: view.releases().clone(),
         }
     }
 
@@ -59,7 +62,7 @@ impl ReplicaWatch {
         let held = self.held.borrow_and_update().clone();
         let state = self.state.borrow_and_update().clone();
         let peers = self.peers.borrow_and_update().clone();
-        let live = live_hosts(&state, &peers);
+        let live = live_hosts(&state, &self.releases.split(peers).usable);
         let replicas = LayerReplicas::new(self.home, self.layer, self.experts.iter().copied(), &state, &held, live);
         (state, replicas)
     }

@@ -23,8 +23,9 @@ use crate::placement::SpeedReport;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
     offer: Offer,
-    /// How far its log has got; of which mesh, and which node's it is.
-    #[serde(default)]
+    /// How far its log has got; of which mesh, and which node's it is. Older releases send `log`, with another kind of
+    /// digest, and each side would take the other's for a divergence.
+    #[serde(default, rename = "log2")]
     log: Option<(MeshId, NodeId, Progress)>,
     /// Its log is not what it was, so it has no vote. Older versions do not say.
     #[serde(default)]
@@ -133,7 +134,7 @@ impl OwnOffer {
     /// What this node says for people.
     pub fn about(&self) -> About {
         let speed_age_s = self.measured.get().map(|at| at.elapsed().as_secs());
-        About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: self.vram_bytes, speed_age_s }
+        About { release: crate::system::release().into(), vram_bytes: self.vram_bytes, speed_age_s }
     }
 
     /// The offer now.

@@ -23,11 +23,11 @@ pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
     loop {
         let facts = view.facts();
-        let leads = facts.leads();
+        let (leads, incompatible) = (facts.leads(), view.other_releases().into_keys().collect());
         let effects;
         // A plan for a large model takes a moment.
         (leader, effects) = run_blocking(move || {
-            let effects = leader.handle(&facts, Instant::now());
+            let effects = leader.handle_during_upgrade(&facts, &incompatible, Instant::now());
             (leader, effects)
         })
         .await;

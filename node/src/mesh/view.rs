@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::advert::{self, OwnOffer, offer_of};
 use super::quorum::Quorum;
+use super::releases::{OtherRelease, Releases};
 use super::standing::{explain, parted_from_voter};
 use super::{PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::budget::Offer;
@@ -37,6 +38,7 @@ pub struct MeshView {
     gossip: Handle,
     offer: OwnOffer,
     registry: ModelRegistry,
+    releases: Releases,
     exclusion: Arc<watch::Sender<Option<String>>>,
     reports: Arc<watch::Sender<Arc<BTreeMap<NodeId, HomeReport>>>>,
     is_placement_held: Arc<AtomicBool>,
@@ -46,7 +48,16 @@ impl MeshView {
     /// The view through these handles.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
         let (exclusion, reports, is_placement_held) = Default::default();
-        Self { log, gossip, offer, registry, exclusion, reports, is_placement_held }
+        Self {
+            releases: Releases::new(gossip.clone()),
+            log,
+            gossip,
+            offer,
+            registry,
+            exclusion,
+            reports,
+            is_placement_held,
+        }
     }
 
     /// The log.
@@ -121,7 +132,9 @@ impl MeshView {
 
     /// Why nothing can be agreed until voters come back, if so, and what to do.
     pub fn quorum_lost(&self) -> Option<String> {
-        let lost = || self.quorum().lost().map(|lost| self.exclusion().unwrap_or(lost));
+        let lost = || {
+            self.quorum().lost().map(|lost| self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(lost))
+        };
         self.only_voter_lost().or_else(lost)
     }
 
@@ -223,9 +236,42 @@ impl MeshView {
         self.exclusion.send_replace(exclusion);
     }
 
-    /// What gossip says of the peers.
+    /// What gossip says of the peers. Those that run another release are listed as down.
     pub fn peers(&self) -> Arc<BTreeMap<PeerId, PeerView>> {
-        self.gossip.peers().borrow().clone()
+        let peers = self.gossip.peers().borrow().clone();
+        self.releases.split(peers).usable
+    }
+
+    pub(crate) fn releases(&self) -> &Releases {
+        &self.releases
+    }
+
+    /// The members that are running another release.
+    pub(crate) fn other_releases(&self) -> BTreeMap<NodeId, OtherRelease> {
+        let (state, peers) = (self.state(), self.gossip.peers().borrow().clone());
+        let others = self.releases.split(peers).others;
+        others.iter().filter_map(|(&peer, other)| Some((state.node_of(&ids::peer_key(peer))?, other.clone()))).collect()
+    }
+
+    /// Why too few voters are up, if voters on another release are among the missing. Recovery is no remedy for that.
+    pub(crate) fn upgrade_blocks_quorum(&self) -> Option<String> {
+        let (state, others) = (self.state(), self.other_releases());
+        if others.is_empty() {
+            return None;
+        }
+        let quorum = self.quorum();
+        let blocking = quorum.voters.iter().filter(|voter| others.contains_key(voter));
+        let names: Vec<_> = blocking.filter_map(|voter| Some(state.members.get(voter)?.name.as_str())).collect();
+        (quorum.spare().is_none() && !names.is_empty()).then(|| {
+            format!(
+                "{} of {} voters are up on this release, and {} must be. On another release: {}. The mesh resumes by itself \
+                 once enough nodes are upgraded",
+                quorum.up.len(),
+                quorum.voters.len(),
+                quorum.needed(),
+                names.join(", ")
+            )
+        })
     }
 
     /// What this node knows of the mesh now, for the planner.

@@ -12,7 +12,7 @@ use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Timing, repla
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::config::Config;
+use crate::config::{Config, stored_formats};
 use crate::ids;
 use crate::mesh::admission::handshake::Newcomer;
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
@@ -31,6 +31,13 @@ pub(super) async fn open(
     gossip: &Handle,
     data: &Path,
 ) -> Result<(Log, Arc<Blobs>), RunError> {
+    let log = open_log(config, origin, gossip, data).await?;
+    Ok((log, Arc::new(Blobs::open_within(data, config.limits.disk_bytes)?)))
+}
+
+/// The same without the blobs.
+pub(super) async fn open_log(config: &Config, origin: Origin, gossip: &Handle, data: &Path) -> Result<Log, RunError> {
+    stored_formats::record(data).map_err(RunError::Fatal)?;
     let transport = Arc::new(raft_network::RaftNetwork(gossip.clone()));
     let timing = Timing::default();
     let log = match origin {
@@ -99,7 +106,7 @@ pub(super) async fn open(
         }
     };
     info!(node = %log.node_id(), mesh = %log.mesh_id(), peer = %gossip.local_peer_id(), "in the mesh");
-    Ok((log, Arc::new(Blobs::open_within(data, config.limits.disk_bytes)?)))
+    Ok(log)
 }
 
 /// The node, and the mesh, that the data folder belongs to; `None` where its log is damaged, so that it says nothing any more.

@@ -61,7 +61,8 @@ impl ReadinessView {
                 return Some(exclusion);
             }
             let electing = || "the voters are electing a leader".to_owned();
-            return Some(self.view.quorum().missing().map_or_else(electing, |missing| format!("no leader: {missing}")));
+            let missing = self.view.upgrade_blocks_quorum().or_else(|| self.view.quorum().missing());
+            return Some(missing.map_or_else(electing, |missing| format!("no leader: {missing}")));
         }
         if state.models.is_empty() {
             return Some(match self.imports.progress() {

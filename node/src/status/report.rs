@@ -13,8 +13,6 @@ use super::{Ages, Counts, NodeStatus, OwnStatus, ReadinessView, ReplicaStatus, S
 use crate::budget::Limits;
 use crate::hosting::Loaded;
 use crate::ids;
-use crate::mesh::admission::formats;
-use crate::mesh::advert::spoken_by;
 use crate::mesh::readmission::lost_decisions;
 use crate::mesh::standing::explain;
 use crate::mesh::{MeshView, Quorum};
@@ -115,22 +113,25 @@ impl StatusView {
         let parted = log.parted().borrow().keys().copied().collect();
         let exclusion = self.view.exclusion();
         // What its voters do is no matter to a node that is not let in.
-        let quorum = if exclusion.is_none() { self.view.weakest_quorum() } else { Quorum::default() };
+        // The advice about lost voters does not apply to those that await an upgrade.
+        let other_releases = self.view.other_releases();
+        let is_upgrading = log.voters().borrow().iter().any(|voter| other_releases.contains_key(voter));
+        let quorum = if exclusion.is_none() && !is_upgrading { self.view.weakest_quorum() } else { Quorum::default() };
         let others = warnings(state, &quorum, self.view.copied(), parted);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
         let full = full_disk(log.full_disk(), self.blobs.full_disk());
-        let peers = self.view.peers();
-        let releases = state.members.values().filter_map(|member| {
-            let speaks = spoken_by(peers.get(&ids::peer_id(&member.peer)?)?)?;
-            formats::check(&speaks, &member.name, "this node").err()
-        });
+        let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("nothing can be agreed: {why}"));
+        let releases =
+            other_releases.iter().filter_map(|(node, other)| Some(other.warning(&state.members.get(node)?.name)));
         fault
             .into_iter()
+            .chain(blocked)
             .chain(releases)
             .chain(full)
-            .chain(standing)
+            .chain(standing.filter(|_| exclusion.is_none()))
             .chain(exclusion)
             .chain(others)
+            .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))
             .chain(distrusted)
             .collect()
@@ -140,9 +141,13 @@ impl StatusView {
         let (peers, voters) = (self.view.peers(), self.view.log().settled_voters());
         let placement = state.placement.as_ref();
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
+        let other_releases = self.view.other_releases();
         let each = state.members.iter().map(|(&node_id, member)| {
             let view = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let status = self.member(node_id, member, view, placement, meta.as_deref());
+            let mut status = self.member(node_id, member, view, placement, meta.as_deref());
+            if let Some(other) = other_releases.get(&node_id) {
+                (status.liveness, status.version) = ("incompatible".into(), Some(other.release.clone()));
+            }
             NodeStatus { voter: voters.contains(&node_id), ..status }
         });
         each.collect()

@@ -287,6 +287,27 @@ fn a_member_that_is_down_is_awaited_then_given_up_and_loses_its_vote() {
 }
 
 #[test]
+fn a_member_on_another_release_keeps_its_vote_and_its_experts() {
+    let mut world = World::settled(&[4, 4, 4]);
+    let placed = world.facts.state.placement.clone().unwrap();
+    let old = *placed.replicas.values().flat_map(BTreeMap::keys).find(|node| node.0 != 1).unwrap();
+    world.set(old.0, Liveness::Down);
+    for seconds in [1, 3, 31, 3600] {
+        let now = world.start + Duration::from_secs(seconds);
+        for effect in world.leader.handle_during_upgrade(&world.facts, &BTreeSet::from([old]), now) {
+            match effect {
+                Effect::ReconcileVoters(presence) => assert!(presence.lost.is_empty(), "{presence:?}"),
+                Effect::Report(report) => assert_eq!(report.awaited, BTreeSet::from([old])),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    // Once it is stopped for its upgrade, it has as long as any restart.
+    assert!(world.presence(3601).lost.is_empty() && world.presence(3630).lost.is_empty());
+    assert_eq!(world.presence(3631).lost, BTreeSet::from([old]));
+}
+
+#[test]
 fn a_mesh_without_room_says_so_and_proposes_nothing_at_first() {
     let mut world = World::new(&[1]);
     let effects = world.at(0);

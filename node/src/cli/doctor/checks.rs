@@ -27,6 +27,8 @@ const CLOCK_OFFSET_MIN: Duration = Duration::from_secs(5);
 
 /// The check of what the node warns of. Its warnings say themselves what to do, and some only what could go wrong next.
 const WARNING: &str = "warning";
+/// The readiness check, under the name that it has in JSON.
+const SERVING: &str = "answers";
 
 /// What a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -43,6 +45,7 @@ pub struct Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { check, found, remedy } = self;
+        let check = if check == SERVING { "serving" } else { check };
         match remedy {
             None => write!(f, "{} {check}: {found}", if check == WARNING { '!' } else { '✓' }),
             Some(remedy) => write!(f, "✗ {check}: {found}. {remedy}"),
@@ -147,9 +150,9 @@ pub fn relays(status: &Status) -> Option<Finding> {
 pub fn mesh(status: &Status) -> Vec<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
     let answers = match &status.readiness.waiting_for {
-        Some(why) if own.is_some_and(|own| own.store_only) => fine("answers", why),
-        None => fine("answers", "this node serves requests"),
-        Some(why) => wrong("answers", format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
+        Some(why) if own.is_some_and(|own| own.store_only) => fine(SERVING, why),
+        None => fine(SERVING, "this node serves requests"),
+        Some(why) => wrong(SERVING, format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
     };
     status.warnings.iter().map(|warning| fine(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
 }
@@ -190,6 +193,11 @@ pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Fi
     let check = format!("peer {}", peer.name);
     match peer.liveness.as_str() {
         "down" => absent(check, peer, replies),
+        "incompatible" => {
+            let found =
+                format!("runs another release, coel {}", peer.version.as_deref().unwrap_or("of unknown version"));
+            wrong(check, found, "Upgrade the older nodes one after another; the mesh resumes by itself")
+        }
         "suspect" => {
             let silence = peer.heard_s.map_or(String::new(), |seconds| format!(" for {seconds:.0} s"));
             let remedy = "If this continues, check whether its machine sleeps, is overloaded, or has lost its network";

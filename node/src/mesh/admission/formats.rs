@@ -8,8 +8,9 @@ use coel_store::{RPC_VERSION, manifest};
 
 use crate::weights::wire;
 
-/// The protocol by which nodes compute experts for one another.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/4";
+/// The protocol by which nodes compute experts for one another. Like the log's version, it changes with any version in
+/// [`spoken`], so that different releases exchange no expert calls.
+pub const EXPERT_PROTOCOL: &str = "/coel/expert/5";
 
 /// The versions that this release speaks.
 pub fn spoken() -> String {
@@ -40,6 +41,20 @@ pub fn check(theirs: &str, they: &str, we: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_change_of_versions_changes_the_log_and_expert_protocols() {
+        // Add a line when a version changes.
+        let lines = [
+            "log 10, gossip 3, expert calls 4, weights 5, manifests 4, slices 3",
+            "log 11, gossip 3, expert calls 5, weights 5, manifests 4, slices 3",
+        ];
+        assert_eq!(lines.last(), Some(&spoken().as_str()));
+        for protocol in ["log", "expert calls"] {
+            let versions = lines.iter().filter_map(|line| line.split(", ").find(|part| part.starts_with(protocol)));
+            assert_eq!(versions.collect::<std::collections::BTreeSet<_>>().len(), lines.len(), "{protocol}");
+        }
+    }
 
     #[test]
     fn another_release_is_refused_with_both_versions() {

@@ -1,0 +1,122 @@
+//! The versions of everything that a data folder stores, in its `formats.json`.
+//!
+//! Older formats are read in place, so an upgrade writes only this file, atomically and before anything of a newer format.
+//! Invariant: [`check`] runs before a database is opened, because opening one modifies it.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use coel_store::{blobs, log, manifest, replace_file};
+use serde::{Deserialize, Serialize};
+
+use crate::system;
+
+const FILE_NAME: &str = "formats.json";
+const SLICES_FORMAT: u32 = match u32::from_str_radix(coel_model::weights::slices::FORMAT, 10) {
+    Ok(version) => version,
+    Err(_) => panic!("the slice format is a number"),
+};
+
+/// The newest version of each format that this release reads and writes. `docs/formats.md` lists the files.
+const SUPPORTED: [(&str, u32); 6] = [
+    ("log", log::ENTRY_FORMAT),
+    ("snapshots", log::SNAPSHOT_FORMAT),
+    ("index", blobs::INDEX_FORMAT),
+    ("manifests", manifest::FORMAT),
+    ("slices", SLICES_FORMAT),
+    ("side_files", 1),
+];
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Recorded {
+    /// The release that raised a version last.
+    release: String,
+    formats: BTreeMap<String, u32>,
+}
+
+/// `None` for a new folder, and for one of a release that recorded no versions.
+fn read(data: &Path) -> io::Result<Option<Recorded>> {
+    match std::fs::read(data.join(FILE_NAME)) {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Refuses a folder that a newer release has written. Changes nothing.
+pub(crate) fn check(data: &Path) -> Result<(), String> {
+    let recorded = match read(data) {
+        Ok(Some(recorded)) => recorded,
+        Ok(None) => return Ok(()),
+        // A command that needs the folder reports this with its own advice.
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotADirectory) => return Ok(()),
+        Err(error) => {
+            return Err(format!(
+                "{}: {error}; if no newer release of coel has used this folder, delete that file",
+                data.join(FILE_NAME).display()
+            ));
+        }
+    };
+    let supported = BTreeMap::from(SUPPORTED);
+    let newer = recorded.formats.iter().filter_map(|(name, version)| match supported.get(name.as_str()) {
+        Some(known) if version <= known => None,
+        Some(known) => Some(format!("{name} format {version}, supported up to {known}")),
+        None => Some(format!("unknown format {name:?}")),
+    });
+    let newer: Vec<_> = newer.collect();
+    if newer.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "the data folder {} was written by a newer release, coel {}: {}. This is coel {}; upgrade it. Nothing was changed",
+        data.display(),
+        recorded.release.escape_debug(),
+        newer.join("; "),
+        system::release()
+    ))
+}
+
+/// Records that this release is about to write to the folder. The caller holds the folder's lock.
+pub(crate) fn record(data: &Path) -> Result<(), String> {
+    check(data)?;
+    let formats = SUPPORTED.map(|(name, version)| (name.to_owned(), version)).into();
+    if read(data).ok().flatten().is_some_and(|recorded| recorded.formats == formats) {
+        return Ok(());
+    }
+    let (path, recorded) = (data.join(FILE_NAME), Recorded { release: system::release().into(), formats });
+    let bytes = serde_json::to_vec_pretty(&recorded).expect("versions are plain data");
+    replace_file(&path, &bytes).map_err(|error| match coel_store::free_disk_bytes(data) {
+        Ok(free) if error.kind() == ErrorKind::StorageFull => format!(
+            "cannot write {}: the disk is full ({free} bytes free). Nothing that was stored is lost; free some space and start again",
+            path.display()
+        ),
+        _ => format!("cannot write {}: {error}", path.display()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_folders_are_recorded_and_newer_ones_refused_unchanged() {
+        let folder = tempfile::tempdir().unwrap();
+        let (data, path) = (folder.path(), folder.path().join(FILE_NAME));
+        record(data).unwrap();
+        assert_eq!(read(data).unwrap().unwrap().formats["log"], log::ENTRY_FORMAT);
+        std::fs::write(&path, r#"{"release": "0.0.1", "formats": {"log": 1}}"#).unwrap();
+        record(data).unwrap();
+        assert_eq!(read(data).unwrap().unwrap().formats.len(), SUPPORTED.len());
+        for (content, cause) in [
+            (r#"{"release": "9\u001b", "formats": {"index": 99}}"#, "coel 9\\u{1b}: index format 99, supported up to"),
+            (r#"{"release": "9", "formats": {"adapters": 1}}"#, "unknown format \"adapters\""),
+            ("{", "delete that file"),
+        ] {
+            std::fs::write(&path, content).unwrap();
+            let refused = record(data).unwrap_err();
+            assert!(refused.contains(cause), "{refused}");
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), content);
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Data folders written by each release's binary open whole, and a newer release's folder is left alone.
+//!
+//! `tests/releases/make_folders.py` regenerates the archives.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use coel_node::status::Status;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::{NodeSpec, Start};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+use crate::support::{coel_at, launcher, post, run, setting, start, turn, until};
+
+fn spec(name: &str) -> NodeSpec {
+    NodeSpec { name: name.into(), memory_bytes: 64 << 20, kv_tokens: 128, ..NodeSpec::default() }
+}
+
+/// The two stopped nodes of `release`, and what that release said about them.
+async fn unpack(release: &str) -> (Mesh, Value) {
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let unpacked = mesh.folder().join("unpacked");
+    std::fs::create_dir(&unpacked).unwrap();
+    let mut tar = Command::new("tar");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{release}.tar.gz"));
+    tar.arg("--no-same-owner").arg("-xzf").arg(archive).arg("-C").arg(&unpacked);
+    run(tar).await.printed();
+    for name in ["b", "c"] {
+        std::fs::rename(unpacked.join(name), mesh.add(spec(name)).unwrap().data()).unwrap();
+    }
+    let peer = format!("/ip4/127.0.0.1/tcp/{}", mesh.nodes()[0].port());
+    mesh.node(1).set_flags(vec!["--peer".into(), peer.into()]);
+    (mesh, serde_json::from_slice(&std::fs::read(unpacked.join("expected.json")).unwrap()).unwrap())
+}
+
+async fn complete(mesh: &Mesh, index: usize, expected: &Value) -> Value {
+    let body =
+        json!({"model": expected["model"]["id"], "prompt": expected["prompt"], "max_tokens": 12, "temperature": 0});
+    let (code, reply) = post(&format!("{}/v1/completions", mesh.nodes()[index].api().unwrap()), body.to_string()).await;
+    assert_eq!(code, 200, "{reply}");
+    reply["choices"][0]["text"].clone()
+}
+
+fn serves(status: &Status) -> bool {
+    status.readiness.ready && status.leader.is_some() && status.replicas_min >= 2
+}
+
+async fn opens_whole(release: &str) {
+    let _turn = turn().await;
+    let (mut mesh, expected) = unpack(release).await;
+    let mut rng = StdRng::seed_from_u64(1);
+    for round in 0..setting("COEL_KILL_ROUNDS").unwrap_or(2) {
+        let flags = ["up", "--mdns=false", "--api=127.0.0.1:0", "--listen=/ip4/127.0.0.1/tcp/0", "--memory=64MiB"];
+        let mut node = start(&mesh.nodes()[round % 2].data(), flags);
+        tokio::time::sleep(Duration::from_millis(rng.random_range(0..300))).await;
+        node.kill().await.unwrap();
+    }
+    for index in 0..2 {
+        mesh.node(index).start(&Start::Again).await.unwrap();
+    }
+    for index in 0..2 {
+        let status = until(&mut mesh, index, "the old mesh serves", serves).await;
+        let members: BTreeMap<_, _> = status.nodes.iter().map(|node| (&node.name, node.node_id)).collect();
+        assert_eq!(
+            json!([status.mesh, status.model, members]),
+            json!([expected["mesh"], expected["model"], expected["members"]])
+        );
+        assert_eq!(complete(&mesh, index, &expected).await, expected["text"]);
+        assert_eq!(status.own.bytes_fetched, 0);
+        coel_at(&mesh.nodes()[index].data(), ["weights", "verify"]).await.printed();
+    }
+
+    // A new member receives the old snapshot and the old manifest's blobs, and reaches the same digest.
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("d")], &invite).await.unwrap();
+    until(&mut mesh, 2, "the new member serves", serves).await;
+    assert_eq!(complete(&mesh, 2, &expected).await, expected["text"]);
+    crate::support::guarded(async {
+        loop {
+            let statuses: Vec<_> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
+            if statuses.iter().all(|status| status.applied == statuses[0].applied) {
+                assert!(statuses.iter().all(|status| status.state_hash == statuses[0].state_hash), "{statuses:#?}");
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+
+    // The weight tools work, and the same checkpoint imports under the id that it has.
+    let (data, exported) = (mesh.nodes()[0].data(), mesh.folder().join("exported"));
+    coel_at(&data, ["weights", "gc"]).await.printed();
+    coel_at(&data, ["weights", "export", exported.to_str().unwrap()]).await.printed();
+    let imported = coel_at(&data, ["model", "import", exported.to_str().unwrap(), "--json"]).await;
+    assert_eq!(serde_json::from_str::<Value>(imported.printed()).unwrap(), expected["model"]);
+}
+
+#[tokio::test]
+async fn folders_of_4994005_open_whole() {
+    opens_whole("4994005").await;
+}
+
+#[tokio::test]
+async fn folders_of_35fbcdc_open_whole() {
+    opens_whole("35fbcdc").await;
+}
+
+fn contents(folder: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
+    let paths = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let each = paths.map(|path| match path.is_dir() {
+        true => contents(&path),
+        false => [(path.clone(), blake3::hash(&std::fs::read(path).unwrap()))].into(),
+    });
+    each.flatten().collect()
+}
+
+#[tokio::test]
+async fn a_folder_of_a_newer_release_is_refused_untouched() {
+    let (mesh, _) = unpack("35fbcdc").await;
+    let data = mesh.nodes()[0].data();
+    std::fs::write(data.join("formats.json"), r#"{"release": "7.0.0", "formats": {"log": 99}}"#).unwrap();
+    let before = contents(&data);
+    for command in
+        ["up", "up --new", "recover --yes", "weights gc", "weights verify --repair", "doctor", "run model hello"]
+    {
+        let ended = coel_at(&data, command.split(' ')).await;
+        assert!(
+            ended.code != Some(0) && ended.stderr.contains("newer release, coel 7.0.0: log format 99"),
+            "{ended:#?}"
+        );
+        assert_eq!(contents(&data), before, "{command}");
+    }
+}
