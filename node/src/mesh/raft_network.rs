@@ -19,8 +19,8 @@ use crate::ids;
 /// Raft's calls carry log entries and snapshots, both bounded by the store.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);
 
-/// Longest a call may take; openraft gives most of them up sooner.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// A call may take this long plus a second per KiB. This is only a backstop: the log has shorter timeouts for every call.
+const DEADLINE: Duration = Duration::from_secs(60);
 /// Streams served at once. A member keeps a few; one beyond the bound is dropped, and its member calls again.
 const STREAMS_MAX: usize = 256;
 
@@ -35,8 +35,9 @@ impl Transport for RaftNetwork {
             let peer = ids::peer_id(&to).ok_or_else(|| unreachable("its peer id is malformed".into()))?;
             // The copy of a data folder must not speak for the node.
             gossip.confirmed().await.map_err(|duplicate| unreachable(duplicate.to_string()))?;
+            let deadline = DEADLINE + Duration::from_secs(rpc.len() as u64 >> 10);
             let frame = Frame { header: Bytes::new(), payload: rpc.into() };
-            let reply = gossip.request(peer, PROTOCOL, frame, DEADLINE).await;
+            let reply = gossip.request(peer, PROTOCOL, frame, deadline).await;
             reply.map(|frame| frame.payload.to_vec()).map_err(|error| unreachable(error.to_string()))
         }
         .boxed()

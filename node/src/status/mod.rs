@@ -3,6 +3,7 @@
 //! Owns the document ([`Status`]), how it is put together ([`StatusView`]), and whether a request would be served ([`ReadinessView`]).
 //! Fields of the document are only ever added, with a default.
 
+mod lag;
 mod readiness;
 mod report;
 mod warnings;
@@ -92,7 +93,7 @@ pub struct NodeStatus {
     pub name: String,
     /// Its libp2p identity.
     pub peer_id: String,
-    /// `up`, `suspect` or `down`; `self` for the node asked.
+    /// `up`, `suspect`, `down`, or `incompatible` if it runs another release; `self` for the node asked.
     pub liveness: String,
     /// On its way out.
     pub leaving: bool,

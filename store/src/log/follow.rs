@@ -4,6 +4,7 @@
 //! alone and has lost what others have; and who follows a log that has failed is told why, but not that it was closed: the node goes on
 //! serving what was placed.
 
+use super::raft::links::Links;
 use super::raft::state_machine::Published;
 use super::raft::types::Metrics;
 use super::rollback::standing::{Standing, votes_alone};
@@ -11,10 +12,12 @@ use super::timing::Timing;
 use crate::disk::FullDisk;
 use crate::ids::NodeId;
 use crate::runtime;
+use crate::sync::lock;
 use openraft::ServerState;
 use openraft::error::Fatal;
 use std::collections::BTreeSet;
 use std::slice;
+use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 /// What there is to follow, from the log's start to its end.
@@ -23,6 +26,7 @@ pub(super) struct Sources {
     pub full: watch::Receiver<Option<FullDisk>>,
     pub standing: watch::Receiver<Standing>,
     pub timing: Timing,
+    pub links: Arc<Mutex<Links>>,
     /// Those whose votes count at the start.
     pub voters: BTreeSet<NodeId>,
     /// Those of the last completed change, at the start.
@@ -42,7 +46,7 @@ pub(super) struct Followed {
 
 /// Tells it until the log stops.
 pub(super) fn follow(sources: Sources) -> Followed {
-    let Sources { mut metrics, mut full, mut standing, timing, voters, settled_voters, state } = sources;
+    let Sources { mut metrics, mut full, mut standing, timing, links, voters, settled_voters, state } = sources;
     let (leader, voters, fault) = (watch::Sender::new(None), watch::Sender::new(voters), watch::Sender::new(None));
     let (settled, settled_voters) = watch::channel(settled_voters);
     let followed =
@@ -62,7 +66,7 @@ pub(super) fn follow(sources: Sources) -> Followed {
             }
             let is_stuck = full.borrow_and_update().is_some()
                 || (standing.borrow_and_update().is_lost() && votes_alone(seen.id, slice::from_ref(&voters.borrow())));
-            let now = known_leader(&seen, timing).filter(|leader| !is_stuck || *leader != seen.id);
+            let now = known_leader(&seen, timing, &links).filter(|leader| !is_stuck || *leader != seen.id);
             leader.send_if_modified(|known| std::mem::replace(known, now) != now);
             let changed = tokio::select! {
                 biased;
@@ -92,7 +96,7 @@ fn voters_now(before: &BTreeSet<NodeId>, metrics: &Metrics) -> BTreeSet<NodeId> 
     now
 }
 
-fn known_leader(metrics: &Metrics, timing: Timing) -> Option<NodeId> {
+fn known_leader(metrics: &Metrics, timing: Timing, links: &Mutex<Links>) -> Option<NodeId> {
     let leader = metrics.current_leader?;
     if metrics.running_state.is_err() {
         return None;
@@ -100,7 +104,10 @@ fn known_leader(metrics: &Metrics, timing: Timing) -> Option<NodeId> {
     if leader != metrics.id {
         return Some(leader);
     }
-    let heard = metrics.millis_since_quorum_ack.is_some_and(|age| age <= timing.election_max_ms);
+    // openraft does not see the replies to extra heartbeats.
+    let voters = metrics.membership_config.membership().get_joint_config();
+    let heard = metrics.millis_since_quorum_ack.is_some_and(|age| age <= timing.election_max_ms)
+        || lock(links).has_quorum(&metrics.vote, voters, runtime::now());
     (metrics.state == ServerState::Leader && heard).then_some(leader)
 }
 

@@ -11,12 +11,15 @@ use super::error::LogError;
 use super::folder::recover::Survivor;
 use super::folder::{self, close, mark, open_fresh, open_member};
 use super::follow::{Sources, follow};
+use super::lag::Timeline;
 use super::local::LocalMember;
+use super::raft::heartbeats::Heartbeats;
+use super::raft::links::Links;
 use super::raft::network::{RaftNetwork, Transport, call};
 use super::raft::rpc::RpcRequest;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::state_machine::StateMachine;
-use super::raft::types::RaftNode;
+use super::raft::types::{Metrics, RaftNode};
 use super::rollback::recall::{self, Recollection};
 use super::rollback::standing::{Progress, Standing};
 use super::timing::Timing;
@@ -40,7 +43,7 @@ use tokio::sync::watch;
 
 /// How long one change of the consensus group may take before the next attempt takes over.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a member that is to vote may take to answer before it counts as silent.
+/// How long a member that is to vote may take to answer before it counts as silent, besides two round trips.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 /// How long the creator of a mesh waits until it leads. It is alone, so only a stalled disk takes this long.
 const CREATE_PATIENCE: Duration = Duration::from_secs(60);
@@ -210,7 +213,20 @@ impl Log {
         // The consensus library stops for good where a write fails.
         disk.when_full(WhenFull::Wait);
         let full = disk.full();
-        let network = RaftNetwork { transport: Arc::clone(&transport), mesh: identity.mesh };
+        let links = Arc::new(Mutex::new(Links::new(timing)));
+        let network = RaftNetwork {
+            transport: Arc::clone(&transport),
+            mesh: identity.mesh,
+            links: Arc::clone(&links),
+            check_period: timing.heartbeat(),
+        };
+        let heartbeats = Heartbeats {
+            transport: Arc::clone(&transport),
+            mesh: identity.mesh,
+            timing,
+            links: Arc::clone(&links),
+            durable: store.durable(),
+        };
         let raft = Raft::new(identity.node, config, network, store, machine)
             .await
             .map_err(|error| LogError::Fatal(error.to_string()))?;
@@ -226,6 +242,7 @@ impl Log {
             full: full.clone(),
             standing: recollection.standing(),
             timing,
+            links: Arc::clone(&links),
             voters,
             settled_voters,
             state: Arc::clone(&state),
@@ -235,6 +252,8 @@ impl Log {
             raft,
             disk: Mutex::new(Some(disk)),
             transport,
+            links,
+            timeline: Arc::default(),
             identity,
             timing,
             state: state.subscribe(),
@@ -249,6 +268,8 @@ impl Log {
             recollection,
             full,
         });
+        runtime::spawn(heartbeats.run(local.raft.metrics()));
+        runtime::spawn(note_applied(local.raft.metrics(), Arc::clone(&local.timeline)));
         runtime::spawn(recall::remember(Arc::downgrade(&local)));
         runtime::spawn(recall::remember_loss(Arc::downgrade(&local)));
         if !creates {
@@ -312,6 +333,15 @@ impl Log {
     /// Takes note of how far the log of the member `node` has got, as it says.
     pub fn heard(&self, node: NodeId, progress: Progress) {
         self.0.recollection.heard(&self.0, node, progress);
+        if !self.parted().borrow().contains_key(&node) {
+            lock(&self.0.timeline).note(progress.applied.index, runtime::now());
+        }
+    }
+
+    /// How long a member that has applied the entries up to index `applied` has been behind: the time since this process first saw or
+    /// [heard of](Self::heard) a later entry. Zero if it knows of none.
+    pub fn lag(&self, applied: u64) -> Duration {
+        lock(&self.0.timeline).lag(applied, runtime::now())
     }
 
     /// The leader, while this node has not heard it for longer than it should take. It may be busy, or gone.
@@ -452,7 +482,8 @@ impl Log {
     /// since they were last seen.
     async fn silent(&self, target: &BTreeSet<NodeId>) -> Option<NodeId> {
         let voting = self.0.voters.borrow().clone();
-        let answering = self.answering(target, ANSWER_PATIENCE).await;
+        let round_trip = target.iter().map(|node| lock(&self.0.links).round_trip(*node)).max().unwrap_or_default();
+        let answering = self.answering(target, ANSWER_PATIENCE + 2 * round_trip).await;
         let silent: Vec<NodeId> = target.difference(&answering).copied().collect();
         let is_minority = target.len() - silent.len() < majority(target.len());
         silent.into_iter().find(|node| is_minority || !voting.contains(node))
@@ -490,6 +521,7 @@ impl Log {
         if let Some(disk) = &*lock(&self.0.disk) {
             disk.when_full(WhenFull::Refuse);
         }
+        lock(&self.0.links).close();
         // An error means that the log has stopped already.
         let _ = self.0.raft.shutdown().await;
         self.0.recollection.close();
@@ -503,5 +535,13 @@ impl Log {
         if runtime::timeout(CLOSE_PATIENCE, closed).await.is_err() {
             tracing::warn!("the log's database is still being read");
         }
+    }
+}
+
+/// Records when this node applies entries, until the log stops.
+async fn note_applied(mut metrics: watch::Receiver<Metrics>, timeline: Arc<Mutex<Timeline>>) {
+    while metrics.changed().await.is_ok() {
+        let applied = metrics.borrow_and_update().last_applied;
+        lock(&timeline).note(applied.map_or(0, |applied| applied.index), runtime::now());
     }
 }

@@ -1,6 +1,8 @@
 //! This node as a member of its mesh: what the log's parts share.
 
 use super::calls::admission_cache::AdmissionCache;
+use super::lag::Timeline;
+use super::raft::links::Links;
 use super::raft::network::Transport;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::types::{LogId, TypeConfig, Vote};
@@ -26,6 +28,8 @@ pub(super) struct LocalMember {
     /// Taken at shutdown.
     pub disk: Mutex<Option<Disk>>,
     pub transport: Arc<dyn Transport>,
+    pub links: Arc<Mutex<Links>>,
+    pub timeline: Arc<Mutex<Timeline>>,
     pub identity: Identity,
     pub timing: Timing,
     pub state: watch::Receiver<Arc<State>>,

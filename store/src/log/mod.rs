@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`handle`] | [`Log`]: opening, proposing, following, closing |
 //! | [`follow`] | what the log tells of itself: leader, voters, faults |
+//! | [`lag`] | how long a member has been behind |
 //! | [`local`] | this node as a member, shared by all rooms |
 //! | [`raft`] | what the consensus library runs on: types, storage, clock, calls |
 //! | [`calls`] | what members ask of this node's log, and a command's way to the leader |
@@ -27,6 +28,7 @@ mod follow;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handle;
+mod lag;
 mod local;
 mod raft;
 mod rollback;
@@ -39,6 +41,8 @@ pub use folder::recover::{LogEnd, Recovery};
 pub use handle::Log;
 pub use raft::network::{Transport, Unreachable};
 pub use raft::rpc::{RPC_BYTES_MAX, RPC_VERSION, RpcRefusal};
+pub use raft::state_machine::SNAPSHOT_FORMAT;
+pub use raft::types::ENTRY_FORMAT;
 pub use rollback::standing::{Durable, Progress, Standing};
 pub use timing::Timing;
 pub use voting::voters::{Presence, VOTERS_MAX, majority, voters, voters_among};

@@ -10,14 +10,13 @@ use std::time::Duration;
 /// The log's clocks and counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Period of the leader's heartbeats, in milliseconds. Also the longest a replication call may take before the next
-    /// attempt.
+    /// Period of the leader's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
     /// Shortest silence after which a voter stands for election; above `heartbeat_ms`.
     pub election_min_ms: u64,
     /// Longest such silence; above `election_min_ms`.
     pub election_max_ms: u64,
-    /// How long one snapshot chunk may take.
+    /// How long one snapshot chunk may take, in addition to its transfer time.
     pub snapshot_chunk_ms: u64,
     /// A snapshot is taken, and the log before it dropped, after this many entries.
     pub snapshot_after: u64,
@@ -42,13 +41,21 @@ impl Default for Timing {
     }
 }
 
+/// The time allowed for sending `bytes`, at 16 KiB/s: an eighth of a 1 Mbit/s link, which other members and weights share.
+pub(super) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / (16 << 10))
+}
+
 impl Timing {
+    pub(crate) fn heartbeat(&self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms)
+    }
+
     pub(crate) fn election_max(&self) -> Duration {
         Duration::from_millis(self.election_max_ms)
     }
 
-    /// For how long after it heard a leader a node votes for no other: a dead leader is not replaced sooner. Also how long a voter may take to
-    /// save and send its vote.
+    /// For how long after it heard a leader a node votes for no other: a dead leader is not replaced sooner.
     pub(crate) fn lease_ms(&self) -> u64 {
         (2 * self.heartbeat_ms).max(self.election_min_ms / 3)
     }
@@ -64,7 +71,7 @@ impl Timing {
         let config = openraft::Config {
             cluster_name: "coel".into(),
             heartbeat_interval: self.heartbeat_ms,
-            // `election` decides when to stand. The first of these is how long a vote may take, the second the lease.
+            // `election` decides when to stand. The first of these is unused, the second is the lease.
             enable_elect: false,
             election_timeout_min: self.lease_ms() - 1,
             election_timeout_max: self.lease_ms(),

@@ -12,6 +12,7 @@ use crate::log::raft::network::call;
 use crate::log::raft::rpc::{RpcRefusal, RpcReply, RpcRequest};
 use crate::log::raft::sled_log::ENTRY_BYTES_MAX;
 use crate::log::raft::types::Proposal;
+use crate::log::timing::transfer_time;
 use crate::log::voting::voters::Group;
 use crate::runtime::{self, timeout, timeout_at};
 use crate::state::command::{Command, Outcome, Refusal};
@@ -32,14 +33,17 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Room for what an entry holds beside its command: the log id and the author.
 const ENTRY_OVERHEAD: usize = 256;
 
+/// Starts the failure that a leader with a full disk replies with.
+const LEADER_IS_FULL: &str = "its log accepts no writes: ";
+
 /// Why a command has no outcome. Only [`ProposeError::Fatal`] is final; the others may be retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// No majority of the voters is up, as far as this node can see.
     #[error("no leader: a majority of the mesh's voters is not reachable; the last agreed placement stays in force")]
     NoLeader,
-    /// The leader is known but did not answer.
-    #[error("the leader, node {leader}, did not respond: {why}")]
+    /// The leader is known, but did not respond or cannot write.
+    #[error("the leader, node {leader}, is unavailable: {why}")]
     Unreachable {
         /// The leader.
         leader: NodeId,
@@ -68,6 +72,8 @@ pub enum ProposeError {
 enum Attempt {
     Done(Outcome),
     Failed(ProposeError),
+    /// A failure that neither a retry nor an election resolves soon.
+    Hopeless(ProposeError),
     /// The node that was asked names another leader, or none.
     Elsewhere(Option<(NodeId, Peer)>),
 }
@@ -134,7 +140,9 @@ pub(in crate::log) async fn propose(
     let mut hint: Option<(NodeId, Peer)> = None;
     // A member that was asked because nobody knows the leader, and that has not answered yet.
     let mut guess: Option<(NodeId, Peer)> = None;
+    let mut previous = None;
     loop {
+        let is_cut_short = runtime::now() + ASK_PATIENCE > until;
         let known = *leader.borrow_and_update();
         if let Some(why) = local.fault.borrow().clone() {
             return Err(ProposeError::Fatal(why));
@@ -158,7 +166,9 @@ pub(in crate::log) async fn propose(
         };
         let failure = match attempt {
             Attempt::Done(outcome) => return Ok(outcome),
-            Attempt::Failed(error @ (ProposeError::Fatal(_) | ProposeError::Full(_))) => return Err(error),
+            Attempt::Hopeless(error) | Attempt::Failed(error @ (ProposeError::Fatal(_) | ProposeError::Full(_))) => {
+                return Err(error);
+            }
             Attempt::Failed(error) => {
                 // No leader speaks to a node that is a member under another id by now, and the one that it knew may be gone. Any member
                 // knows who leads.
@@ -172,8 +182,17 @@ pub(in crate::log) async fn propose(
         };
         // Another attempt would have no time for an answer.
         if runtime::now() + PAUSE >= until {
-            return Err(failure);
+            return Err(match (failure, previous) {
+                (ProposeError::TimedOut { .. }, _) => ProposeError::TimedOut { waited: runtime::now() - started },
+                // An attempt that the deadline cut short says nothing about the cause.
+                (ProposeError::Unreachable { .. }, Some(previous)) if is_cut_short => previous,
+                (failure, _) => failure,
+            });
         }
+        previous = Some(match failure {
+            ProposeError::TimedOut { .. } => ProposeError::TimedOut { waited: deadline },
+            failure => failure,
+        });
         // A new leader ends the pause early.
         if let Ok(Err(_)) = timeout_at(runtime::now() + PAUSE, leader.changed()).await {
             return Err(ProposeError::Fatal("it was shut down".into()));
@@ -205,14 +224,32 @@ async fn write_here(local: &LocalMember, command: &Command, until: Instant, star
 }
 
 async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, command: &Command, until: Instant) -> Attempt {
-    // A leader that died delays a proposer no longer than the election of another takes.
-    let patience = until.saturating_duration_since(runtime::now()).min(local.timing.election_max() * 2);
+    // A leader that died delays a proposer no longer than the election of another takes. A large command gets its transfer time on top,
+    // unless another leader is known by then.
+    let election = local.timing.election_max() * 2;
+    let transfer = transfer_time(cbor::to_vec(command).map_or(0, |bytes| bytes.len()));
+    let patience = until.saturating_duration_since(runtime::now()).min(election + transfer);
+    let replaced = async {
+        runtime::sleep_until(runtime::now() + election).await;
+        // An error means that the log has stopped.
+        let _ = local.leader.clone().wait_for(|known| known.is_some_and(|known| known != leader)).await;
+    };
     let request = RpcRequest::Propose { command: command.clone(), wait_ms: patience.as_millis() as u64 };
     let unreachable = |why: String| Attempt::Failed(ProposeError::Unreachable { leader, why });
-    match timeout(patience, call(&*local.transport, local.identity.mesh, leader, peer, request)).await {
+    let reply = tokio::select! {
+        biased;
+        reply = timeout(patience, call(&*local.transport, local.identity.mesh, leader, peer, request)) => reply,
+        () = replaced => return unreachable("another node leads now".into()),
+    };
+    match reply {
         Ok(Ok(RpcReply::Outcome(outcome))) => Attempt::Done(outcome),
         Ok(Ok(RpcReply::NotLeader(elsewhere))) => Attempt::Elsewhere(elsewhere),
         Ok(Ok(RpcReply::NotAgreed)) => Attempt::Failed(ProposeError::TimedOut { waited: patience }),
+        Ok(Ok(RpcReply::Failed(why)))
+            if why.starts_with(LEADER_IS_FULL) && local.voters.borrow().iter().eq([&leader]) =>
+        {
+            Attempt::Hopeless(ProposeError::Unreachable { leader, why })
+        }
         Ok(Ok(RpcReply::Failed(why))) => unreachable(why),
         Ok(Ok(RpcReply::Refused(refusal))) => unreachable(refusal.to_string()),
         Ok(Ok(_)) => unreachable("it answered another request".into()),
@@ -224,6 +261,9 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, command: &Comm
 /// Serves a command that the member `from` forwarded to this node as its leader.
 pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, command: Command, wait_ms: u64) -> RpcReply {
     let leader = *local.leader.borrow();
+    if let (None, Some(full)) = (leader, local.full_disk()) {
+        return RpcReply::Failed(format!("{LEADER_IS_FULL}{full}"));
+    }
     if leader != Some(local.identity.node) {
         return RpcReply::NotLeader(leader.and_then(|node| Some((node, local.peer_of(node)?))));
     }
@@ -240,7 +280,7 @@ pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, command: Co
     let written = tokio::select! {
         biased;
         written = timeout(wait, local.raft.client_write(Proposal { author, command })) => written,
-        full = local.fills() => return RpcReply::Failed(full.to_string()),
+        full = local.fills() => return RpcReply::Failed(format!("{LEADER_IS_FULL}{full}")),
     };
     match written {
         Ok(Ok(written)) => RpcReply::Outcome(written.data),

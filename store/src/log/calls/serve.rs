@@ -13,14 +13,14 @@ use crate::log::raft::rpc::{Chunk, Envelope, RpcRefusal, RpcReply, RpcRequest, c
 use crate::log::raft::state_machine::SNAPSHOT_BYTES_MAX;
 use crate::log::raft::types::TypeConfig;
 use crate::log::rollback::standing::Memory;
-use crate::runtime::timeout;
+use crate::runtime::{self, timeout};
 use crate::state::Applied;
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest};
 use std::time::Duration;
 
 /// How long a leader has to say whether its snapshot goes on from what is here.
-const COMPARE_PATIENCE: Duration = Duration::from_secs(1);
+const COMPARE_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(in crate::log) async fn handle(local: &LocalMember, from: &Peer, rpc: &[u8]) -> RpcReply {
     match check(local, from, rpc).await {
@@ -88,24 +88,34 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         RpcRequest::Vote(_) if !local.recollection.may_vote() => not_yet(),
         RpcRequest::Append(request) if !local.recollection.may_follow(local, request.vote.leader_id.term) => not_yet(),
         RpcRequest::Append(request) if is_contradicted(local, &request) => parted(),
-        RpcRequest::Vote(request) => match local.raft.vote(request).await {
-            Ok(response) => {
-                if response.vote_granted {
-                    local.elections.voted(local);
+        RpcRequest::Vote(request) => {
+            let started = runtime::now();
+            match local.raft.vote(request).await {
+                Ok(response) => {
+                    if response.vote_granted {
+                        local.elections.voted(local, runtime::now() - started);
+                    }
+                    RpcReply::Vote(response)
                 }
-                RpcReply::Vote(response)
+                Err(error) => failed(&error),
             }
-            Err(error) => failed(&error),
-        },
-        RpcRequest::Append(request) => match local.raft.append_entries(request).await {
-            Ok(response) => {
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    local.elections.leader_heard(local);
+        }
+        RpcRequest::Append(request) => {
+            // The request may now wait behind several fsyncs, which is no reason to replace the leader.
+            let is_current = request.vote >= local.raft.metrics().borrow().vote;
+            if is_current {
+                local.elections.leader_heard(local);
+            }
+            match local.raft.append_entries(request).await {
+                Ok(response) => {
+                    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                        local.elections.leader_heard(local);
+                    }
+                    RpcReply::Append(response)
                 }
-                RpcReply::Append(response)
+                Err(error) => failed(&error),
             }
-            Err(error) => failed(&error),
-        },
+        }
         RpcRequest::PreVote { last } => {
             RpcReply::PreVote(full.is_none() && local.recollection.may_vote() && local.elections.grants(local, last))
         }

@@ -1,11 +1,53 @@
 //! The consensus library's runtime: [`crate::runtime`], in the library's terms.
+//!
+//! openraft cancels an append after one heartbeat interval and a vote after the minimum election timeout, and neither limit can be
+//! configured separately. A call wrapped in [`without_timeout`] is exempt; all other timeouts apply as usual.
 
-use crate::runtime::{self, Elapsed, JoinError, JoinHandle, Sleep, Timeout};
+use crate::runtime::{self, Elapsed, JoinError, JoinHandle, Sleep};
+use futures::FutureExt;
 use openraft::TokioRuntime;
 use openraft::async_runtime::AsyncRuntime;
-use std::future::Future;
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
 use std::time::Duration;
+
+thread_local! {
+    /// Set during a poll by [`without_timeout`], and read by the enclosing [`Timeout`] before that poll returns.
+    static EXEMPT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `call`, which must have its own deadline, to completion even if openraft's timeout around it expires.
+pub(super) async fn without_timeout<F: Future>(call: F) -> F::Output {
+    let mut call = pin!(call);
+    poll_fn(|context| {
+        let polled = call.as_mut().poll(context);
+        EXEMPT.set(polled.is_pending());
+        polled
+    })
+    .await
+}
+
+/// A timeout that does not expire while its future is inside [`without_timeout`].
+pub struct Timeout<F> {
+    future: Pin<Box<F>>,
+    sleep: Sleep,
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        EXEMPT.set(false);
+        match self.future.poll_unpin(context) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending if EXEMPT.take() => Poll::Pending,
+            Poll::Pending => self.sleep.poll_unpin(context).map(|()| Err(Elapsed)),
+        }
+    }
+}
 
 /// The runtime of the log's tasks.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -87,11 +129,11 @@ impl AsyncRuntime for LogRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
-        runtime::timeout(duration, future)
+        Timeout { future: Box::pin(future), sleep: Self::sleep(duration) }
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {
-        runtime::timeout_at(deadline.0, future)
+        Timeout { future: Box::pin(future), sleep: Self::sleep_until(deadline) }
     }
 
     fn is_panic(error: &JoinError) -> bool {
@@ -104,5 +146,20 @@ impl AsyncRuntime for LogRuntime {
 
     fn oneshot<T: Send>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
         TokioRuntime::oneshot()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::simulation::Simulation;
+
+    #[test]
+    fn only_an_exempt_call_outlives_its_timeout() {
+        Simulation::new(1).run(async {
+            let (limit, call) = (Duration::from_millis(250), || LogRuntime::sleep(Duration::from_secs(1)));
+            assert_eq!(LogRuntime::timeout(limit, without_timeout(call())).await, Ok(()));
+            assert_eq!(LogRuntime::timeout(limit, call()).await, Err(Elapsed));
+        });
     }
 }

@@ -6,11 +6,14 @@
 //! | [`sled_log`] | log and vote on disk |
 //! | [`state_machine`] | the replicated state, its publication and its snapshots |
 //! | [`network`], [`rpc`] | the messages' way out, and their bytes |
+//! | [`links`], [`heartbeats`] | call deadlines, and heartbeats during slow calls |
 //! | [`async_runtime`] | its tasks and clock |
 //!
 //! The room knows neither who may call this node, nor when to vote.
 
 pub mod async_runtime;
+pub mod heartbeats;
+pub mod links;
 pub mod network;
 pub mod rpc;
 pub mod sled_log;

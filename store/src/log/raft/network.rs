@@ -2,10 +2,17 @@
 //!
 //! The module puts a call into its envelope and translates a reply for the library: a member that cannot be reached, or
 //! that answers nonsense, is given a pause. It does not know what a connection is.
+//!
+//! A call lasts until its reply arrives or [`Links`] abandons it, regardless of openraft's timeouts. openraft therefore sees each reply as
+//! the result of the request that caused it.
 
+use super::async_runtime::without_timeout;
+use super::links::{Call, Kind, Links};
 use super::rpc::{Envelope, RpcReply, RpcRequest, check_vote};
 use super::types::{RaftNode, TypeConfig, Vote};
 use crate::ids::{MeshId, NodeId, Peer};
+use crate::runtime;
+use crate::sync::lock;
 use futures::future::BoxFuture;
 use openraft::RaftNetworkFactory;
 use openraft::error::{
@@ -16,7 +23,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
     VoteResponse,
 };
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// A member could not be called: there is no connection, or it broke before the whole reply arrived.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,24 +55,40 @@ pub(in crate::log) async fn call(
 }
 
 /// Makes one [`PeerClient`] per member.
+#[derive(Clone)]
 pub(in crate::log) struct RaftNetwork {
     pub transport: Arc<dyn Transport>,
     pub mesh: MeshId,
+    pub links: Arc<Mutex<Links>>,
+    /// How often an outstanding call is checked against `links`.
+    pub check_period: Duration,
 }
 
 /// Calls one member.
 pub(in crate::log) struct PeerClient {
-    transport: Arc<dyn Transport>,
-    mesh: MeshId,
+    network: RaftNetwork,
     to: NodeId,
     peer: Peer,
+}
+
+/// Keeps a call registered with [`Links`] until it is dropped.
+struct Outstanding<'a> {
+    links: &'a Mutex<Links>,
+    call: Call,
+    is_answered: bool,
+}
+
+impl Drop for Outstanding<'_> {
+    fn drop(&mut self) {
+        lock(self.links).end(&self.call, self.is_answered);
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> PeerClient {
-        PeerClient { transport: Arc::clone(&self.transport), mesh: self.mesh, to: target, peer: node.peer.clone() }
+        PeerClient { network: self.clone(), to: target, peer: node.peer.clone() }
     }
 }
 
@@ -76,9 +100,29 @@ fn check(theirs: &Vote, ours: &Vote) -> Result<(), Unreachable> {
 type Failure<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
 
 impl PeerClient {
-    async fn call<E: std::error::Error>(&self, request: RpcRequest) -> Result<RpcReply, Failure<E>> {
-        let reply = call(&*self.transport, self.mesh, self.to, self.peer.clone(), request).await;
-        reply.map_err(|error| self.pause(error))
+    async fn call<E: std::error::Error>(&self, kind: Kind, request: RpcRequest) -> Result<RpcReply, Failure<E>> {
+        let envelope = Envelope { mesh: self.network.mesh, to: self.to, request };
+        let bytes = envelope.encode().map_err(|error| self.pause(Unreachable(error.to_string())))?;
+        self.send(kind, bytes).await
+    }
+
+    async fn send<E: std::error::Error>(&self, kind: Kind, bytes: Vec<u8>) -> Result<RpcReply, Failure<E>> {
+        let RaftNetwork { transport, links, check_period, .. } = &self.network;
+        let call = lock(links).begin(self.to, kind, bytes.len(), runtime::now());
+        let mut outstanding = Outstanding { links, call, is_answered: false };
+        let mut pending = transport.call(self.peer.clone(), self.to, bytes);
+        let reply = loop {
+            if let Ok(reply) = without_timeout(runtime::timeout(*check_period, &mut pending)).await {
+                break reply.map_err(|error| self.pause(error))?;
+            }
+            if let Some(why) = lock(links).abandons(&call, runtime::now()) {
+                tracing::debug!(node = %self.to, ?kind, %why, "abandoned a call");
+                // Retried without a pause.
+                return Err(RPCError::Network(NetworkError::new(&why)));
+            }
+        };
+        outstanding.is_answered = true;
+        RpcReply::decode(&reply).map_err(|error| self.pause(Unreachable(format!("reply of node {}: {error}", self.to))))
     }
 
     fn pause<E: std::error::Error>(&self, error: Unreachable) -> Failure<E> {
@@ -102,23 +146,23 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, Failure> {
         let (vote, entries) = (rpc.vote, rpc.entries.len() as u64);
-        let envelope = Envelope { mesh: self.mesh, to: self.to, request: RpcRequest::Append(rpc) };
+        let envelope = Envelope { mesh: self.network.mesh, to: self.to, request: RpcRequest::Append(rpc) };
         let bytes = match envelope.encode() {
             Ok(bytes) => bytes,
             Err(_) if entries > 1 => return Err(PayloadTooLarge::new_entries_hint(entries / 2).into()),
             Err(error) => return Err(RPCError::Network(NetworkError::new(&error))),
         };
-        let reply = self.transport.call(self.peer.clone(), self.to, bytes).await;
-        let reply = reply.map_err(|error| self.pause(error))?;
-        match RpcReply::decode(&reply) {
-            Ok(RpcReply::Append(response)) => {
+        let sent = runtime::now();
+        match self.send(Kind::Append, bytes).await? {
+            RpcReply::Append(response) => {
                 if let AppendEntriesResponse::HigherVote(theirs) = &response {
                     check(theirs, &vote).map_err(|error| self.pause(error))?;
+                } else if entries == 0 {
+                    lock(&self.network.links).acknowledged(self.to, vote, sent, runtime::now());
                 }
                 Ok(response)
             }
-            Ok(other) => Err(self.unexpected(other)),
-            Err(error) => Err(self.pause(Unreachable(error.to_string()))),
+            other => Err(self.unexpected(other)),
         }
     }
 
@@ -128,7 +172,7 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<NodeId>, Failure<InstallSnapshotError>> {
         let vote = rpc.vote;
-        match self.call(RpcRequest::Snapshot(rpc.into())).await? {
+        match self.call(Kind::Snapshot, RpcRequest::Snapshot(rpc.into())).await? {
             RpcReply::Snapshot(response) => {
                 check(&response.vote, &vote).map_err(|error| self.pause(error))?;
                 Ok(response)
@@ -143,7 +187,7 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
 
     async fn vote(&mut self, rpc: VoteRequest<NodeId>, _option: RPCOption) -> Result<VoteResponse<NodeId>, Failure> {
         let vote = rpc.vote;
-        match self.call(RpcRequest::Vote(rpc)).await? {
+        match self.call(Kind::Vote, RpcRequest::Vote(rpc)).await? {
             RpcReply::Vote(response) => {
                 check(&response.vote, &vote).map_err(|error| self.pause(error))?;
                 Ok(response)

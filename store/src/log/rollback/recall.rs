@@ -20,8 +20,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long a member has to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
 /// How long voters that start together wait for one that has not started. Until then a mesh takes no writes if all its nodes were off.
 const STARTING: Duration = Duration::from_secs(5);
 /// Pause before those that have not answered are asked again, until this node may vote, and from then on.
@@ -30,6 +28,16 @@ const LATER: Duration = Duration::from_secs(2);
 
 /// Pause between two looks at what is to be kept of the others.
 const SAVED_AFTER: Duration = Duration::from_secs(1);
+
+/// How long a member has to answer, after asking has gone on for `elapsed`. Short at first, so that a dead member delays a start little;
+/// then long enough to open a stream on a slow link.
+fn reply_timeout(elapsed: Duration) -> Duration {
+    Duration::from_secs(match elapsed.as_secs() {
+        0 => 1,
+        1..5 => 2,
+        _ => 4,
+    })
+}
 
 /// What this node and the others remember of one another.
 pub(in crate::log) struct Recollection {
@@ -252,7 +260,7 @@ pub(in crate::log) async fn remember(member: Weak<LocalMember>) {
 
 /// Asks until every member has answered, or the log stops.
 pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
-    let waits_until = runtime::now() + STARTING;
+    let started = runtime::now();
     loop {
         let Some(local) = member.upgrade() else { return };
         if local.has_ended() {
@@ -267,11 +275,11 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
             recall.open(local.identity.node, others)
         };
         let is_over = open.is_empty() && !local.is_empty();
-        ask(&local, open).await;
+        ask(&local, open, reply_timeout(runtime::now() - started)).await;
         {
             let mut recall = lock(&recollection.recall);
             recall.asked();
-            if runtime::now() >= waits_until {
+            if runtime::now() >= started + STARTING {
                 recall.waited();
             }
         }
@@ -288,11 +296,11 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
     }
 }
 
-async fn ask(local: &LocalMember, nodes: BTreeMap<NodeId, Peer>) {
+async fn ask(local: &LocalMember, nodes: BTreeMap<NodeId, Peer>, limit: Duration) {
     let asked = nodes.into_iter().map(|(node, peer): (NodeId, Peer)| async move {
         let question =
             call(&*local.transport, local.identity.mesh, node, peer, RpcRequest::Recall(local.identity.node));
-        match timeout(PATIENCE, question).await {
+        match timeout(limit, question).await {
             Ok(Ok(RpcReply::Recalls(memory))) => Some((node, memory)),
             _ => None,
         }
@@ -313,7 +321,7 @@ async fn ask(local: &LocalMember, nodes: BTreeMap<NodeId, Peer>) {
 /// Waits until this node's vote does not count any more, after it has left or was admitted anew. If it stopped before, it could take
 /// the quorum with it. It may not hear of it itself, since nobody sends it the log any more; so it asks.
 pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
-    let node = local.identity.node;
+    let (node, started) = (local.identity.node, runtime::now());
     loop {
         if !local.voters.borrow().contains(&node) {
             return;
@@ -321,14 +329,14 @@ pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
         let own = &local.electors();
         let asked = local.others().into_iter().map(|(other, peer)| async move {
             let question = call(&*local.transport, local.identity.mesh, other, peer, RpcRequest::Recall(node));
-            match timeout(PATIENCE, question).await {
+            match timeout(reply_timeout(runtime::now() - started), question).await {
                 Ok(Ok(RpcReply::Recalls(memory))) => memory.has_let_go(node, own),
                 // Who refuses to answer may not know it yet.
                 _ => false,
             }
         });
         // Another one that has left may wait for the same, and know no more than this node.
-        if futures::future::join_all(asked).await.contains(&true) {
+        if asked.collect::<FuturesUnordered<_>>().any(std::future::ready).await {
             return;
         }
         sleep_until(runtime::now() + AGAIN).await;

@@ -5,13 +5,16 @@
 //! back, and disturbs nobody (Ongaro, "Consensus: Bridging Theory and Practice", section 9.6). Word that the
 //! leader's process is gone shortens the wait.
 //!
+//! An election takes two round trips and four fsyncs. Both are measured while it runs, and a node that takes part neither starts nor
+//! supports another one until that time has passed. On a LAN this is a few milliseconds.
+//!
 //! Invariants: nobody stands for election without the word of a majority of each configuration; a node grants nothing while it
 //! leads, while it hears a leader, before it could vote, or to one whose log is behind its own. Time and randomness are arguments. It does not
 //! know how voters are asked, nor what an election is.
 
 use crate::ids::NodeId;
 use rand::Rng;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::voters::majority;
@@ -20,6 +23,8 @@ use super::voters::majority;
 const SUSPECTED_WITHIN: Duration = Duration::from_millis(100);
 /// Pause before it asks again, since the others may not have heard yet that the leader is gone.
 const SUSPECTED_AGAIN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(100);
+/// Unanswered questions to one voter in a round. Asking again helps on a LAN, and only adds load on a slow link.
+const UNANSWERED_MAX: usize = 3;
 
 /// What this node knows of the consensus group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,12 +56,14 @@ pub(in crate::log) enum Input {
     LeaderHeard,
     /// The leader's process is said to be gone.
     LeaderSuspected,
-    /// This node has voted for another.
-    Voted,
+    /// This node has voted for another, and saving the vote took this long.
+    Voted(Duration),
+    /// This node has saved its vote for itself, which took this long.
+    Stood(Duration),
     /// Time has passed.
     Tick,
     /// A voter answered in this round.
-    Answer { round: u64, from: NodeId, granted: bool },
+    Answer { round: u64, from: NodeId, granted: bool, took: Duration },
 }
 
 /// What to do.
@@ -92,13 +99,30 @@ pub(in crate::log) struct Election {
     round: u64,
     /// Who granted this round; nothing while none is open.
     granted: Option<BTreeSet<NodeId>>,
+    /// Unanswered questions of this round, by voter.
+    unanswered: BTreeMap<NodeId, usize>,
+    /// Of the last pre-vote that was granted.
+    round_trip: Duration,
+    /// An election in which this node voted may be under way until then.
+    electing_until: Option<Instant>,
 }
 
 impl Election {
     /// A node that starts. It has heard of a leader just now, as far as it knows.
     pub fn new(times: Times, now: Instant, rng: &mut impl Rng) -> Self {
         let due = now + rng.random_range(times.wait.clone());
-        Self { times, heard: now, missed: false, suspected: None, due, round: 0, granted: None }
+        Self {
+            times,
+            heard: now,
+            missed: false,
+            suspected: None,
+            due,
+            round: 0,
+            granted: None,
+            unanswered: BTreeMap::new(),
+            round_trip: Duration::ZERO,
+            electing_until: None,
+        }
     }
 
     /// When the next [`Input::Tick`] is due.
@@ -116,29 +140,48 @@ impl Election {
         match input {
             Input::LeaderHeard => {
                 (self.heard, self.missed, self.suspected, self.granted) = (now, false, None, None);
+                self.electing_until = None;
                 self.due = now + rng.random_range(self.times.wait.clone());
                 Vec::new()
             }
             Input::LeaderSuspected => {
                 self.suspected.get_or_insert(now);
-                let first = now.max(self.heard + self.times.lease);
+                let first = now.max(self.heard + self.times.lease).max(self.electing_until.unwrap_or(now));
                 self.due = self.due.min(first + rng.random_range(Duration::ZERO..SUSPECTED_WITHIN));
                 Vec::new()
             }
-            Input::Voted => {
+            Input::Voted(fsync) => {
                 // Standing now would depose the one that is about to lead.
                 self.granted = None;
-                self.due = self.due.max(now + rng.random_range(self.times.lease..self.times.lease * 2));
+                self.await_outcome(fsync, now, rng);
+                Vec::new()
+            }
+            Input::Stood(fsync) => {
+                // Unless a leader was heard meanwhile.
+                if self.electing_until.is_some() {
+                    self.await_outcome(fsync, now, rng);
+                }
                 Vec::new()
             }
             Input::Tick => self.tick(group, now, rng),
-            Input::Answer { round, from, granted } => {
+            Input::Answer { round, from, granted, took } => {
+                if let Some(count) = self.unanswered.get_mut(&from).filter(|_| round == self.round) {
+                    *count = count.saturating_sub(1);
+                }
                 if let Some(nodes) = self.granted.as_mut().filter(|_| round == self.round && granted) {
                     nodes.insert(from);
+                    self.round_trip = took;
                 }
                 self.conclude(group, now, rng)
             }
         }
+    }
+
+    /// Leaves the election under way enough time to finish, with one fsync to spare. A stalled process measures nonsense, hence the bound.
+    fn await_outcome(&mut self, fsync: Duration, now: Instant, rng: &mut impl Rng) {
+        let until = now + (2 * self.round_trip + 5 * fsync).min(2 * self.times.wait.end);
+        self.electing_until = self.electing_until.max(Some(until));
+        self.due = self.due.max(until + rng.random_range(self.times.lease..self.times.lease * 2));
     }
 
     fn tick(&mut self, group: &Electorate, now: Instant, rng: &mut impl Rng) -> Vec<Effect> {
@@ -157,6 +200,7 @@ impl Election {
         let is_news = self.suspected.is_some_and(|since| now.saturating_duration_since(since) < self.times.wait.end);
         if !(is_news && self.granted.is_some()) {
             self.round += 1;
+            self.unanswered.clear();
             self.granted = Some(BTreeSet::from([group.node]));
         }
         let concluded = self.conclude(group, now, rng);
@@ -168,6 +212,10 @@ impl Election {
         }
         let mut voters: BTreeSet<NodeId> = group.voters.iter().flatten().copied().collect();
         voters.retain(|voter| self.granted.as_ref().is_none_or(|granted| !granted.contains(voter)));
+        voters.retain(|voter| self.unanswered.get(voter).is_none_or(|count| *count < UNANSWERED_MAX));
+        for voter in &voters {
+            *self.unanswered.entry(*voter).or_default() += 1;
+        }
         vec![Effect::Ask { round: self.round, voters }]
     }
 
@@ -178,6 +226,7 @@ impl Election {
             Some(granted) if !group.leads && group.is_majority(granted) => {
                 self.granted = None;
                 self.due = now + rng.random_range(self.times.wait.clone());
+                self.await_outcome(Duration::ZERO, now, rng);
                 vec![Effect::Stand]
             }
             _ => Vec::new(),
@@ -188,7 +237,8 @@ impl Election {
     pub fn grants(&self, group: &Electorate, behind: bool, now: Instant) -> bool {
         let silence = if self.suspected.is_some() { self.times.lease } else { self.times.wait.start };
         let hears = now.saturating_duration_since(self.heard) <= silence;
-        !group.leads && !hears && !behind
+        let is_electing = self.electing_until.is_some_and(|until| now < until);
+        !group.leads && !hears && !is_electing && !behind
     }
 }
 
@@ -234,7 +284,7 @@ mod tests {
     }
 
     fn answer(round: u64, from: u64, granted: bool) -> Input {
-        Input::Answer { round, from: NodeId(from), granted }
+        Input::Answer { round, from: NodeId(from), granted, took: ms(1) }
     }
 
     #[test]
@@ -295,10 +345,33 @@ mod tests {
     fn who_has_voted_for_another_gives_it_time_to_lead() {
         let mut world = World::new(&[&[1, 2, 3]]);
         assert_eq!(world.at(2000, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3]) }]);
-        world.at(2001, Input::Voted);
+        world.at(2001, Input::Voted(ms(1)));
         assert_eq!(world.at(2002, answer(1, 3, true)), []);
         assert_eq!(world.at(2400, Input::Tick), []);
         assert_eq!(world.at(4001, Input::Tick), [Effect::Ask { round: 2, voters: set(&[2, 3]) }], "it does not lead");
+    }
+
+    #[test]
+    fn a_slow_election_is_not_interrupted() {
+        let mut world = World::new(&[&[1, 2, 3]]);
+        world.at(2000, Input::Tick);
+        let granted = Input::Answer { round: 1, from: NodeId(2), granted: true, took: ms(600) };
+        assert_eq!(world.at(2600, granted), [Effect::Stand]);
+        world.at(3100, Input::Stood(ms(500)));
+        world.at(3200, Input::LeaderSuspected);
+        assert_eq!((world.at(6799, Input::Tick), world.grants(6799, false)), (vec![], false));
+        assert!(world.grants(6800, false), "two round trips and five fsyncs later");
+    }
+
+    #[test]
+    fn a_slow_voter_is_not_flooded_with_questions() {
+        let mut world = World::new(&[&[1, 2, 3]]);
+        world.at(500, Input::LeaderSuspected);
+        for at in [600, 700, 800] {
+            assert_eq!(world.at(at, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3]) }]);
+        }
+        world.at(850, answer(1, 2, false));
+        assert_eq!(world.at(900, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2]) }]);
     }
 
     #[test]

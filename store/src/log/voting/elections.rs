@@ -41,7 +41,7 @@ pub(in crate::log) struct Elections {
 impl Elections {
     pub fn new(timing: Timing) -> Self {
         let wait = Duration::from_millis(timing.election_min_ms)..Duration::from_millis(timing.election_max_ms);
-        let patience = wait.start / 2;
+        let patience = wait.end;
         let lease = Duration::from_millis(timing.lease_ms());
         let times = Times { wait, lease, missed_after: Duration::from_millis(2 * timing.heartbeat_ms) };
         let election = Election::new(times, runtime::now(), &mut runtime::rng());
@@ -72,9 +72,9 @@ impl Elections {
         self.changed.notify_one();
     }
 
-    /// This node has voted for another.
-    pub fn voted(&self, local: &LocalMember) {
-        self.handle(Input::Voted, local);
+    /// This node has voted for another, which `took` an fsync.
+    pub fn voted(&self, local: &LocalMember, took: Duration) {
+        self.handle(Input::Voted(took), local);
     }
 
     /// This node may vote from now on.
@@ -125,6 +125,13 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
                     }
                     // An error means that the log has stopped.
                     let _ = local.raft.trigger().elect().await;
+                    let (raft, started) = (local.raft.clone(), runtime::now());
+                    let saved = async move {
+                        // openraft handles this request once the vote is on disk.
+                        let _ = raft.with_raft_state(|_| ()).await;
+                        Input::Stood(runtime::now() - started)
+                    };
+                    answers.push(saved.boxed());
                 }
                 Effect::Ask { round, voters } => ask(&local, elections.patience, round, voters, &answers),
             }
@@ -157,9 +164,10 @@ fn ask(local: &LocalMember, patience: Duration, round: u64, voters: BTreeSet<Nod
         let Some(peer) = local.peer_of(from) else { continue };
         let (transport, mesh) = (Arc::clone(&local.transport), local.identity.mesh);
         let asked = async move {
-            let request = RpcRequest::PreVote { last };
+            let (request, sent) = (RpcRequest::PreVote { last }, runtime::now());
             let answer = timeout(patience, call(&*transport, mesh, from, peer, request)).await;
-            Input::Answer { round, from, granted: matches!(answer, Ok(Ok(RpcReply::PreVote(true)))) }
+            let granted = matches!(answer, Ok(Ok(RpcReply::PreVote(true))));
+            Input::Answer { round, from, granted, took: runtime::now() - sent }
         };
         answers.push(asked.boxed());
     }

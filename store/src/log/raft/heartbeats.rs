@@ -1,0 +1,76 @@
+//! Extra heartbeats from the leader, for the times when openraft sends none: while it awaits a member's reply, and while it waits for
+//! its own disk.
+//!
+//! Each is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a log. Invariant: one is sent only
+//! after openraft's main loop has run or a write has completed, so a leader with a hung or full disk falls silent and is replaced.
+
+use super::links::Links;
+use super::network::{Transport, call};
+use super::rpc::{RpcReply, RpcRequest};
+use super::types::{Metrics, Vote};
+use crate::ids::{MeshId, NodeId, Peer};
+use crate::log::rollback::standing::Durable;
+use crate::log::timing::Timing;
+use crate::runtime::{self, timeout};
+use crate::sync::lock;
+use openraft::ServerState;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
+
+/// Sends the extra heartbeats of one node.
+pub(in crate::log) struct Heartbeats {
+    pub transport: Arc<dyn Transport>,
+    pub mesh: MeshId,
+    pub timing: Timing,
+    pub links: Arc<Mutex<Links>>,
+    /// Changes when a write completes.
+    pub durable: Arc<Mutex<Durable>>,
+}
+
+impl Heartbeats {
+    /// Runs until the log stops. openraft publishes `metrics` on every turn of its main loop.
+    pub async fn run(self, mut metrics: watch::Receiver<Metrics>) {
+        while metrics.wait_for(leads).await.is_ok() {
+            let before = *lock(&self.durable);
+            let is_writing = match timeout(self.timing.heartbeat(), metrics.changed()).await {
+                Ok(Ok(())) => false,
+                Ok(Err(_)) => return,
+                Err(_) if *lock(&self.durable) != before => true,
+                Err(_) => continue,
+            };
+            let (vote, group) = {
+                let metrics = metrics.borrow();
+                if !leads(&metrics) {
+                    continue;
+                }
+                (metrics.vote, Arc::clone(&metrics.membership_config))
+            };
+            lock(&self.links).retain(|node| group.membership().get_node(node).is_some());
+            for (&to, node) in group.nodes().filter(|(node, _)| **node != vote.leader_id.node_id) {
+                if lock(&self.links).takes_heartbeat(to, is_writing, runtime::now()) {
+                    self.send(to, node.peer.clone(), vote);
+                }
+            }
+        }
+    }
+
+    /// A reply with a higher vote is ignored: openraft's own call gets the same one.
+    fn send(&self, to: NodeId, peer: Peer, vote: Vote) {
+        let (transport, links) = (Arc::clone(&self.transport), Arc::clone(&self.links));
+        let (mesh, useful_for) = (self.mesh, self.timing.election_max());
+        runtime::spawn(async move {
+            let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let sent = runtime::now();
+            let reply = timeout(useful_for, call(&*transport, mesh, to, peer, RpcRequest::Append(request))).await;
+            if matches!(reply, Ok(Ok(RpcReply::Append(AppendEntriesResponse::Success)))) {
+                lock(&links).acknowledged(to, vote, sent, runtime::now());
+            }
+        });
+    }
+}
+
+fn leads(metrics: &Metrics) -> bool {
+    let is_elected = metrics.vote.committed && metrics.vote.leader_id.node_id == metrics.id;
+    metrics.running_state.is_ok() && metrics.state == ServerState::Leader && is_elected
+}
