@@ -29,6 +29,7 @@ pub const SCENARIOS: &[(&str, &str)] = scenarios![
     "partition",
     "power-cuts",
     "short",
+    "slow-link",
     "slow-wifi",
     "two-nats",
     "unequal-machines",

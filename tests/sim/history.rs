@@ -39,9 +39,15 @@ impl Report {
 /// A mesh of one to five nodes under a write load, to which everything happens that a seed has in store; then it is left alone, and must
 /// come to rest with all that it acknowledged.
 pub fn random(seed: u64, faults: Faults) -> Report {
+    random_in(seed, faults, |_| {})
+}
+
+/// Like [`random`], in a world that `prepare` has changed.
+pub fn random_in(seed: u64, faults: Faults, prepare: impl FnOnce(&mut World)) -> Report {
     let simulation = Simulation::new(seed);
     simulation.run(async {
         let mut world = World::new(&simulation, faults);
+        prepare(&mut world);
         disturb(&mut world).await;
         world.heal();
         world.come_to_rest().await;

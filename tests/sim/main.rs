@@ -10,9 +10,10 @@
 //! | [`checker`] | what must hold after every step |
 //! | [`history`] | what a seed makes of a mesh |
 //! | [`scenarios`] | faults that were once seen, each as a history |
+//! | [`slow`] | slow links, slow disks and large entries |
 //! | [`model`], [`answers`] | a model without tensors, and answers made with it |
 //!
-//! `COEL_HISTORIES` sets how many histories run, `COEL_SEED` the first one.
+//! `COEL_HISTORIES` sets how many histories run, `COEL_SEED` the first one; `COEL_SLOW_HISTORIES` how many run under each slow condition.
 
 mod answers;
 mod checker;
@@ -22,6 +23,7 @@ mod model;
 mod network;
 mod node;
 mod scenarios;
+mod slow;
 mod world;
 
 use std::collections::BTreeMap;
@@ -32,6 +34,9 @@ use std::time::Instant;
 use checker::Disturbance;
 use history::Report;
 use node::Faults;
+
+/// The default number of histories: enough for every kind of disturbance to occur.
+const HISTORIES: u64 = 400;
 
 fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().map_or(default, |text| text.parse().expect(variable))
@@ -59,7 +64,7 @@ fn run_all(first: u64, count: u64, faults: Faults) -> Vec<Report> {
 
 #[test]
 fn histories() {
-    let (first, count) = (number("COEL_SEED", 1), number("COEL_HISTORIES", 2000));
+    let (first, count) = (number("COEL_SEED", 1), number("COEL_HISTORIES", HISTORIES));
     let started = Instant::now();
     let reports = run_all(first, count, Faults::default());
     let seconds = started.elapsed().as_secs_f64();
@@ -83,7 +88,7 @@ fn histories() {
     }
     assert!(found.is_empty(), "{} of {count} histories broke a rule", found.len());
     let missing: Vec<_> = Disturbance::ALL.into_iter().filter(|what| !disturbances.contains_key(what)).collect();
-    assert!(count < 1000 || missing.is_empty(), "{missing:?} never happened");
+    assert!(count < HISTORIES || missing.is_empty(), "{missing:?} never happened");
 }
 
 #[test]

@@ -25,6 +25,18 @@ const CUT_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a call waits for a connection.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 
+/// Concurrent messages take turns on a limited link in pieces of this size, as QUIC streams do.
+const BURST_BYTES: usize = 12_000;
+
+/// The speed of every link.
+#[derive(Clone, Debug)]
+pub struct Link {
+    /// One way.
+    pub delay: std::ops::Range<Duration>,
+    /// Each machine's upload rate, shared by all of its log's requests.
+    pub bits_per_s: Option<u64>,
+}
+
 /// One machine: where a process may run. It keeps its place in the network when the process is started anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(pub usize);
@@ -72,6 +84,8 @@ struct State {
     lost_permille: u64,
     /// Who is not connected hears so at once, instead of waiting for a connection.
     refuses: bool,
+    /// Until when each machine's uplink is busy.
+    busy_until: BTreeMap<Machine, Duration>,
 }
 
 /// The network; cloning the handle is cheap.
@@ -79,13 +93,12 @@ struct State {
 pub struct Network {
     pub simulation: Simulation,
     state: Arc<Mutex<State>>,
-    delay: std::ops::Range<Duration>,
+    link: Link,
 }
 
 impl Network {
-    /// A network whose links take a time in `delay` for a message.
-    pub fn new(simulation: &Simulation, delay: std::ops::Range<Duration>) -> Self {
-        Self { simulation: simulation.clone(), state: Arc::default(), delay }
+    pub fn new(simulation: &Simulation, link: Link) -> Self {
+        Self { simulation: simulation.clone(), state: Arc::default(), link }
     }
 
     fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
@@ -94,8 +107,23 @@ impl Network {
 
     /// A time for one message to travel.
     fn latency(&self) -> Duration {
-        let width = (self.delay.end - self.delay.start).as_nanos() as u64;
-        self.delay.start + Duration::from_nanos(self.simulation.random() % width.max(1))
+        let width = (self.link.delay.end - self.link.delay.start).as_nanos() as u64;
+        self.link.delay.start + Duration::from_nanos(self.simulation.random() % width.max(1))
+    }
+
+    /// Waits until a machine's uplink has sent `bytes`.
+    async fn upload(&self, from: Machine, bytes: usize) {
+        let Some(bits_per_s) = self.link.bits_per_s else { return };
+        for sent in (0..bytes).step_by(BURST_BYTES) {
+            let bits = 8 * (bytes - sent).min(BURST_BYTES) as u64;
+            let now = self.simulation.elapsed();
+            let done = self.with(|state| {
+                let until = state.busy_until.entry(from).or_default();
+                *until = now.max(*until) + Duration::from_micros(bits * 1_000_000 / bits_per_s);
+                *until
+            });
+            self.simulation.sleep(done - now).await;
+        }
     }
 
     pub fn set_loss(&self, permille: u64) {
@@ -342,6 +370,7 @@ impl Transport for LogTransport {
         let lies = self.answers_for_the_dead.then(|| self.port.clone());
         async move {
             port.is_confirmed().await;
+            network.upload(port.machine, request.len()).await;
             let answer = match &lies {
                 Some(_) => {
                     let patience = Box::pin(network.simulation.sleep(Duration::from_millis(500)));

@@ -6,6 +6,7 @@
 mod disturbances;
 mod rest;
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::answers::Home;
 use crate::checker::{Checker, Disturbance, trace};
 use crate::clock::WallClock;
 use crate::model;
-use crate::network::{Machine, Network};
+use crate::network::{Link, Machine, Network};
 use crate::node::{self, Ended, Endings, Faults, Folder, INVITE_TTL_MS, Node, Origin, Setup};
 
 /// How long a newcomer may take before its person asks for another invite.
@@ -74,6 +75,8 @@ pub struct World {
     mesh: Option<MeshId>,
     /// In thousandths, how much faster or slower than time a clock may be.
     drift: u64,
+    /// How long an fsync takes.
+    fsync: Range<Duration>,
     ended: Endings,
     processes: u64,
     tokens: u64,
@@ -98,17 +101,24 @@ impl World {
         }
         Self {
             simulation: simulation.clone(),
-            network: Network::new(simulation, delay),
+            network: Network::new(simulation, Link { delay, bits_per_s: None }),
             checker,
             faults,
             rng,
             hosts: Vec::new(),
             mesh: None,
             drift,
+            fsync: Duration::from_micros(200)..ms(15),
             ended: Arc::default(),
             processes: 0,
             tokens: 0,
         }
+    }
+
+    /// Sets the speed of all links and disks. Must be called before the first machine is added.
+    pub fn set_speeds(&mut self, link: Link, fsync: Range<Duration>) {
+        assert!(self.hosts.is_empty());
+        (self.network, self.fsync) = (Network::new(&self.simulation, link), fsync);
     }
 
     /// Lets time pass. Processes that end by themselves are seen to meanwhile.
@@ -147,7 +157,7 @@ impl World {
 
     fn add(&mut self, origin: Option<Origin>) -> usize {
         let machine = self.hosts.len();
-        let disk = SimulatedDisk::new(&self.simulation, Duration::from_micros(200)..Duration::from_millis(15));
+        let disk = SimulatedDisk::new(&self.simulation, self.fsync.clone());
         if self.faults.unsynced_vote {
             disk.unsynced(b"Mv");
         }
