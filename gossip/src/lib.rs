@@ -27,6 +27,7 @@
 //!
 //! Deliberately absent: models, weights, the log, and any idea of what a payload says.
 
+mod compat;
 mod config;
 mod driver;
 mod error;

@@ -19,13 +19,23 @@
 //! Deliberately absent: networking, async runtimes, and any knowledge that an expert may be elsewhere.
 
 pub use coel_gpu as gpu;
-pub use coel_kernels as kernels;
 pub use coel_weights as weights;
 
 pub mod budget;
+mod compat;
 pub mod nn;
 pub mod offload;
 pub mod serve;
 pub mod system;
 pub mod text;
 pub mod tools;
+
+/// The crate `coel-kernels`.
+pub mod kernels {
+    #[doc(inline)]
+    pub use coel_kernels::*;
+
+    pub use crate::compat::in_kernels::{cpu, *};
+}
+
+pub use compat::*;

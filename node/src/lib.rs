@@ -31,6 +31,7 @@
 
 pub mod cli;
 pub mod cloud;
+mod compat;
 pub mod config;
 pub mod control;
 pub mod dashboard;
@@ -50,4 +51,13 @@ pub mod status;
 pub mod system;
 pub mod weights;
 
-pub use coel_placement::{self as placement, budget};
+/// The crate `coel-placement`.
+pub mod placement {
+    #[doc(inline)]
+    pub use coel_placement::*;
+
+    pub use crate::compat::in_placement::*;
+}
+
+pub use coel_placement::budget;
+pub use compat::*;

@@ -30,6 +30,7 @@
 
 pub mod blobs;
 pub mod cbor;
+mod compat;
 mod disk;
 pub mod ids;
 pub mod log;
@@ -42,6 +43,7 @@ mod sync;
 
 pub use blobs::{BlobError, BlobReader, Blobs, Draft, NewPart, NewSlices, PartKey, Partial, Segment, Usage};
 pub use cbor::CborError;
+pub use compat::*;
 pub use disk::{
     DiskError, FullDisk, OpenError, drop_ballast, free_disk_bytes, replace_file, replace_secret_file, take_ballast,
 };

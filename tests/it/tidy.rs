@@ -21,6 +21,8 @@ const INNER: [(&str, &[&str]); 6] = [
 ];
 /// The crate without code that gives every dependency one set of features.
 const UNIFY: &str = ".cargo/unify";
+/// The module with a crate's deprecated paths. It may import any other, and nothing may use it.
+const COMPAT: &str = "compat";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -89,7 +91,7 @@ fn inner_crates_import_one_another_one_way() {
 
 #[test]
 fn everything_else_points_downwards() {
-    assert_eq!(dependencies("node"), ["cloud", "gossip", "model", "placement", "store"]);
+    assert_eq!(dependencies("node"), ["cloud", "commit", "gossip", "model", "placement", "store"]);
     let testnet = dependencies("testnet");
     assert!(testnet.contains(&"node".to_owned()) && !testnet.contains(&"tests".to_owned()), "{testnet:?}");
     for name in CRATES {
@@ -107,7 +109,7 @@ fn rooms(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         let Ok(inner) = path.strip_prefix(&root) else { continue };
         let room = inner.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
         let is_test = inner.components().any(|part| part.as_os_str().to_string_lossy().contains("tests"));
-        if is_test || room == "lib" {
+        if is_test || room == "lib" || room == COMPAT {
             continue;
         }
         let text = text.split("#[cfg(test)]").next().unwrap_or_default();
@@ -162,12 +164,26 @@ fn rooms_import_one_another_one_way() {
 }
 
 #[test]
+fn compat_modules_are_only_re_exported() {
+    for name in CRATES.into_iter().filter(|&name| name != "tests") {
+        for (path, text) in sources(name) {
+            for line in text.lines().filter(|line| line.contains(&format!("crate::{COMPAT}::"))) {
+                assert!(line.trim_start().starts_with("pub use "), "{}: {line}", path.display());
+            }
+        }
+    }
+}
+
+#[test]
 fn the_workspace_is_these_crates() {
     let manifest: Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members = manifest["workspace"]["members"].as_array().unwrap();
     let members: BTreeSet<_> = members.iter().filter_map(|member| member.as_str()).collect();
     let inner = INNER.map(|(name, _)| name);
-    assert_eq!(members, CRATES.into_iter().chain(inner).chain([UNIFY, "fuzz", "testnet/bundled"]).collect());
+    assert_eq!(
+        members,
+        CRATES.into_iter().chain(inner).chain([UNIFY, "fuzz", "node/commit", "testnet/bundled"]).collect()
+    );
     assert!(!manifest.contains_key("package"), "the root is virtual");
 }
 
@@ -273,11 +289,11 @@ fn the_rooms_of_a_node_import_one_another_in_one_direction() {
     let files = sources("node").into_iter().filter_map(|(path, text)| {
         let inside = path.strip_prefix(&source).ok()?;
         let room = inside.components().next()?.as_os_str().to_str()?.trim_end_matches(".rs").to_owned();
-        (!["lib", "main"].contains(&room.as_str())).then_some((path, room, text))
+        (!["lib", "main", COMPAT].contains(&room.as_str())).then_some((path, room, text))
     });
     for (path, room, text) in files {
         let own = rank(&room).unwrap_or_else(|| panic!("{}: not among the rooms listed here", path.display()));
-        for named in rooms_named_in(&text) {
+        for named in rooms_named_in(&text).into_iter().filter(|named| named != COMPAT) {
             let other = rank(&named).unwrap_or_else(|| panic!("{}: crate::{named} is no room", path.display()));
             assert!(other <= own, "{} imports crate::{named}, which is above it", path.display());
         }

@@ -9,3 +9,5 @@ pub mod model;
 pub mod sampling;
 pub mod sequence;
 pub mod tokenizer;
+
+pub use crate::compat::in_text::*;
