@@ -15,7 +15,7 @@ use coel_testnet::progress::Progress;
 use tokio::sync::Notify;
 
 use crate::golden::Alone;
-use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, fixture, mesh, turn, until};
+use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, exclusive_turn, fixture, mesh, turn, until};
 
 const ANSWER: &str = "The capital of France is Paris.";
 /// Long enough to kill a node well before the answer ends.
@@ -102,7 +102,7 @@ async fn its_experts_are_placed_elsewhere(mesh: &mut Mesh, victim: usize) {
 
 #[tokio::test]
 async fn a_short_absence_makes_nothing_less_exact() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     // Two of the three nodes have no room for all experts at exact precision.
     let (mut mesh, job, budget) = mesh(3, 40).await;
     let wanted = job.wanted(&budget);

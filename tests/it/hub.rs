@@ -9,7 +9,7 @@ use coel_testnet::node::{NodeSpec, Start};
 use serde_json::Value;
 
 use crate::precision::is_settled;
-use crate::support::{Ended, QUESTION, coel_at, fixture, launcher, program, run, spec, turn, until};
+use crate::support::{Ended, QUESTION, coel_at, exclusive_turn, fixture, launcher, program, run, spec, turn, until};
 
 const REPOSITORY: &str = "coel/tiny";
 
@@ -85,7 +85,7 @@ async fn the_commands_token_and_endpoint_count_and_stay_on_its_node() {
 
 #[tokio::test]
 async fn the_testnet_pulls_one_copy_with_one_resolve_per_node() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let (hub, home) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());
     let mut testnet = Command::new(program());
     testnet.args(["--once", "--json", "--model", REPOSITORY]);

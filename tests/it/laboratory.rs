@@ -4,11 +4,11 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{has_namespaces, testnet, turn};
+use crate::support::{exclusive_turn, has_namespaces, testnet, turn};
 
 #[tokio::test]
 async fn a_scenario_reports_what_its_links_and_its_events_cost() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let test = "laboratory::a_scenario_reports_what_its_links_and_its_events_cost";
     if !has_namespaces(test, &["--net", "--mount"]).await {
         return;

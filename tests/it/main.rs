@@ -1,8 +1,8 @@
 //! The tests that need more than one crate, in one program: real processes, real sockets, the bundled model.
 //!
 //! Each module is one promise to a user. The tests measure no time: every wait ends with an event, and time limits are
-//! only hang guards. Tests that start processes take turns (`support::turn`), because two meshes of three on two cores
-//! would test the scheduler.
+//! only hang guards. Tests that start processes take turns: a few at a time (`support::turn`), or alone where load could
+//! change the result (`support::exclusive_turn`).
 
 mod bad_input;
 mod browser;

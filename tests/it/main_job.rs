@@ -16,11 +16,13 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::golden::Alone;
-use crate::support::{MODEL, QUESTION, coel_at, get, guarded, lone_node, mesh, post, program, run, testnet, turn};
+use crate::support::{
+    MODEL, QUESTION, coel_at, exclusive_turn, get, guarded, lone_node, mesh, post, program, run, testnet, turn,
+};
 
 #[tokio::test]
 async fn one_command_answers_and_leaves_nothing_behind() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let folder = tempfile::Builder::new().prefix("c").tempdir_in("/tmp").unwrap();
     let mut command = std::process::Command::new(program());
     command.args(["--once", "--json"]).env("TMPDIR", folder.path());
@@ -57,7 +59,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn the_figures_are_those_of_the_routes_and_the_placement() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let (mut mesh, job, budget) = mesh(3, 70).await;
     let before = statuses(&mut mesh).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
@@ -109,7 +111,7 @@ async fn the_figures_are_those_of_the_routes_and_the_placement() {
 
 #[tokio::test]
 async fn tighter_budgets_hold_every_expert_once_and_the_hot_ones_twice() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let (mut mesh, _, budget) = mesh(3, 50).await;
     let status = &statuses(&mut mesh).await[0];
     assert_eq!(status.placement.len(), budget.experts);
@@ -127,7 +129,7 @@ async fn tighter_budgets_hold_every_expert_once_and_the_hot_ones_twice() {
 
 #[tokio::test]
 async fn ctrl_c_and_even_a_kill_leave_no_process() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let folder = tempfile::Builder::new().prefix("c").tempdir_in("/tmp").unwrap();
     for signal in [libc::SIGINT, libc::SIGKILL] {
         let mut command = tokio::process::Command::new(program());

@@ -12,7 +12,9 @@ use coel_testnet::network::nat::{self, Ports};
 use coel_testnet::network::{self, Host, Links};
 use coel_testnet::node::{NodeSpec, Start};
 
-use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
+use crate::support::{
+    MODEL, QUESTION, exclusive_turn, fixture, guarded, has_namespaces, launcher, run, spec, turn, until,
+};
 
 const NAMES: [&str; 3] = ["public", "home", "away"];
 /// From one home to another, within a country.
@@ -107,7 +109,7 @@ async fn joins(Homes { ports, only_https, percent }: Homes, relay: Option<&str>)
 
 #[tokio::test]
 async fn nodes_behind_two_nats_find_a_direct_path() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     if has_nats("nat::nodes_behind_two_nats_find_a_direct_path").await {
         joins(USUAL, None).await;
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use coel_testnet::mesh::Mesh;
 
 use crate::browser::Browser;
-use crate::support::{QUESTION, launcher, mesh, spec, turn};
+use crate::support::{QUESTION, exclusive_turn, launcher, mesh, spec, turn};
 
 fn picture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("page").join(name)
@@ -15,7 +15,7 @@ fn picture(name: &str) -> PathBuf {
 
 #[tokio::test]
 async fn a_mesh_is_seen_and_asked_in_a_browser() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let Some(mut browser) = Browser::start().await else { return };
     let (mut mesh, _, _) = mesh(3, 70).await;
     browser.resize(1280, 900, "light").await;

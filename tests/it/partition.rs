@@ -9,7 +9,9 @@ use coel_testnet::network;
 use coel_testnet::network::link::Shape;
 use coel_testnet::node::{NodeSpec, Start};
 
-use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
+use crate::support::{
+    MODEL, QUESTION, coel_at, exclusive_turn, fixture, guarded, has_namespaces, launcher, run, spec, until,
+};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The node that is cut off: it has begun the mesh, and leads it.
@@ -30,7 +32,7 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
 
 #[tokio::test]
 async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_without_an_election() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let test = "partition::a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_without_an_election";
     if !has_namespaces(test, &["--net"]).await {
         return;

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use coel_node::placement::{JudgedBy, Proposal};
 
-use crate::support::{coel, coel_at, continue_tokens, fixture, mesh, turn};
+use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, fixture, mesh};
 
 #[tokio::test]
 async fn a_plan_is_judged_by_the_tokens_of_each_home() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let (mesh, _, budget) = mesh(3, 70).await;
     let data = mesh.nodes()[0].data();
     let plan =

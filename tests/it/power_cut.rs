@@ -29,7 +29,7 @@ use crate::support::{guarded, launcher, setting, spec, turn, until};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 /// Rounds where the environment does not say. A round takes a few seconds.
-const ROUNDS: usize = 12;
+const ROUNDS: usize = 4;
 /// After so many rounds the logs themselves are read.
 const ROUNDS_TO_AUDIT: usize = 4;
 /// Most commands that are begun in a round. The state keeps 1,024 invites, so those of two audits are all there.

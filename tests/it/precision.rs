@@ -13,7 +13,8 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::golden::Alone;
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, continue_tokens, fixture, get, guarded, launcher, mesh, spec, turn, until,
+    Copy, MODEL, QUESTION, coel_at, continue_tokens, exclusive_turn, fixture, get, guarded, launcher, mesh, spec, turn,
+    until,
 };
 
 /// Long enough for the mesh to get a command and carry it out well before the answer ends.
@@ -45,7 +46,7 @@ fn held<'a>(manifest: &'a Manifest, status: &Status, node: u64) -> BTreeMap<Expe
 
 #[tokio::test]
 async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let (mut mesh, job, budget) = mesh(3, 20).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
     job.verify(&report, &budget).unwrap();

@@ -3,6 +3,8 @@
 //! The invariant: everything that a test started is gone when the test ends, even if it fails, since meshes and
 //! commands are killed when dropped. The module asserts nothing about `coel` except that a mesh can be assembled.
 
+mod turns;
+
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,7 +21,8 @@ use coel_testnet::progress::Progress;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::process::Child;
-use tokio::sync::{Mutex, MutexGuard};
+
+pub use self::turns::{exclusive_turn, turn};
 
 /// No command takes longer unless it hangs.
 const COMMAND_LIMIT: Duration = Duration::from_secs(300);
@@ -30,12 +33,6 @@ const POLL: Duration = Duration::from_millis(100);
 /// The name under which meshes of these tests serve the bundled model.
 pub const MODEL: &str = "coel-tiny";
 pub const QUESTION: &str = "What is the capital of France?";
-
-/// The right to start processes. One test at a time has it.
-pub async fn turn() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::const_new(());
-    TURN.lock().await
-}
 
 pub fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_coel-under-test"))

@@ -17,7 +17,8 @@ use serde_json::Value;
 
 use crate::precision::is_settled;
 use crate::support::{
-    Copy, Ended, MODEL, coel_at, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn, until,
+    Copy, Ended, MODEL, coel_at, exclusive_turn, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn,
+    until,
 };
 
 /// What `coel weights ls` says.
@@ -104,7 +105,7 @@ async fn a_running_node_mends_what_is_gone_from_its_disk_and_what_a_peer_found_d
 
 #[tokio::test]
 async fn weights_are_listed_checked_repaired_and_exported() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let (mut mesh, ..) = mesh(3, 60).await;
     let data = mesh.nodes()[2].data();
     let listing = ls(&data, &[]).await;
