@@ -119,7 +119,7 @@ def first_token_beside_four(tokens_max):
 pairs = [(first_token_beside_four(1900), first_token_beside_four(-1)) for _ in range(3)]
 bounded, unbounded = (median(each) for each in zip(*pairs))
 ratio = median(without / with_limit for with_limit, without in pairs)
-print(f"the first token of a short request: beside four bounded answers {bounded}, beside four without a limit {unbounded}, ratio {ratio:.2f}")
+print(f"the first token of a short request: beside four bounded requests {bounded}, beside four without a limit {unbounded}, ratio {ratio:.2f}")
 
 free, held = [], []
 for _ in range(7):
@@ -127,4 +127,4 @@ for _ in range(7):
         body = {**ENDLESS, **form, "max_tokens": 1000, "temperature": 0}
         measured.append(timed(lambda: post("/v1/completions", body).read()) / 1000)
 ratio = median(with_form / without for without, with_form in zip(free, held))
-print(f"a token: {median(free):.3f}, with a form {median(held):.3f}, ratio {ratio:.3f}")
+print(f"per token: {median(free):.3f}, with structured output {median(held):.3f}, ratio {ratio:.3f}")

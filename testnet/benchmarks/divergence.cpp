@@ -75,5 +75,5 @@ int main(int count, char **arguments) {
             predicted += n;
         }
     }
-    std::printf("%s: %ld predicted, KL %.6f, same top %.4f\n", arguments[2], predicted, divergence / predicted, same / predicted);
+    std::printf("%s: %ld predicted, KL %.6f, top-1 agreement %.4f\n", arguments[2], predicted, divergence / predicted, same / predicted);
 }

@@ -60,7 +60,7 @@ def main():
     window = np.arange(ids.size) // WINDOW
     train, test = np.nonzero(window % 2 == 0)[0], np.nonzero(window % 2)[0]
     chosen = np.stack([layer[2] for layer in trace])
-    print("room  trained  bytes  recall, by layer                   of what is read  in memory")
+    print("held  trained  bytes  recall, by layer                   of experts read  in memory")
     for share in 0, 0.25, 0.5:
         held, results = in_memory(chosen, share), {}
         for layer, (x, residual, _, weights, _) in enumerate(trace[:-1]):

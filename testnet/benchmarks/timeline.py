@@ -45,7 +45,7 @@ def main():
         part = timeline[len(timeline) * tenth // 10 : max(len(timeline) * (tenth + 1) // 10, 1)]
         most = max(mb for _, mb in part) if part else 0
         print(f"{part[-1][0] if part else 0:6.1f} {most:6.0f} {'#' * int(most / BAR_MB)}")
-    print(f"most: {max(mb for _, mb in timeline):.0f} MB in {timeline[-1][0]:.1f} s")
+    print(f"peak: {max(mb for _, mb in timeline):.0f} MB in {timeline[-1][0]:.1f} s")
 
 
 main()

@@ -156,4 +156,4 @@ if __name__ == "__main__":
     expected = golden["logits"] - golden["logits"].max(-1, keepdims=True)
     expected -= np.log(np.exp(expected).sum(-1, keepdims=True))
     error = np.abs(predictions(forward(golden["input_ids"], exact)) - expected).max() / np.abs(golden["logits"]).max()
-    print(f"largest error of a logit, over the largest logit: {error:.1e}")
+    print(f"largest logit error, relative to the largest logit: {error:.1e}")

@@ -74,4 +74,4 @@ for _ in range(int(rounds)):
         measured[testnet].append(measure(testnet, budget, precision))
 for testnet, figures in measured.items():
     sent, received, pairs, speed = (median(figure) for figure in zip(*figures))
-    print(f"{testnet}: {sent + received:.0f} bytes a token ({sent:.0f} out, {received:.0f} back) for {pairs:.1f} outputs of peers; {speed:.0f} tokens/s")
+    print(f"{testnet}: {sent + received:.0f} bytes per token ({sent:.0f} sent, {received:.0f} received) for {pairs:.1f} outputs of peers; {speed:.0f} tokens/s")

@@ -56,7 +56,7 @@ pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
             times.push(trials.longest_write_at_return(leads).await?);
         }
         let who = if leads { "the former leader" } else { "a follower" };
-        print(&format!("longest commit while {who} comes back after {} s", SILENCE.as_secs()), times)?;
+        print(&format!("longest commit while {who} returns after {} s", SILENCE.as_secs()), times)?;
     }
     Ok(())
 }

@@ -34,7 +34,7 @@ const HOST: NodeId = NodeId(2);
 /// Swarms that do not start, or do not find each other.
 pub async fn measure(folder: &Path) -> Result<()> {
     let mut table = Table::new();
-    let header = ["wire", "experts", "bytes out", "bytes back", "header bytes", "median", "p99"];
+    let header = ["wire", "experts", "bytes sent", "bytes received", "header bytes", "median", "p99"];
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header);
     let home = swarm(folder, "home").await?;
     let exact = ["exact", "bf16", "int8", "int6", "int4"].map(|wire| (wire, Precision::Exact));
@@ -85,7 +85,7 @@ async fn ask(home: Handle, host: PeerId, wire: WireMode, held: Precision) -> Res
         let mut call = LayerCall::new(ModelId([7; 32]), experts, replicas.clone()).rounded(wire);
         let mut handle = |input| call.handle(input, &mut hosts, Instant::now(), &mut rand::rng()).pop();
         let Some(CallEffect::Send { attempt, frame, deadline, .. }) = handle(CallInput::Start) else {
-            bail!("the host is not asked");
+            bail!("the host was not called");
         };
         let reply = home.request(host, PROTOCOL, frame.clone(), deadline).await?;
         let Some(CallEffect::Finish(Ok(_))) = handle(CallInput::Reply { attempt, frame: reply.clone() }) else {

@@ -60,8 +60,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     };
     let measured = if runs { miniature::measure(real, &GB_S, &MEASURED_PINGS_MS, SHARE).await? } else { Vec::new() };
     let mut table = Table::new();
-    let mut header =
-        vec!["machines", "one that fits", "one that pages", "two beat one that fits", "two beat one that pages"];
+    let mut header = vec!["machines", "one, in memory", "one, paging", "two beat one in memory", "two beat one paging"];
     if runs {
         header.extend(["the first, measured", "the second, measured"]);
     }
@@ -107,7 +106,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     writeln!(std::io::stdout(), "{table}")?;
     writeln!(
         std::io::stdout(),
-        "Pings between two machines with room for {:.0} % of the experts each, at 4 bits. The one that pages has that room too, and reads \
+        "Round-trip times between two machines with memory for {:.0} % of the experts each, at 4 bits. The paging machine has the same memory, and reads \
          {:.0} % of what it needs from a disk of {} GB/s.",
         SHARE * 100.0,
         MISSES * 100.0,
@@ -115,7 +114,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     )?;
     if let Some(path) = svg {
         let plot = Plot {
-            title: "tokens a second on two machines, by how fast they read memory; points are measured".into(),
+            title: "decode speed on two machines, by memory bandwidth; points are measured".into(),
             x: "ping, ms".into(),
             y: "tokens/s".into(),
             series,

@@ -231,7 +231,7 @@ impl Job {
         let model = statuses[0].model.as_ref().ok_or_else(|| anyhow!("no model is placed"))?;
         let assigned = Assigned::read(&mesh.nodes()[0].data(), &model.id)?;
         let facts = mesh.nodes().iter().zip(statuses).map(|(node, status)| {
-            let gone = || anyhow!("{} has gone", node.name());
+            let gone = || anyhow!("{} has exited", node.name());
             let pid = node.pid().ok_or_else(gone)?;
             let rss_bytes = node.rss_bytes().ok_or_else(gone)?;
             let bytes_assigned = assigned.bytes(&status, status.node_id);
@@ -309,7 +309,7 @@ pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) ->
         }
         if last.1.elapsed() > STEP_LIMIT {
             let words = mesh.last_words().await;
-            bail!("nothing has moved for {} s: {}\n{words}", STEP_LIMIT.as_secs(), last.0);
+            bail!("no progress for {} s: {}\n{words}", STEP_LIMIT.as_secs(), last.0);
         }
         tokio::time::sleep(POLL).await;
     }

@@ -33,7 +33,7 @@ pub async fn measure(folder: &Path) -> Result<()> {
         ..Shape::default()
     };
     let mut table = Table::new();
-    let header = ["asked for", "TCP", "packets/s", "round trip, median", "p99"];
+    let header = ["configured", "TCP", "packets/s", "round trip, median", "p99"];
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header);
     for (name, shape) in [
         ("no limit", Shape::default()),
@@ -86,7 +86,7 @@ async fn throughput(links: &Links, hosts: &[Host]) -> Result<(f64, f64)> {
         }
     };
     let received = tokio::spawn(network::visit(hosts[1].namespace(), receive));
-    listens.await.context("nobody listens")?;
+    listens.await.context("no receiver is listening")?;
     let before = links.lock().traffic()[1];
     let send = async || -> std::io::Result<f64> {
         let mut stream = TcpStream::connect((switch::address(1), PORT)).await?;

@@ -46,7 +46,7 @@ pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
     for Taken { model_bytes, before_bytes, most_bytes } in &taken {
         writeln!(
             std::io::stdout(),
-            "a node that pulls and imports {:.1} GB: at most {} MB of its own memory, {} MB before",
+            "a node that pulls and imports {:.1} GB: at most {} MB of anonymous memory, {} MB when idle",
             *model_bytes as f64 / 1e9,
             most_bytes / 1_000_000,
             before_bytes / 1_000_000
@@ -67,7 +67,7 @@ pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
 
 async fn pull(folder: &Path, layers: u16) -> Result<Taken> {
     let mut progress = Progress::new();
-    progress.step("making a model");
+    progress.step("generating a model");
     let checkpoint = folder.join(format!("model-{layers}"));
     let spec = SynthSpec::new(SHAPE, Some(usize::from(layers)), 0)?;
     let (model_bytes, out) = (spec.weight_bytes(), checkpoint.clone());
@@ -84,7 +84,7 @@ async fn pull(folder: &Path, layers: u16) -> Result<Taken> {
         env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())],
         ..NodeSpec::default()
     });
-    let pid = node.await?.pid().context("the node has ended")?;
+    let pid = node.await?.pid().context("the node has exited")?;
     let before_bytes = own_bytes(pid)?;
     let mut most_bytes = before_bytes;
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
@@ -109,6 +109,7 @@ async fn pull(folder: &Path, layers: u16) -> Result<Taken> {
 /// Memory of a process that is no page of a file.
 fn own_bytes(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("this system does not say")?;
+    let line =
+        status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("this system does not report RssAnon")?;
     Ok(line.trim().trim_end_matches("kB").trim().parse::<u64>()? * 1024)
 }

@@ -82,18 +82,18 @@ pub fn measure(model: &Path) -> Result<()> {
         ("random, mean of 5", random),
         ("round-robin", vec![traces.round_robin()]),
         ("EPLB: by load alone", vec![traces.eplb(&seen)]),
-        ("coel, from how often experts are chosen", vec![traces.planned(None)]),
+        ("coel, from expert frequencies", vec![traces.planned(None)]),
         ("coel, from 256 tokens of each home", vec![traces.planned(Some(&seen))]),
         ("the same, each expert's choices shuffled", vec![traces.planned(Some(&shuffled))]),
-        ("coel, from counts of pairs instead", vec![traces.planned(Some(&paired))]),
-        ("coel, from the tokens that it is judged by", vec![traces.planned(Some(&later))]),
+        ("coel, from expert pair counts", vec![traces.planned(Some(&paired))]),
+        ("coel, from the evaluation tokens", vec![traces.planned(Some(&later))]),
     ];
     let [eplb, .., best] = &placements[2..] else { unreachable!("there are eight") };
     let (eplb, best) = (rounds(&eplb.1, &later), rounds(&best.1, &later));
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header([
         "placement",
-        "remote rounds a token",
+        "remote rounds per token",
         "gap closed",
         "unseen text",
     ]);
@@ -108,7 +108,7 @@ pub fn measure(model: &Path) -> Result<()> {
     writeln!(std::io::stdout(), "{table}")?;
     writeln!(
         std::io::stdout(),
-        "{} layers; three homes with room for {BUDGETS:?} % of the experts; the gap is that between EPLB and the last row.",
+        "{} layers; three homes with memory for {BUDGETS:?} % of the experts; the gap is that between EPLB and the last row.",
         traces.layers
     )?;
     writeln!(std::io::stdout(), "{}", traces.swapped(&seen, &later))?;
@@ -335,7 +335,7 @@ impl Traces {
         let near = |layer: usize| (0..self.experts as u16).map(move |expert| held[1].contains(&(layer, expert)));
         let near: Vec<Vec<bool>> = (0..self.layers).map(|layer| near(layer).collect()).collect();
         let mut table = Table::new();
-        let header = ["gate bias", "remote rounds a token", "KL divergence", "same top token"];
+        let header = ["gate bias", "remote rounds per token", "KL divergence", "top-1 agreement"];
         table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header);
         let mut tried: Vec<_> = GATE_BIASES.map(|strength| (strength.to_string(), vec![strength])).into();
         let text = std::fs::read_to_string(model.join("golden").join(FITTED_TEXT).with_extension("txt"))?;
@@ -370,7 +370,7 @@ impl Traces {
         writeln!(std::io::stdout(), "{table}")?;
         writeln!(
             std::io::stdout(),
-            "The second home, with room for {} % of the experts; {}.",
+            "The second home, with memory for {} % of the experts; {}.",
             BUDGETS[1],
             GATE_TEXTS.join(" and ")
         )?;
@@ -398,13 +398,13 @@ impl Traces {
             placed = current(&plan);
             self.remote_rounds(&held(&plan), &judged) / best
         };
-        let mut found = vec![format!("{:.2} times at first", follow(&recent))];
+        let mut found = vec![format!("{:.2} times initially", follow(&recent))];
         for minute in 0..MINUTES {
             note(&mut recent, &new, minute * 60 * TOKENS_S, 60 * TOKENS_S);
             found.push(format!("{:.2} after {} min", follow(&recent), minute + 1));
         }
         format!(
-            "Remote rounds over the fewest, after two homes that write {TOKENS_S} tokens a second have swapped their habits: {}.",
+            "Remote rounds relative to the minimum, after two homes that decode {TOKENS_S} tokens/s swap workloads: {}.",
             found.join(", ")
         )
     }
@@ -418,9 +418,9 @@ impl Traces {
             let sample = cbor::to_vec(&Traffic::seen(chosen, layers_routes)).map_or(0, |bytes| bytes.len());
             // A count of two bytes for each pair in a layer, and for each pair of two layers that follow one another.
             let pairs = 2 * (layers * experts * (experts - 1) / 2 + (layers - 1) * experts * experts);
-            format!("{layers} layers of {experts}: {} KB, {} KB as counts of pairs", sample / 1000, pairs / 1000)
+            format!("{layers} layers of {experts}: {} KB, {} KB as pair counts", sample / 1000, pairs / 1000)
         });
-        format!("What a home tells of its tokens takes, for {}.", sizes.join("; for "))
+        format!("Size of a home's routing report, for {}.", sizes.join("; for "))
     }
 
     /// What a token chose, as homes note it.

@@ -39,7 +39,7 @@ struct Pulled {
 /// A mesh that does not do what it is asked.
 pub async fn measure(mesh: &Mesh, layers: u16) -> Result<()> {
     let mut progress = Progress::new();
-    progress.step("making a model");
+    progress.step("generating a model");
     let (checkpoint, bytes) = synthesize(mesh.folder(), layers).await?;
     progress.done(&format!("a model of {:.2} GB", bytes as f64 / 1e9));
     progress.step("one node pulls it alone");
@@ -52,12 +52,12 @@ pub async fn measure(mesh: &Mesh, layers: u16) -> Result<()> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     writeln!(
         std::io::stdout(),
-        "bytes from the cloud when {NODES} cold nodes pull, over one copy: {:.3}",
+        "bytes from the cloud when {NODES} cold nodes pull, relative to one copy: {:.3}",
         together.bytes as f64 / bytes as f64
     )?;
     writeln!(
         std::io::stdout(),
-        "time over one node alone: {:.2}x ({:.1} and {:.1} s)",
+        "time relative to one node: {:.2}x ({:.1} and {:.1} s)",
         together.took.as_secs_f64() / alone.took.as_secs_f64(),
         together.took.as_secs_f64(),
         alone.took.as_secs_f64(),

@@ -47,7 +47,7 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
     }
     let members = statuses.iter().map(|status| status.nodes.len()).min().unwrap_or(0);
     if members < wanted.nodes {
-        return Verdict::Waiting(format!("{members} of {} nodes are known to everybody", wanted.nodes));
+        return Verdict::Waiting(format!("{members} of {} nodes are known to all members", wanted.nodes));
     }
     if let Some(reason) = statuses.iter().find_map(|status| status.planner.as_ref()) {
         return Verdict::Fault(reason.clone());
@@ -75,7 +75,7 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
         return Verdict::Waiting(format!("{voters} of {enough} voters have been up for long enough to vote"));
     }
     if statuses.iter().any(|status| (status.applied, status.epoch) != (first.applied, first.epoch)) {
-        return Verdict::Waiting("the log is on its way to everybody".into());
+        return Verdict::Waiting("replicating the log to all members".into());
     }
     Verdict::Settled(first.applied, first.epoch)
 }
@@ -127,7 +127,7 @@ impl Patience {
         let quiet = if self.wanted.replicas >= 2 { 2 } else { QUIET_ROUNDS };
         match verdict {
             Verdict::Settled(..) if self.rounds >= quiet => Decision::Go,
-            Verdict::Settled(..) => Decision::Wait("ready; the placement shall stay as it is for a moment".into()),
+            Verdict::Settled(..) => Decision::Wait("ready; waiting for the placement to be stable".into()),
             Verdict::Waiting(how_far) => Decision::Wait(how_far),
             Verdict::Fault(fault) if self.rounds >= LASTING_ROUNDS => Decision::GiveUp(fault),
             Verdict::Fault(fault) => Decision::Wait(fault),

@@ -123,7 +123,7 @@ impl<'a> Bench<'a> {
     /// A node that has imported the model, and one that reads.
     async fn assemble(mesh: &'a mut Mesh, layers: u16) -> Result<Self> {
         let mut progress = Progress::new();
-        progress.step("making a model");
+        progress.step("generating a model");
         let (checkpoint, bytes) = synthesize(mesh.folder(), layers).await?;
         let budget = Budget::of(&checkpoint)?;
         progress.done(&format!("a model of {:.2} GB", bytes as f64 / 1e9));
@@ -134,7 +134,7 @@ impl<'a> Bench<'a> {
         let mut bench = Self { mesh, progress, budget, checkpoint, bytes, model: model.id };
         bench.ready(HOLDER).await?;
         bench.join("reader", READER_PERCENT).await?;
-        bench.progress.done("one node has it, and another one reads");
+        bench.progress.done("one node holds the model and another fetches it");
         Ok(bench)
     }
 
@@ -212,7 +212,7 @@ impl<'a> Bench<'a> {
         let (fetched_mb_s, downloaded_mb_s) = (fetched / 1e6, downloaded / 1e6);
         self.progress.done(&format!("one source: {fetched_mb_s:.0} MB/s, and {downloaded_mb_s:.0} by curl"));
         Ok([
-            "one source, over curl, BLAKE3 and sync".into(),
+            "one source, relative to curl + BLAKE3 + fsync".into(),
             format!("{:.2}x", fetched / downloaded),
             "0.70x".into(),
             format!("{fetched_mb_s:.0} and {downloaded_mb_s:.0} MB/s, mean of {ROUNDS} rounds"),
@@ -221,7 +221,7 @@ impl<'a> Bench<'a> {
 
     /// What comes twice where the reader is killed in the middle of fetches. The holder counts each chunk that it has begun to send.
     async fn killed(&mut self) -> Result<Row> {
-        self.progress.step("a reader that is killed");
+        self.progress.step("killing a fetch");
         let (mut kills, mut needed, mut sent, mut whole) = (0, 0, 0, None);
         while kills < KILLS {
             self.restart(READER, &[], true).await?;
@@ -250,12 +250,12 @@ impl<'a> Bench<'a> {
             sent += self.sent(HOLDER).await? - before;
         }
         let twice = sent.saturating_sub(needed) as f64 / f64::from(kills);
-        self.progress.done("a reader that is killed");
+        self.progress.done("killing a fetch");
         Ok([
-            "a fetch that is killed, bytes that come twice".into(),
+            "killed fetch, bytes transferred twice".into(),
             format!("{:.2} %", twice / self.bytes as f64 * 100.0),
             "1 %".into(),
-            format!("{:.2} MB a kill, mean of {kills}", twice / 1e6),
+            format!("{:.2} MB per kill, mean of {kills}", twice / 1e6),
         ])
     }
 
@@ -272,7 +272,7 @@ impl<'a> Bench<'a> {
         let url = format!("{}/metrics", self.mesh.nodes()[index].api()?);
         let text = reqwest::Client::builder().no_proxy().build()?.get(url).send().await?.text().await?;
         let value = text.lines().find_map(|line| line.strip_prefix("coel_weights_sent_bytes_total "));
-        Ok(value.context("the node does not say what it sent")?.trim().parse()?)
+        Ok(value.context("the node does not report its sent bytes")?.trim().parse()?)
     }
 
     /// Bytes a second of a download from a local web server, hashed and synced.
@@ -321,10 +321,10 @@ impl<'a> Bench<'a> {
         }
         self.progress.done("from 4 to 8 bits");
         Ok([
-            "from 4 to 8 bits, bytes over those of 8 bits from nothing".into(),
+            "from 4 to 8 bits, bytes relative to a full 8-bit fetch".into(),
             format!("{:.3}", came[0] / came[1]),
             "0.50".into(),
-            format!("{:.2} and {:.2} MB an expert", came[0] / 1e6, came[1] / 1e6),
+            format!("{:.2} and {:.2} MB per expert", came[0] / 1e6, came[1] / 1e6),
         ])
     }
 
@@ -339,7 +339,7 @@ impl<'a> Bench<'a> {
         }
         self.progress.done("slices from exact weights");
         Ok([
-            "slices that the source has to make, over slices that it has".into(),
+            "slices quantized on demand, relative to stored slices".into(),
             format!("{:.2}x", rates[0] / rates[1]),
             "-".into(),
             format!("{:.0} and {:.0} MB/s", rates[0] / 1e6, rates[1] / 1e6),
@@ -371,7 +371,7 @@ impl<'a> Bench<'a> {
         let (idle, busy, calls) = (percentile(&mut idle), percentile(&mut busy), busy.len());
         self.progress.done("expert calls while serving");
         Ok([
-            "p99 of expert calls while serving, over idle".into(),
+            "p99 of expert calls while serving, relative to idle".into(),
             format!("{:.2}x", busy / idle),
             "2.00x".into(),
             format!(
@@ -407,7 +407,7 @@ impl<'a> Bench<'a> {
         }
         self.progress.done("three sources of 100 Mbit/s");
         Ok([
-            "three sources of 100 Mbit/s, over their sum".into(),
+            "three sources of 100 Mbit/s, relative to their sum".into(),
             format!("{:.0} %", fetched.rate() / SHAPED_BYTES_S / 3.0 * 100.0),
             "90 %".into(),
             format!("{:.1} MB/s", fetched.rate() / 1e6),
@@ -416,7 +416,7 @@ impl<'a> Bench<'a> {
 
     /// One of three sources is stopped and one has a wrong byte in every blob.
     async fn stalled_and_lying(&mut self) -> Result<Row> {
-        self.progress.step("three honest sources, then one that stalls and one that lies");
+        self.progress.step("three healthy sources, then one stalled and one corrupt");
         self.restart(READER, &[], true).await?;
         let honest = self.fetch(READER).await?;
         self.mesh.node(THIRD).stop().await;
@@ -429,10 +429,13 @@ impl<'a> Bench<'a> {
         self.mesh.node(SECOND).resume();
         let fetched = fetched?;
         let named = self.mesh.nodes()[READER].status().await?.warnings;
-        ensure!(named.iter().any(|warning| warning.contains("third sent wrong weights")), "nobody is named: {named:?}");
-        self.progress.done("one source stalled and one lied");
+        ensure!(
+            named.iter().any(|warning| warning.contains("third sent wrong weights")),
+            "the corrupt source was not reported: {named:?}"
+        );
+        self.progress.done("one source stalled and one sent corrupt data");
         Ok([
-            "one of three stalls and one lies, time over three honest".into(),
+            "one stalled and one corrupt source, time relative to three healthy ones".into(),
             format!("{:.2}x", honest.rate() / fetched.rate()),
             "1.50x".into(),
             format!("{:.0} and {:.0} MB/s, not shaped", fetched.rate() / 1e6, honest.rate() / 1e6),
@@ -551,7 +554,7 @@ impl Caller {
                 ReplyHeader::Done { .. } => return Ok(took),
                 // The placement gave them to another node meanwhile.
                 ReplyHeader::NotHeld(gone) => experts.retain(|expert| gone.iter().all(|gone| gone.index != *expert)),
-                other => bail!("the host answers {other:?}"),
+                other => bail!("the host replied {other:?}"),
             }
         }
     }

@@ -85,7 +85,7 @@ pub enum WireError {
     #[error("malformed header: {0}")]
     Header(String),
     /// The payload does not hold what the header announces.
-    #[error("the payload has {bytes} bytes, which are not what its header announces")]
+    #[error("the payload's size of {bytes} bytes does not match its header")]
     Payload { bytes: usize },
     /// A value that no coel node sends.
     #[error("{0}")]
@@ -141,10 +141,10 @@ pub fn decode_call(frame: &Frame) -> Result<Call, WireError> {
         }
         let route = |mut bytes: &[u8]| Route { expert: bytes.get_u16_le(), weight: bytes.get_f32_le() };
         routes.push(listed.chunks_exact(ROUTE_BYTES).map(route).collect());
-        steps.push(SumStep::from_exponent(exponent).ok_or(WireError::Invalid("a step that no row has"))?);
+        steps.push(SumStep::from_exponent(exponent).ok_or(WireError::Invalid("invalid fixed-point scale"))?);
     }
     if pairs == 0 || routes.iter().any(|routes| !routes.is_sorted_by(|a, b| a.expert < b.expert)) {
-        return Err(WireError::Invalid("the call has no work, or names an expert twice for a row"));
+        return Err(WireError::Invalid("the call is empty, or routes a row to the same expert twice"));
     }
     let hidden = format.width(rest, count).ok_or_else(payload)?;
     if count.checked_mul(hidden * SUM_BYTES_MAX).is_none_or(|bytes| bytes > ROW_BYTES_MAX) {
@@ -179,7 +179,7 @@ pub fn decode_reply(frame: &Frame, call: &Call) -> Result<(ReplyHeader, Option<E
     let payload = || WireError::Payload { bytes: frame.payload.len() };
     let mut header = match header(frame) {
         Ok(ShortDone(number, took_us)) => {
-            let class = class::numbered(number).ok_or(WireError::Invalid("no kernel class has this number"))?;
+            let class = class::numbered(number).ok_or(WireError::Invalid("unknown kernel class"))?;
             ReplyHeader::Done { class, took_us }
         }
         Err(_) => header(frame)?,
@@ -194,7 +194,7 @@ pub fn decode_reply(frame: &Frame, call: &Call) -> Result<(ReplyHeader, Option<E
             return Ok((header, sums));
         }
         ReplyHeader::NotHeld(experts) if experts.is_empty() || experts.len() > call.slots() => {
-            return Err(WireError::Invalid("the list of experts that are not held is empty or longer than the call"));
+            return Err(WireError::Invalid("the list of missing experts is empty or longer than the call"));
         }
         ReplyHeader::Refused(reason) => *reason = class::printable(reason, REASON_BYTES_MAX),
         ReplyHeader::RowsWanted | ReplyHeader::NotHeld(_) => {}

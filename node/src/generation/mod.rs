@@ -355,7 +355,7 @@ impl Generation {
     async fn finish(&self, reason: FinishReason, counted: sequence::Usage) -> Result<(), End> {
         let sequence::Usage { prompt_tokens, completion_tokens } = counted;
         let usage = Usage { prompt_tokens, completion_tokens, ..self.usage.clone() };
-        info!(completion_tokens, rows_local = usage.rows_local, rows_remote = usage.rows_remote, "answered");
+        info!(completion_tokens, rows_local = usage.rows_local, rows_remote = usage.rows_remote, "request finished");
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
     }
 

@@ -111,7 +111,7 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             Err(refused) if anthropic => refused.into_anthropic(),
             Err(refused) => refused.into_response(),
         };
-        tracing::debug!(status = response.status().as_u16(), "answered");
+        tracing::debug!(status = response.status().as_u16(), "sending the response");
         response
     }
     .instrument(span)

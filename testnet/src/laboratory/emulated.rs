@@ -99,7 +99,7 @@ pub async fn notice_links(scenario: &Scenario, mesh: &mut Mesh) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    bail!("mesh {}: nodes do not notice how long their links are", scenario.seed)
+    bail!("mesh {}: the nodes did not measure their link latencies", scenario.seed)
 }
 
 /// The epoch of the placement.
@@ -120,7 +120,8 @@ async fn statuses(mesh: &mut Mesh) -> Result<Vec<Status>> {
 /// A refusal; nodes that do not come to hold them.
 pub async fn place(mesh: &mut Mesh, replicas: &Assignment) -> Result<()> {
     let before = statuses(mesh).await?;
-    let leader = before.iter().position(|status| status.leader == Some(status.node_id)).context("nobody leads")?;
+    let leader =
+        before.iter().position(|status| status.leader == Some(status.node_id)).context("there is no leader")?;
     let hosts = replicas.iter().map(|(&expert, nodes)| (expert, nodes.keys().copied().collect()));
     mesh.nodes()[leader].ask::<()>(&Request::Place { replicas: hosts.collect() }, |_, _, _| ()).await?;
     let mut wanted = BTreeMap::<NodeId, usize>::new();

@@ -8,11 +8,11 @@ use super::scenario::Scenario;
 /// What was the same for both runs and for all nodes, and what was not; `late` is how late one packet in a hundred was at least.
 pub fn held_equal(scenario: &Scenario, late: Duration) -> Vec<String> {
     let mut equal =
-        vec!["Both runs ask the same nodes the same things in the same order, at temperature 0.".to_owned()];
+        vec!["Both runs send the same requests to the same nodes in the same order, at temperature 0.".to_owned()];
     equal.extend(speeds(scenario));
     if scenario.nodes.len() > 1 {
         let late_ms = late.as_secs_f64() * 1e3;
-        equal.push(format!("99 % of the packets were handed over less than {late_ms:.2} ms after their time."));
+        equal.push(format!("99 % of the packets were delivered less than {late_ms:.2} ms late."));
     }
     equal
 }
@@ -22,7 +22,7 @@ fn speeds(scenario: &Scenario) -> Vec<String> {
     let nodes = || scenario.nodes.iter();
     let emulated = nodes().filter_map(|node| Some((&node.name, node.compute?)));
     let mut speeds: Vec<_> = emulated
-        .map(|(name, speed)| format!("{name} takes the time of {} GB/s and {} GFLOP/s.", speed.gb_s, speed.gflop_s))
+        .map(|(name, speed)| format!("{name} emulates {} GB/s and {} GFLOP/s.", speed.gb_s, speed.gflop_s))
         .collect();
     let cores: BTreeSet<_> = nodes().flat_map(|node| &node.cores).collect();
     if !speeds.is_empty() {
@@ -36,7 +36,7 @@ fn speeds(scenario: &Scenario) -> Vec<String> {
         speeds.push(format!("The nodes share {cores} cores of one machine: a node computes slower while others do."));
     }
     let slowed = nodes().filter(|node| node.speed.0 < 1.0);
-    speeds.extend(slowed.map(|node| format!("{} runs in {} % of the time.", node.name, node.speed.0 * 100.0)));
+    speeds.extend(slowed.map(|node| format!("{} is limited to {} % CPU time.", node.name, node.speed.0 * 100.0)));
     speeds
 }
 

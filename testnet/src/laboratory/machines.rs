@@ -91,9 +91,9 @@ fn spec(table: &NodeTable, budget: Option<&Budget>, scenario: &Scenario) -> Node
 /// A mesh of all nodes that is ready to be asked.
 async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &mut Progress) -> Result<()> {
     let nodes = mesh.nodes().len();
-    progress.step(format!("{} begins a mesh", mesh.nodes()[0].name()));
+    progress.step(format!("{} creates a mesh", mesh.nodes()[0].name()));
     mesh.node(0).start(&Start::New).await?;
-    progress.done("the mesh has begun");
+    progress.done("the mesh is created");
     import(mesh, model, MODEL, progress).await?;
     if nodes > 1 {
         progress.step(format!("{} more nodes join", nodes - 1));
@@ -101,7 +101,7 @@ async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &m
         mesh.join_from(1, &invite).await?;
         progress.done(&format!("{nodes} nodes are up"));
     }
-    progress.step("agreeing on who holds which expert, and fetching them");
+    progress.step("placing and fetching the experts");
     // Where budgets do not hold every expert as the checkpoint has it, the mesh finds fewer bits for some.
     let replicas = budget.replicas_within(mesh.nodes().iter().map(|node| node.spec().memory_bytes)).max(1);
     let statuses = settle(mesh, Wanted { nodes, experts: budget.experts, replicas }, progress).await?;
@@ -135,7 +135,7 @@ async fn serve(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Progress) ->
             tokio::time::sleep(POLL).await;
         }
     }
-    progress.done("they serve");
+    progress.done("all nodes are serving");
     Ok(())
 }
 

@@ -120,8 +120,8 @@ async fn compare(
             let ping_s = slower * (ping_ms * 1e-3 + CALL_S) - CALL_S;
             let link_bytes_s = real.link_bytes_s * sizes.row_bytes(Precision::Exact) as f64 / real.row_bytes / slower;
             let one = machine(sizes, Precision::Exact, share, GB_S, ping_s * 1e3, Some(link_bytes_s));
-            let plan =
-                Proposal::for_machines("the miniature", sizes, &vec![one; 2], None, 1.0).map_err(|why| anyhow!(why))?;
+            let plan = Proposal::for_machines("the scaled-down mesh", sizes, &vec![one; 2], None, 1.0)
+                .map_err(|why| anyhow!(why))?;
             progress.step(format!("two machines of {gb_s} GB/s, {ping_ms} ms from each other"));
             reshape(&Scenario { links: vec![shape(0.0, 1e9)], ..scenario.clone() }, mesh, &links);
             place(mesh, &plan.replicas).await?;
@@ -130,7 +130,7 @@ async fn compare(
             let tokens = (WRITING_S * plan.outlook.tokens_s).clamp(TOKENS[0], TOKENS[1]) as usize;
             let together_s = token_s(scenario, mesh, tokens, round).await?;
             progress.done(&format!(
-                "{gb_s} GB/s, {ping_ms} ms: {:.2} tokens where one machine writes one; {:.1} tokens/s here, {:.1} predicted",
+                "{gb_s} GB/s, {ping_ms} ms: {:.2} times the decode speed of one machine; {:.1} tokens/s here, {:.1} predicted",
                 alone_s / together_s,
                 1.0 / together_s,
                 plan.outlook.tokens_s

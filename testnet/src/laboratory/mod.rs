@@ -80,7 +80,7 @@ async fn experiment(
     };
     let agreement = match writes {
         Some(writes) => {
-            progress.step("waiting until all nodes have agreed on the same");
+            progress.step("waiting for the nodes' logs to converge");
             Some(writes.end(stage.mesh, scenario.nodes.len()).await?)
         }
         None => None,

@@ -72,15 +72,15 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
     let (mut table, mut ratios) = (Table::new(), [Vec::new(), Vec::new()]);
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header([
         "mesh",
-        "ms of an expert",
+        "ms per expert",
         "ping, ms",
-        "room",
+        "capacity",
         "plans",
         "chosen, ms",
         "best",
-        "over best",
+        "ratio to best",
         "best with fewer replicas",
-        "over it",
+        "ratio",
     ]);
     for seed in meshes {
         let scenario = random(seed, &models);

@@ -61,8 +61,7 @@ impl Found {
 pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
     let mut progress = Progress::new();
     let (mut table, mut errors) = (Table::new(), [Vec::new(), Vec::new()]);
-    let header =
-        ["mesh", "node", "GB/s", "experts", "tokens/s", "measured", "off by", "of a prompt", "measured", "off by"];
+    let header = ["mesh", "node", "GB/s", "experts", "tokens/s", "measured", "error", "prefill", "measured", "error"];
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header);
     for seed in meshes {
         let scenario = random(seed);
@@ -91,7 +90,7 @@ pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
         let within = errors.iter().filter(|error| **error <= 0.2).count();
         writeln!(
             std::io::stdout(),
-            "Half of the predictions for {what} are off by {:.0} % or less; {within} of {} by 20 % or less.",
+            "Half of the predictions for {what} have an error of at most {:.0} %; {within} of {} are within 20 %.",
             errors[errors.len() / 2] * 100.0,
             errors.len()
         )?;
@@ -158,7 +157,7 @@ async fn predict_and_ask(
                 each.collect::<Vec<_>>().join(", ")
             };
             progress.done(&format!(
-                "mesh {}: predictions are off by {}; for prompts by {}",
+                "mesh {}: prediction error {} for decode, {} for prefill",
                 scenario.seed,
                 errors(0),
                 errors(1)
@@ -166,7 +165,7 @@ async fn predict_and_ask(
             return Ok(found);
         }
     }
-    bail!("mesh {}: the placement changes all the time", scenario.seed)
+    bail!("mesh {}: the placement does not stabilize", scenario.seed)
 }
 
 /// How fast the prompt of this answer was taken.

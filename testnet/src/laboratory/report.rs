@@ -114,7 +114,7 @@ impl Report {
         let mut failures = failures(&scenario.expect, &measured.undisturbed, &measured.disturbed);
         let rounds = measured.remote_rounds.zip(scenario.expect.remote_rounds);
         failures.extend(rounds.filter(|(found, most)| found.over_fewest() > *most).map(|(found, most)| {
-            format!("remote rounds are {:.2} times the fewest, at most {most} times are expected", found.over_fewest())
+            format!("remote rounds are {:.2} times the minimum, at most {most} times are expected", found.over_fewest())
         }));
         failures.extend(measured.agreement.iter().flat_map(Agreement::failures));
         Self {
@@ -149,7 +149,7 @@ impl Report {
                 format!("{} + {}", link.packets_lost, link.packets_dropped),
             ]
         });
-        table(["link", "rate", "delay + jitter", "loss", "round trip", "busiest", "carried", "lost + dropped"], rows)
+        table(["link", "rate", "delay + jitter", "loss", "round trip", "peak", "transferred", "lost + dropped"], rows)
     }
 
     /// Both runs.
@@ -237,7 +237,7 @@ pub fn links_plot(scenario: &Scenario, record: &Record) -> Plot {
     series.sort_by(|a, b| b.sum().total_cmp(&a.sum()));
     series.truncate(SERIES_MAX);
     series.retain(|series| series.sum() > 0.0);
-    Plot { title: "what the links carried".into(), x: "s".into(), y: "Mbit/s".into(), series, marks: marks(record) }
+    Plot { title: "link throughput".into(), x: "s".into(), y: "Mbit/s".into(), series, marks: marks(record) }
 }
 
 /// How fast each answer came, by the time at which it was asked.
@@ -248,8 +248,8 @@ pub fn answers_plot(undisturbed: &[Outcome], disturbed: &[Outcome], record: &Rec
         is_line: false,
     });
     Plot {
-        title: "answers".into(),
-        x: "asked at, s".into(),
+        title: "requests".into(),
+        x: "sent at, s".into(),
         y: "tokens/s".into(),
         series: series.into(),
         marks: marks(record),

@@ -50,7 +50,7 @@ impl fmt::Display for RemoteRounds {
         let over = self.over_fewest();
         write!(
             f,
-            "The last requests need another node in {placed:.2} layers a token, {over:.2} times the fewest \
+            "The last requests need another node in {placed:.2} layers per token, {over:.2} times the minimum \
              ({fewest:.2})."
         )
     }

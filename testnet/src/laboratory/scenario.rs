@@ -356,10 +356,7 @@ impl Scenario {
                 !name.is_empty() && name.chars().all(is_plain),
                 "nodes: name = \"{name}\": write letters, digits and '-'"
             );
-            ensure!(
-                !names[..index].contains(name),
-                "nodes: name = \"{name}\" is there twice; give each node a name of its own"
-            );
+            ensure!(!names[..index].contains(name), "nodes: name = \"{name}\" is used twice; names must be unique");
         }
         let known = |field: &str, name: &String| {
             let others = names.join(", ");
@@ -406,7 +403,7 @@ impl Scenario {
             bail!("nodes: {} has device and compute; the device is emulated, so leave one out", node.name);
         }
         if let Some(node) = self.nodes.iter().find(|node| node.api.is_some() && node.run.is_none()) {
-            bail!("nodes: {} has api but no run; where coel serves is known", node.name);
+            bail!("nodes: {} has api but no run; api applies only to nodes with a custom command", node.name);
         }
         for node in self.nodes.iter().filter(|node| node.disk.is_some()) {
             if self.events.iter().any(|event| event.action.replaces_disk_of(&node.name)) {
@@ -459,7 +456,7 @@ impl Scenario {
                 "workload: concurrency = {concurrency} and arrivals_per_s = {arrivals} exclude each other; leave one out"
             );
         }
-        ensure!(*concurrency != Some(0), "workload: concurrency = 0 asks nothing; write 1 or more");
+        ensure!(*concurrency != Some(0), "workload: concurrency = 0 sends no requests; expected 1 or more");
         ensure!(
             arrivals_per_s.is_none_or(|rate| rate.is_finite() && rate > 0.0),
             "workload: arrivals_per_s = {} is not a valid rate; expected a number above 0",

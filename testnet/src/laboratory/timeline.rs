@@ -174,14 +174,14 @@ impl<'a> Stage<'a> {
             Action::Speed { node, share } => {
                 let index = index(node);
                 self.speeds[index] = share.0;
-                format!("{node} runs in {} % of the time", share.0 * 100.0)
+                format!("{node} is limited to {} % CPU time", share.0 * 100.0)
             }
             Action::CutOff(names) => {
                 let machines: Vec<_> = names.iter().map(|name| index(name)).collect();
                 self.links.lock().cut_off(&machines);
                 match names.as_slice() {
-                    [] => "nobody is cut off".into(),
-                    names => format!("cut off: {}", names.join(", ")),
+                    [] => "the partition heals".into(),
+                    names => format!("partitioned: {}", names.join(", ")),
                 }
             }
             Action::Links(table) => {

@@ -135,7 +135,7 @@ fn show(report: &Report, output: Output) -> Result<(), Failure> {
         cells.extend(row.accuracy.map(|share| format!("{:.2} %", 100.0 * share)));
         cells
     });
-    let mut header = vec!["experts", "bytes", "at q8", "perplexity", "KL divergence", "same top"];
+    let mut header = vec!["experts", "bytes", "at q8", "perplexity", "KL divergence", "top-1 agreement"];
     header.extend(asked.then_some("accuracy"));
     writeln!(std::io::stdout(), "{}", print::table(&header, 1, rows))?;
     writeln!(
