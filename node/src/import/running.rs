@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 /// How far an import is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "ProgressJson", try_from = "ProgressJson")]
 pub struct ImportProgress {
     /// Where the checkpoint lies.
     pub source: String,
@@ -16,6 +17,30 @@ pub struct ImportProgress {
     pub what: String,
     pub done: u64,
     pub total: u64,
+}
+
+/// [`ImportProgress`] in JSON. `dir` is the older name of `source`: both are written, and either is read.
+#[derive(Serialize, Deserialize)]
+struct ProgressJson {
+    source: Option<String>,
+    dir: Option<String>,
+    what: String,
+    done: u64,
+    total: u64,
+}
+
+impl From<ImportProgress> for ProgressJson {
+    fn from(ImportProgress { source, what, done, total }: ImportProgress) -> Self {
+        Self { dir: Some(source.clone()), source: Some(source), what, done, total }
+    }
+}
+
+impl TryFrom<ProgressJson> for ImportProgress {
+    type Error = &'static str;
+
+    fn try_from(ProgressJson { source, dir, what, done, total }: ProgressJson) -> Result<Self, Self::Error> {
+        Ok(Self { source: source.or(dir).ok_or("missing field `source`")?, what, done, total })
+    }
 }
 
 /// `/models/a: cutting weights, 45 %`.

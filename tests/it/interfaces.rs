@@ -1,0 +1,119 @@
+//! Public interfaces stay: every command, flag, variable, configuration key, route, JSON field and metric in
+//! `interfaces/list.txt` must still exist.
+//!
+//! The list only grows. `COEL_UPDATE_INTERFACES=1` adds what the program exposes and the list lacks. With `COEL_INTERFACES_OF=PATH`,
+//! that program is another `coel` binary, such as a release.
+
+mod command_line;
+mod fields;
+mod node;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+
+use coel_node::import::ImportProgress;
+use serde_json::json;
+
+use crate::support::{coel, launcher, program, run, testnet, turn};
+
+/// Lines of the list, such as `flag coel up --memory`.
+type Interfaces = BTreeSet<String>;
+
+fn other_binary() -> Option<PathBuf> {
+    std::env::var_os("COEL_INTERFACES_OF").map(PathBuf::from)
+}
+
+/// A command line that starts with `coel` or `coel-testnet`, in an environment without the caller's settings.
+fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = match (words.next(), other_binary()) {
+        (Some("coel"), Some(binary)) => Command::new(binary),
+        (Some("coel"), None) => launcher().coel([""; 0]),
+        _ => Command::new(program()),
+    };
+    command.args(words).stdin(Stdio::null()).env_clear();
+    command.envs([("HOME", "/nonexistent/home"), ("COLUMNS", "10000"), ("COEL_DEVICE", "cpu")]);
+    command
+}
+
+fn list_path() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("it/interfaces/list.txt")
+}
+
+/// Held while the list is read or written.
+static LIST: Mutex<()> = Mutex::new(());
+
+/// The listed interfaces of these kinds that are not among `found`. Extends the list instead if asked to.
+fn missing(kinds: &[&str], found: Interfaces) -> Vec<String> {
+    let _list = LIST.lock().unwrap();
+    let listed: Interfaces = std::fs::read_to_string(list_path()).unwrap().lines().map(str::to_owned).collect();
+    if std::env::var_os("COEL_UPDATE_INTERFACES").is_some() {
+        std::fs::write(list_path(), listed.union(&found).map(|line| format!("{line}\n")).collect::<String>()).unwrap();
+        return Vec::new();
+    }
+    let is_checked = |line: &&String| kinds.contains(&line.split(' ').next().unwrap());
+    for kind in kinds {
+        assert!(listed.iter().any(|line| line.starts_with(&format!("{kind} "))), "the list has no {kind}");
+    }
+    listed.difference(&found).filter(is_checked).cloned().collect()
+}
+
+#[tokio::test]
+async fn commands_flags_variables_and_keys_stay() {
+    let mut lost = Vec::new();
+    for line in missing(&["command", "flag", "env", "variable", "key"], command_line::advertised().await) {
+        if !command_line::is_accepted(&line).await {
+            lost.push(line);
+        }
+    }
+    assert!(lost.is_empty(), "these interfaces have disappeared; keep them as aliases: {lost:#?}");
+}
+
+#[tokio::test]
+async fn routes_json_fields_and_metrics_stay() {
+    let _turn = turn().await;
+    let lost = missing(&["route", "json", "metric", "label"], node::exposed().await);
+    assert!(lost.is_empty(), "these interfaces have disappeared: {lost:#?}");
+}
+
+#[tokio::test]
+async fn removed_command_line_interfaces_are_noticed() {
+    let gone =
+        ["command coel gone", "command coel model gone", "flag coel up --gone", "flag coel status -g", "key gone"];
+    for line in gone.into_iter().chain(["env coel up COEL_GONE", "variable COEL_NO_SUCH_VARIABLE"]) {
+        assert!(!command_line::is_accepted(line).await, "{line}");
+    }
+    assert!(command_line::is_accepted("flag coel invite --ttl").await, "a hidden alias");
+}
+
+/// An import is too short for the other test to see it reliably.
+#[test]
+fn an_import_has_its_source_under_both_names() {
+    let progress = ImportProgress { source: "/models/a".into(), what: "bytes".into(), done: 1, total: 2 };
+    let both = json!({"source": "/models/a", "dir": "/models/a", "what": "bytes", "done": 1, "total": 2});
+    assert_eq!(serde_json::to_value(&progress).unwrap(), both);
+    for left_out in ["", "source", "dir"] {
+        let mut document = both.clone();
+        document.as_object_mut().unwrap().remove(left_out);
+        assert_eq!(serde_json::from_value::<ImportProgress>(document).unwrap(), progress);
+    }
+}
+
+#[tokio::test]
+async fn the_version_names_the_commit() {
+    let (coel, testnet) = (coel(["--version"]).await, testnet(["--version"]).await);
+    let release = coel.printed().strip_prefix("coel ").unwrap();
+    assert_eq!(testnet.printed(), format!("coel-testnet {release}"));
+    let rest = release.strip_prefix(env!("CARGO_PKG_VERSION")).unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    if !root.join(".git").exists() || Command::new("git").arg("--version").output().is_err() {
+        return assert_eq!(rest, "");
+    }
+    let commit = rest.strip_prefix(" (").and_then(|rest| rest.strip_suffix(')')).expect(release);
+    // HEAD may have moved since the build.
+    let mut git = Command::new("git");
+    git.args(["--git-dir=.git", "cat-file", "-t", commit]).current_dir(root);
+    assert_eq!((commit.len(), run(git).await.printed()), (7, "commit"));
+}

@@ -1,0 +1,61 @@
+//! Finds commands, flags, environment variables and configuration keys.
+//!
+//! | Line | Meaning |
+//! |---|---|
+//! | `command coel up` | A command |
+//! | `flag coel up --memory` | A long or short flag of a command |
+//! | `env coel up COEL_MEMORY` | A variable that sets an argument of a command |
+//! | `variable HF_TOKEN` | A variable without a flag. Added by hand; only its name is looked for in the binary |
+//! | `key memory` | A key of `coel.toml` |
+
+use std::process::Command;
+
+use super::{Interfaces, command, other_binary};
+use crate::manual::help::Help;
+use crate::support::{program, run};
+
+/// What `--help` and the error for an unknown key list.
+pub async fn advertised() -> Interfaces {
+    let mut found = config_keys().await;
+    let mut pending = vec!["coel".to_owned(), "coel-testnet".to_owned()];
+    while let Some(line) = pending.pop() {
+        let help = Help::parse(run(command(&format!("{line} --help"))).await.printed());
+        pending.extend(help.subcommands().map(|entry| format!("{line} {}", entry.name)));
+        for entry in &help.entries {
+            let flags = entry.name.split([' ', ',', '[', '=']).filter(|word| word.starts_with('-'));
+            let flags = flags.filter(|flag| !["-h", "--help"].contains(flag));
+            found.extend(flags.map(|flag| format!("flag {line} {}", flag.trim_end_matches('.'))));
+            found.extend(entry.variable.iter().map(|variable| format!("env {line} {variable}")));
+        }
+        found.insert(format!("command {line}"));
+    }
+    found
+}
+
+async fn config_keys() -> Interfaces {
+    let data = tempfile::tempdir().unwrap();
+    std::fs::write(data.path().join("coel.toml"), "no_such_key = 1").unwrap();
+    let mut up = command("coel up");
+    up.arg("--data").arg(data.path());
+    let refusal = run(up).await.stderr;
+    let list = refusal.split_once("expected one of").and_then(|(_, list)| list.lines().next()).unwrap_or_default();
+    list.split('`').skip(1).step_by(2).map(|key| format!("key {key}")).collect()
+}
+
+/// Whether an interface that is not advertised exists all the same, for example as a hidden alias.
+pub async fn is_accepted(line: &str) -> bool {
+    match line.split_once(' ').unwrap() {
+        ("command", line) => run(command(&format!("{line} --help"))).await.code == Some(0),
+        ("flag", line) => {
+            // The attached value keeps `--help` from being taken as one, so the command never runs.
+            let ended = run(command(&format!("{line}=1 --help"))).await;
+            !["unexpected argument", "unrecognized subcommand"].iter().any(|error| ended.stderr.contains(error))
+        }
+        ("variable", name) => {
+            let mut grep = Command::new("grep");
+            grep.env("LC_ALL", "C").args(["-qaF", name]).arg(other_binary().unwrap_or_else(|| program().into()));
+            run(grep).await.code == Some(0)
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,166 @@
+//! Runs one node with the bundled model, and finds its routes, JSON fields and metrics.
+//!
+//! | Line | Meaning |
+//! |---|---|
+//! | `route GET /metrics` | An HTTP route |
+//! | `json coel status .nodes[].name` | A field of a command's `--json` output, or of a route's response |
+//! | `metric coel_x_total`, `label coel_x_total kind` | A metric, and one of its labels |
+//!
+//! It uses only the command line and HTTP, so that it also works with a released binary.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::time::Duration;
+
+use coel_testnet::process::Process;
+use serde_json::{Value, json};
+
+use super::fields::paths;
+use super::{Interfaces, command};
+use crate::support::{MODEL, QUESTION, fixture, get, guarded, run};
+
+const POLL: Duration = Duration::from_millis(100);
+const UP: &str =
+    "coel up --new --api 127.0.0.1:0 --listen /ip4/127.0.0.1/tcp/0 --mdns false --memory 512MiB --kv-tokens 512";
+
+/// Commands that take `--json` and `--data`.
+const NODE_COMMANDS: [&str; 10] = [
+    "invite",
+    "invite ls",
+    "model ls",
+    "weights ls",
+    "weights fetch",
+    "weights verify",
+    "weights gc",
+    "plan",
+    "doctor",
+    "status",
+];
+
+pub async fn exposed() -> Interfaces {
+    let folder = tempfile::tempdir().unwrap();
+    let (data, log) = (folder.path().join("data"), folder.path().join("log"));
+    let mut up = command(UP);
+    up.arg("--data").arg(&data);
+    let mut node = Process::start(up, &log).unwrap();
+    let api = guarded(async {
+        loop {
+            assert_eq!(node.ended(), None, "{}", std::fs::read_to_string(&log).unwrap());
+            if let Ok(file) = std::fs::read(data.join("node.json")) {
+                return serde_json::from_slice::<Value>(&file).unwrap()["api"].as_str().unwrap().to_owned();
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await;
+
+    let mut found = Found::default();
+    let (model, on_node) = (fixture(), ["--data".as_ref(), data.as_os_str()]);
+    found.command("model import", &format!("--name {MODEL}"), &[model.as_os_str(), on_node[0], on_node[1]]).await;
+    guarded(async {
+        while get(&format!("{api}/readyz")).await.0 != 200 {
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await;
+    found.routes(&api).await;
+    for name in NODE_COMMANDS {
+        found.command(name, "", &on_node).await;
+    }
+    found.command("weights export", "", &[folder.path().join("export").as_os_str(), on_node[0], on_node[1]]).await;
+    found.metrics(&get(&format!("{api}/metrics")).await.1);
+    node.kill();
+    found.local_commands(&model, folder.path()).await;
+    found.0
+}
+
+#[derive(Default)]
+struct Found(Interfaces);
+
+impl Found {
+    fn fields(&mut self, of: &str, text: &str) {
+        // Which events the dashboard has recorded depends on timing, and the keys of this map are tokens.
+        let is_stable = |path: &String| !path.starts_with(".event/") && !path.contains(".logprobs.top_logprobs[].");
+        self.0.extend(paths(text).into_iter().filter(is_stable).map(|path| format!("json {of} {path}")));
+    }
+
+    /// A command that fails adds no fields. Its error appears in the output of a failed test.
+    async fn command(&mut self, name: &str, flags: &str, args: &[&OsStr]) {
+        let mut command = command(&format!("coel {name} --json"));
+        command.args(flags.split_whitespace()).args(args);
+        let ended = run(command).await;
+        if ended.code != Some(0) {
+            eprintln!("coel {name}: {}", ended.stderr);
+        }
+        self.fields(&format!("coel {name}"), &ended.stdout);
+    }
+
+    async fn local_commands(&mut self, model: &Path, folder: &Path) {
+        let text = folder.join("text");
+        std::fs::write(&text, QUESTION.repeat(8)).unwrap();
+        let (model, text) = (model.as_os_str(), text.as_os_str());
+        self.command("model inspect", "--memory 512MiB", &[model]).await;
+        self.command("generate", "Hello --max-tokens 2 --model", &[model]).await;
+        self.command("bench", "--prompt 8 --gen 2 --rounds 1 --model", &[model]).await;
+        self.command("eval", "--model", &[model, "--text".as_ref(), text]).await;
+        self.command("model gate-bias", "--kl 0.1 --model", &[model, "--text".as_ref(), text]).await;
+    }
+
+    async fn routes(&mut self, api: &str) {
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let one_model = format!("/v1/models/{MODEL}");
+        for path in ["/", "/health", "/healthz", "/readyz", "/metrics", "/v1/models", &one_model, "/v1/coel/mesh"] {
+            self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
+        }
+        let messages = json!([{"role": "user", "content": QUESTION}]);
+        let posts = [
+            ("chat/completions", json!({"messages": messages, "max_tokens": 3, "logprobs": true, "top_logprobs": 1})),
+            ("completions", json!({"prompt": QUESTION, "max_tokens": 3, "logprobs": 1})),
+            ("responses", json!({"input": QUESTION, "max_output_tokens": 16})),
+            ("messages", json!({"messages": messages, "max_tokens": 3})),
+            ("messages/count_tokens", json!({"messages": messages})),
+        ];
+        for (path, mut body) in posts {
+            let (route, post) = (format!("POST /v1/{path}"), || client.post(format!("{api}/v1/{path}")));
+            body["model"] = MODEL.into();
+            body["temperature"] = 0.into();
+            self.request(&route, post().json(&body)).await;
+            self.request(&format!("{route} (error)"), post().json(&json!({}))).await;
+            if path.ends_with("completions") {
+                body["stream_options"] = json!({"include_usage": true});
+            }
+            body["stream"] = true.into();
+            if !path.ends_with("count_tokens") {
+                self.request(&format!("{route} (stream)"), post().json(&body)).await;
+            }
+        }
+    }
+
+    async fn request(&mut self, route: &str, request: reqwest::RequestBuilder) {
+        let mut response = guarded(request.send()).await.unwrap();
+        if [404, 405].contains(&response.status().as_u16()) {
+            return;
+        }
+        let mut body = Vec::new();
+        while let Some(chunk) = guarded(response.chunk()).await.unwrap() {
+            body.extend(chunk);
+            // This stream does not end. It is complete once it has shown the placement and the node's memory.
+            let has = |part| String::from_utf8_lossy(&body).contains(part);
+            if route.ends_with("/coel/mesh") && body.ends_with(b"\n\n") && has("\"layer/") && has("\"trunk\"") {
+                break;
+            }
+        }
+        self.0.insert(format!("route {}", route.split(" (").next().unwrap()));
+        self.fields(route, &String::from_utf8_lossy(&body));
+    }
+
+    fn metrics(&mut self, text: &str) {
+        for sample in text.lines().filter(|line| !line.starts_with('#')) {
+            let series = sample.rsplit_once(' ').unwrap().0;
+            let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+            let labels = labels.split(',').filter_map(|label| label.split_once('='));
+            self.0.extend(labels.map(|(label, _)| format!("label {name} {label}")));
+            self.0.insert(format!("metric {name}"));
+        }
+    }
+}
