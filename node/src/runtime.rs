@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use coel_gossip::{Access, Handle, Identity, Incoming, PeerId, Protocol, StartError};
 use coel_model::serve::device::Device;
-use coel_store::{Log, LogError, drop_ballast, take_ballast};
+use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
@@ -38,14 +38,14 @@ use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
 use crate::mesh::identity::{self, IdentityError};
 use crate::mesh::readmission::{self, Readmitted};
-use crate::mesh::{self, advert, exclusion, leader, members, original, raft_network, reports, suspicion};
+use crate::mesh::{self, advert, exclusion, leader, members, original, orphan, raft_network, reports, suspicion};
 use crate::system::{cpu_time, open_files_max, raise_open_files, run_blocking};
 use crate::weights::derive::Deriver;
 use crate::weights::serve::ServeHandles;
 use crate::weights::uploads::Uploads;
 use crate::weights::{self, wire as weight_wire};
 
-use open::open;
+use open::{open, open_log};
 use wiring::{Node, wire_up};
 
 /// How long a port is waited for that another process has: it may be about to end.
@@ -202,19 +202,23 @@ pub(crate) async fn run_until(
             return Err(RunError::Duplicate { data, peer: identity.peer_id() });
         }
     }
+    if matches!(origin, Origin::Join(_)) && orphan::is_marked(&data) {
+        let kept = Log::set_aside(&data).await?;
+        info!(kept = %kept.display(), "the mesh has no record of this node; joining with an empty log");
+    }
     let mut started = Some(started);
     let mut tell = |file: &NodeFile| {
         if let Some(started) = started.take() {
             started(file);
         }
     };
-    let (mut origin, mut port_patience) = (origin, PORT_PATIENCE);
-    while let Ended::Restart { api } =
-        run_once(config.clone(), identity.clone(), origin, port_patience, &mut tell, &mut signals).await?
+    let (mut origin, mut kept) = (origin, None);
+    while let Ended::Restart { api, blobs } =
+        run_once(config.clone(), identity.clone(), origin, kept, &mut tell, &mut signals).await?
     {
         // Clients find it where it was.
         config.config.api = api;
-        (origin, port_patience) = (Origin::Existing, OWN_PORT_PATIENCE);
+        (origin, kept) = (Origin::Existing, Some(blobs));
     }
     Ok(())
 }
@@ -227,19 +231,23 @@ enum Ended {
     Restart {
         /// The address.
         api: SocketAddr,
+        /// The blob store stays open. Requests and threads of the previous run may hold it, and so its file lock, for any length
+        /// of time.
+        blobs: Arc<Blobs>,
     },
 }
 
-/// Runs a node once. The data folder is this process's.
+/// Runs a node once. The data folder is this process's. `kept` is the blob store of the previous run, if this is a restart.
 async fn run_once(
     config: NodeConfig,
     identity: Identity,
     origin: Origin,
-    port_patience: Duration,
+    kept: Option<Arc<Blobs>>,
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {
     let data = config.data.clone();
+    let port_patience = if kept.is_some() { OWN_PORT_PATIENCE } else { PORT_PATIENCE };
     let newcomer = matches!(origin, Origin::Join(_)) && !Log::exists(&data);
     let api = http::bind(config.api).await.map_err(|source| RunError::Api { address: config.api, source })?;
     let address = api[0].local_addr().map_err(io("HTTP"))?;
@@ -248,8 +256,14 @@ async fn run_once(
         started = start_network(&config, identity, port_patience) => started?,
         () = signals.received() => return Ok(Ended::Stopped),
     };
+    let opening = async {
+        match kept {
+            Some(blobs) => open_log(&config, origin, &gossip, &data).await.map(|log| (log, blobs)),
+            None => open(&config, origin, &gossip, &data).await,
+        }
+    };
     let opened = tokio::select! {
-        opened = open(&config, origin, &gossip, &data) => opened,
+        opened = opening => opened,
         () = signals.received() => {
             gossip.shutdown().await;
             return Ok(Ended::Stopped);
@@ -263,7 +277,14 @@ async fn run_once(
         }
     };
     let lifecycle = Lifecycle::default();
-    let node = Node { config, gossip: gossip.clone(), log: log.clone(), blobs, newcomer, lifecycle: lifecycle.clone() };
+    let node = Node {
+        config,
+        gossip: gossip.clone(),
+        log: log.clone(),
+        blobs: blobs.clone(),
+        newcomer,
+        lifecycle: lifecycle.clone(),
+    };
     let outcome = serve(node, api, &api_url, started, signals).await;
     NodeFile::remove(&data);
     log.shutdown().await;
@@ -279,7 +300,7 @@ async fn run_once(
     match (outcome, lifecycle.fatal()) {
         (Err(error), _) => Err(error),
         (Ok(()), Some(why)) => Err(RunError::Fatal(why)),
-        (Ok(()), None) if lifecycle.is_restarting() => Ok(Ended::Restart { api: address }),
+        (Ok(()), None) if lifecycle.is_restarting() => Ok(Ended::Restart { api: address, blobs }),
         (Ok(()), None) => Ok(Ended::Stopped),
     }
 }
@@ -296,7 +317,7 @@ async fn start_network(config: &Config, identity: Identity, port_patience: Durat
         swarm.announced = config.announce.clone();
         swarm.relay = config.relay;
         swarm.status.threshold = config.load_threshold;
-        match coel_gossip::start(swarm).await {
+        match coel_gossip::start_as(swarm, mesh::releases::agent()).await {
             Err(StartError::PortInUse { .. }) if tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }
@@ -363,7 +384,8 @@ async fn serve(
     task("progress", Box::pin(readmission::hear_others(parts.view.clone())));
     task("readmission", Box::pin(readmission::follow(parts.view.clone(), data.clone(), lifecycle.clone())));
     task("ballast", Box::pin(keep_ballast(data.clone())));
-    task("exclusion", Box::pin(exclusion::follow(parts.view.clone(), lifecycle.clone())));
+    let exclusion = exclusion::follow_and_mark(parts.view.clone(), lifecycle.clone(), Some(data.clone()));
+    task("exclusion", Box::pin(exclusion));
     task("members", Box::pin(members::follow(gossip.clone(), log.clone())));
     let calls = Calls { gossip: gossip.clone(), lifecycle: lifecycle.clone() };
     let (raft_log, join_view) = (log.clone(), parts.view.clone());

@@ -118,6 +118,33 @@ async fn a_leader_with_a_full_disk_is_replaced_and_comes_back() {
 }
 
 #[tokio::test]
+async fn a_peer_is_told_that_the_disk_of_the_only_voter_is_full() {
+    let _turn = turn().await;
+    if !may_mount("a_peer_is_told_that_the_disk_of_the_only_voter_is_full").await {
+        return;
+    }
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let data = mesh.add(spec("a")).unwrap().data();
+    disk::mount(&data, SIZE).unwrap();
+    mesh.node(0).start(&Start::New).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    until(&mut mesh, 1, "two members", |status| status.nodes.len() == 2).await;
+    let peer = mesh.nodes()[1].data();
+    coel_at(&peer, ["invite"]).await.printed();
+
+    // The first command finds the disk full, and the second one meets a leader that knows it.
+    disk::fill(&data).unwrap();
+    for _ in 0..2 {
+        coel_at(&peer, ["invite"]).await.refused(1, &[&data.display().to_string(), "is full", "free some space"]);
+    }
+    disk::free(&data).unwrap();
+    until(&mut mesh, 0, "it leads again", |status| status.leader.is_some()).await;
+    coel_at(&peer, ["invite"]).await.printed();
+    mesh.shut_down().await;
+}
+
+#[tokio::test]
 async fn an_export_to_a_disk_that_takes_nothing_says_what_to_do() {
     let _turn = turn().await;
     if !may_mount("an_export_to_a_disk_that_takes_nothing_says_what_to_do").await {

@@ -1,6 +1,8 @@
 //! Losing the voters: what is said, what still works, and how a person goes on.
 
-use coel_node::control::Request;
+use std::path::Path;
+
+use coel_node::control::{NodeFile, Request};
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_testnet::ask;
@@ -175,11 +177,17 @@ async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     // Members gossip how far they have got, and remember it of one another.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     mesh.node(CREATOR).kill();
-    std::fs::remove_dir_all(data.join("log")).unwrap();
-    copy_folder(&backup, &data.join("log")).unwrap();
+    restore(&data, &backup);
 
-    // It goes on in the same process, under a new id, with its weights.
+    // It goes on in the same process, under a new id, with its weights. The others are paused until a command is connected, which
+    // holds on to the blob store across the restart.
+    let others = [1, 2].map(|index| mesh.nodes()[index].pid().unwrap().cast_signed());
+    // SAFETY: kill has no memory preconditions, and the children are not reaped yet.
+    let signal_others = |signal| assert_eq!(others.map(|pid| unsafe { libc::kill(pid, signal) }), [0, 0]);
+    signal_others(libc::SIGSTOP);
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
+    let _command = tokio::net::UnixStream::connect(NodeFile::read(&data).unwrap().socket).await.unwrap();
+    signal_others(libc::SIGCONT);
     let is_new = |status: &Status| status.readiness.ready && status.node_id > before.node_id;
     let after = until(&mut mesh, CREATOR, "service under a new id", is_new).await;
     assert_eq!((&after.mesh, &after.peer_id, after.own.bytes_fetched), (&before.mesh, &before.peer_id, 0));
@@ -215,4 +223,90 @@ async fn a_node_that_is_alone_and_lost_its_log_serves_its_model_again_from_slice
     until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
     assert_eq!(answer(&mesh, 0).await, before);
     mesh.shut_down().await;
+}
+
+/// Replaces the log of a stopped node with a backup.
+fn restore(data: &Path, backup: &Path) {
+    std::fs::remove_dir_all(data.join("log")).unwrap();
+    copy_folder(backup, &data.join("log")).unwrap();
+}
+
+#[tokio::test]
+async fn a_node_that_joined_after_the_backup_is_told_to_join_again() {
+    const ORPHAN: usize = 1;
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let data = mesh.nodes()[0].data();
+    let backup = data.with_extension("backup");
+    mesh.node(0).stop().await;
+    copy_folder(&data.join("log"), &backup).unwrap();
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    let before = until(&mut mesh, ORPHAN, "two members", |status| status.nodes.len() == 2).await;
+    mesh.node(ORPHAN).stop().await;
+    mesh.node(0).stop().await;
+    restore(&data, &backup);
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    mesh.node(ORPHAN).start(&Start::Again).await.unwrap();
+
+    let told = until(&mut mesh, ORPHAN, "the cause", |status| warns(status, "has no record of this node")).await;
+    assert!(warns(&told, "coel join INVITE") && !warns(&told, "rejoins under a new id"), "{:?}", told.warnings);
+
+    // The mesh gives out the same id again, and the old log must not be used under it.
+    mesh.node(ORPHAN).stop().await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.node(ORPHAN).start(&Start::Join(invite)).await.unwrap();
+    until(&mut mesh, ORPHAN, "two members again", |status| status.nodes.len() == 2).await;
+    coel_at(&mesh.nodes()[ORPHAN].data(), ["invite"]).await.printed();
+    let applied = mesh.nodes()[0].status().await.unwrap().applied;
+    let after = until(&mut mesh, ORPHAN, "it follows", |status| status.applied >= applied).await;
+    assert_eq!(after.node_id, before.node_id);
+    assert!(!warns(&after, "no record") && !warns(&after, "diverged"), "{:?}", after.warnings);
+}
+
+#[tokio::test]
+async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_member_is_told_to_join() {
+    const LEADER: usize = 0;
+    const ORPHAN: usize = 3;
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let invite = mesh.invite(2).await.unwrap();
+    mesh.join(vec![spec("b"), spec("c")], &invite).await.unwrap();
+    let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
+    let restored = [1, 2].map(|index| (index, mesh.nodes()[index].data(), mesh.nodes()[index].folder().join("backup")));
+    for (index, data, backup) in &restored {
+        until(&mut mesh, *index, "three voters", all_vote).await;
+        mesh.node(*index).stop().await;
+        copy_folder(&data.join("log"), backup).unwrap();
+        mesh.node(*index).start(&Start::Again).await.unwrap();
+    }
+    let before = until(&mut mesh, LEADER, "a leader", |status| status.leader.is_some()).await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("d")], &invite).await.unwrap();
+    for index in [LEADER, ORPHAN] {
+        until(&mut mesh, index, "four members", |status| status.nodes.len() == 4).await;
+    }
+    for index in 0..4 {
+        mesh.node(index).kill();
+    }
+    for (index, data, backup) in &restored {
+        restore(data, backup);
+        mesh.node(*index).start(&Start::Again).await.unwrap();
+    }
+    until(&mut mesh, 1, "a leader", |status| status.leader.is_some()).await;
+    for _ in 0..10 {
+        coel_at(&restored[0].1, ["invite"]).await.printed();
+    }
+
+    mesh.node(LEADER).start(&Start::Again).await.unwrap();
+    mesh.node(ORPHAN).start(&Start::Again).await.unwrap();
+    until(&mut mesh, LEADER, "a new id", |status| status.node_id > before.node_id && status.leader.is_some()).await;
+    let told = until(&mut mesh, ORPHAN, "the cause", |status| warns(status, "has no record of this node")).await;
+    assert!(!warns(&told, "rejoins under a new id"), "{:?}", told.warnings);
+    mesh.node(ORPHAN).stop().await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.node(ORPHAN).start(&Start::Join(invite)).await.unwrap();
+    until(&mut mesh, ORPHAN, "four members again", |status| status.nodes.len() == 4).await;
+    coel_at(&mesh.nodes()[ORPHAN].data(), ["invite"]).await.printed();
 }

@@ -5,6 +5,7 @@
 //! Invariant: this node ends only by the word of a majority of the other voters that it knows. A member that was removed itself, or whose disk
 //! was put back, ends nobody.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use coel_store::{Member, NodeId};
@@ -13,11 +14,11 @@ use rand::seq::IteratorRandom;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::MeshView;
 use super::admission::handshake::Exclusion;
-use super::admission::protocol::why_excluded;
+use super::admission::protocol::{Membership, ask_membership, why_excluded};
 use super::members::REMOVED;
 use super::raft_network::PROTOCOL;
+use super::{MeshView, orphan};
 use crate::ids;
 use crate::lifecycle::Lifecycle;
 
@@ -30,10 +31,24 @@ const ASKED_MAX: usize = 3;
 
 /// Asks now and then, until the node stops.
 pub async fn follow(view: MeshView, lifecycle: Lifecycle) {
+    follow_and_mark(view, lifecycle, None).await;
+}
+
+/// Like [`follow`], and marks the log in `data` while this node is an [`orphan`].
+pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
+    let data = data.as_deref();
     let mut said_by: Option<NodeId> = None;
     for round in 0_u32.. {
         sleep(if round < FIRST_ROUNDS { FIRST_PERIOD } else { PERIOD }).await;
+        // A node whose log has diverged may still hear a leader, or be let in by members that share its history.
+        let is_lost = view.log().standing().borrow().is_lost();
+        if is_lost && orphan::check(&view, data).await {
+            continue;
+        }
         if is_led(&view) {
+            if let Some(data) = data.filter(|_| !is_lost) {
+                orphan::unmark(data);
+            }
             said_by = None;
             view.set_exclusion(None);
             continue;
@@ -43,18 +58,23 @@ pub async fn follow(view: MeshView, lifecycle: Lifecycle) {
         let mut asked: Vec<(&NodeId, &Member)> = others.choose_multiple(&mut rand::rng(), ASKED_MAX);
         // The one that said so is asked until it says otherwise.
         asked.extend(said_by.and_then(|node| state.members.get_key_value(&node)));
-        let mut found = None;
+        let (mut found, mut is_unknown) = (None, false);
         for (&node, member) in asked {
             if lets_in(&view, node, member).await {
                 continue;
             }
-            let Some(why) = why_excluded(&view, member).await else { continue };
+            let membership = ask_membership(&view, member).await;
+            is_unknown |= membership == Some(Membership::Unknown);
+            let Some(Membership::Excluded(why)) = membership else { continue };
             if why == Exclusion::Removed && !lifecycle.is_leaving() && is_removed(&view).await {
                 lifecycle.fail(REMOVED.into());
                 return std::future::pending().await;
             }
             found = Some((node, format!("{} refuses to admit this node: {why}", member.name)));
             break;
+        }
+        if found.is_none() && is_unknown && orphan::check(&view, data).await {
+            continue;
         }
         if let Some((node, why)) = found.as_ref().filter(|(node, _)| said_by != Some(*node)) {
             warn!(%node, why, "a member refuses to admit this node");

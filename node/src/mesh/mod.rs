@@ -6,6 +6,7 @@
 //! - [`members`]: keeps gossip's members equal to the log's, and this node's own entry true.
 //! - [`advert`]: a node's offer as gossip carries it, and this node's own.
 //! - [`view`]: the mesh as this node sees it.
+//! - `releases`: members that run another release.
 //! - [`quorum`]: whether the voters can agree on anything; pure.
 //! - [`suspicion`]: tells the log when the leader is gone.
 //! - [`welcome`]: the members that let this node in, until the log names them.
@@ -27,10 +28,12 @@ pub mod identity;
 pub mod leader;
 pub mod members;
 pub mod original;
+pub(crate) mod orphan;
 pub mod questions;
 pub mod quorum;
 pub mod raft_network;
 pub mod readmission;
+pub(crate) mod releases;
 pub mod reports;
 pub mod standing;
 pub mod suspicion;
@@ -41,6 +44,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coel_store::{ProposeError, Refusal};
 
+pub use crate::compat::in_mesh::*;
 pub use advert::OwnOffer;
 pub use quorum::Quorum;
 pub use view::MeshView;

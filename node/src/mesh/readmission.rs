@@ -15,7 +15,7 @@ use tracing::{debug, error, info};
 
 use super::admission::handshake::Greeted;
 use super::advert::log_of;
-use super::{MeshView, standing, welcome};
+use super::{MeshView, orphan, standing, welcome};
 use crate::ids;
 use crate::lifecycle::Lifecycle;
 
@@ -116,23 +116,15 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
         }
     };
     let node = view.node();
-    error!(%node, "{}", standing::explain(lost, view.votes_alone()));
     // That this node is removed from the members is its own word.
     lifecycle.set_leaving(true);
-    let mut known_as = node;
-    let id = loop {
-        match view.log().propose(Command::Readmit { node: known_as }, super::PROPOSE_DEADLINE).await {
-            Ok(Outcome::Joined { node }) => break node,
-            // It was admitted anew before, and the log of that is gone too, or was never begun.
-            Ok(Outcome::Refused(Refusal::SpeaksForAnother { author, .. })) if author != known_as => {
-                known_as = author;
-                continue;
-            }
-            Ok(outcome) => debug!(?outcome, "this node is not admitted anew yet"),
-            Err(error) => debug!(%error, "this node is not admitted anew yet"),
+    let votes_alone = view.votes_alone();
+    let explain = async {
+        if !orphan::check(&view, Some(&data)).await {
+            error!(%node, "{}", standing::explain(lost, votes_alone));
         }
-        sleep(AGAIN).await;
     };
+    let (id, ()) = tokio::join!(new_id(&view), explain);
     view.log().vote_passed_on().await;
     let readmitted = Readmitted { node: id, mesh: view.log().mesh_id() };
     let has_parted = matches!(lost, Standing::Parted { .. }) || !view.log().parted().borrow().is_empty();
@@ -147,4 +139,22 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     }
     // A task that ends is a fault of its own.
     std::future::pending().await
+}
+
+/// Asks the mesh for a new id until it gives one.
+async fn new_id(view: &MeshView) -> NodeId {
+    let mut known_as = view.node();
+    loop {
+        match view.log().propose(Command::Readmit { node: known_as }, super::PROPOSE_DEADLINE).await {
+            Ok(Outcome::Joined { node }) => return node,
+            // It was admitted anew before, and the log of that is gone too, or was never begun.
+            Ok(Outcome::Refused(Refusal::SpeaksForAnother { author, .. })) if author != known_as => {
+                known_as = author;
+                continue;
+            }
+            Ok(outcome) => debug!(?outcome, "this node is not readmitted yet"),
+            Err(error) => debug!(%error, "this node is not readmitted yet"),
+        }
+        sleep(AGAIN).await;
+    }
 }

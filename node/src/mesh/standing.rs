@@ -17,7 +17,7 @@ pub fn explain(standing: Standing, votes_alone: bool) -> String {
         ),
         Standing::Parted { index } => format!(
             "this node's log has diverged from that of other members: up to entry {index} they have different \
-             entries. The data folder was copied, or a backup restored"
+             entries. A backup was restored or a data folder copied, on this node or on the others"
         ),
         Standing::Replaced { by } => {
             format!("this node was readmitted as node {by}, and that node's log is missing here")

@@ -17,6 +17,7 @@ use super::mark::Mark;
 use super::room::{DATABASE_RESERVE_BYTES, FullDisk, Hold, Room, WhenFull};
 use super::{Ack, Database, DiskError, Keys, OpenError, Write, WriteBatch, sync_folder};
 use crate::sync::lock;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -40,6 +41,11 @@ const NUMBER: &[u8] = b"#";
 /// few times before it concludes that another process has the folder.
 const LOCK_TRIES: u32 = 10;
 const LOCK_WAIT: Duration = Duration::from_millis(50);
+/// Tries after this process has closed the database: sled's thread pool keeps the lock until its last write has finished, which
+/// takes seconds on a slow disk or a busy machine.
+const REOPEN_LOCK_TRIES: u32 = 600;
+/// The databases that this process has closed and not tried to open since.
+static CLOSED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 /// How often a writer that waits for room looks for it.
 const ROOM_PERIOD: Duration = Duration::from_secs(1);
 /// Bytes that sled may write for one byte of a batch: it writes whole pages anew, and keeps the old ones for a while.
@@ -224,6 +230,7 @@ impl Drop for SledDatabase {
         if let Some(writer) = writer {
             let _ = writer.join();
         }
+        lock(&CLOSED).insert(self.path.clone());
     }
 }
 
@@ -388,7 +395,8 @@ fn is_of_system(error: &std::io::Error) -> bool {
 fn open_sled(path: &Path) -> Result<sled::Db, OpenError> {
     let config =
         || sled::Config::new().path(path).cache_capacity(CACHE_BYTES).flush_every_ms(None).mode(sled::Mode::LowSpace);
-    for tries_left in (0..LOCK_TRIES).rev() {
+    let tries = if lock(&CLOSED).remove(path) { REOPEN_LOCK_TRIES } else { LOCK_TRIES };
+    for tries_left in (0..tries).rev() {
         match guarded(|| config().open()) {
             Ok(db) => return Ok(db),
             // sled has no error kind for a held lock.
@@ -425,6 +433,21 @@ mod tests {
         let mut batch = WriteBatch::default();
         batch.put(key, &vec![7; bytes]);
         batch
+    }
+
+    #[test]
+    fn reopening_waits_for_a_lock_that_this_process_still_holds() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = SledDatabase::open(folder.path(), None).unwrap();
+        let leftover = database.db.clone();
+        assert!(matches!(SledDatabase::open(folder.path(), None), Err(OpenError::InUse { .. })));
+        drop(database);
+        let release = std::thread::spawn(move || {
+            std::thread::sleep(3 * LOCK_TRIES * LOCK_WAIT);
+            drop(leftover);
+        });
+        SledDatabase::open(folder.path(), None).unwrap();
+        release.join().unwrap();
     }
 
     #[tokio::test]

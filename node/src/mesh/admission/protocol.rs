@@ -10,7 +10,9 @@ use coel_store::{Command, Log, Member, NodeId, Outcome, cbor};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::handshake::{Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, check_hello};
+use super::handshake::{
+    ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, check_hello,
+};
 use super::invite::{Invite, token_hash};
 use super::places::Places;
 use crate::ids;
@@ -119,8 +121,17 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
     let hello = hear(stream, MESSAGE_DEADLINE).await?;
     if let Message::Missed { mesh, node } = hello {
         let voters = view.log().voters().borrow().clone();
-        let why = Exclusion::find(&view.state(), &voters, mesh, node, &ids::peer_key(stranger));
-        say(stream, &Message::Excluded { why }).await?;
+        let (state, peer) = (view.state(), ids::peer_key(stranger));
+        let why = Exclusion::find(&state, &voters, mesh, node, &peer);
+        // Without a leader, this node's log may simply be behind.
+        let is_current = view.is_caught_up(&state) && view.leader().is_some();
+        let is_known = state.node_of(&peer).is_some() || view.log().peers().values().any(|known| *known == peer);
+        let reply = if why.is_none() && state.mesh == mesh && is_current && !is_known {
+            Message::Refused { reason: "the mesh's log has no record of this node".into(), for_now: false }
+        } else {
+            Message::Excluded { why }
+        };
+        say(stream, &reply).await?;
         // It closes the stream once it has the answer.
         let _ = hear(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
@@ -266,13 +277,32 @@ async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Message, S
 
 /// Asks a member that does not let this node in for the reason; `None` if it knows none, or does not answer.
 pub async fn why_excluded(view: &MeshView, member: &Member) -> Option<Exclusion> {
+    match ask_membership(view, member).await? {
+        Membership::Excluded(why) => Some(why),
+        Membership::Unknown | Membership::Undisputed => None,
+    }
+}
+
+/// What another member's log says about this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Membership {
+    Excluded(Exclusion),
+    /// The member follows a leader, and its log never admitted this node.
+    Unknown,
+    /// The member knows this node, or cannot tell.
+    Undisputed,
+}
+
+/// Asks a member about this node, which works even if it refuses other traffic; `None` if it does not respond.
+pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<Membership> {
     let (gossip, log) = (view.gossip(), view.log());
     let addresses = members::parse_addresses(&member.addresses);
     let host = gossip.dial(addresses, Some(ids::peer_id(&member.peer)?), REASON_DEADLINE).await.ok()?;
     let mut stream = timeout(REASON_DEADLINE, gossip.open(host, PROTOCOL)).await.ok()?.ok()?;
     say(&mut stream, &Message::Missed { mesh: log.mesh_id(), node: log.node_id() }).await.ok()?;
     match hear(&mut stream, REASON_DEADLINE).await.ok()? {
-        Message::Excluded { why } => why,
+        Message::Excluded { why } => Some(why.map_or(Membership::Undisputed, Membership::Excluded)),
+        Message::Refused { .. } => Some(Membership::Unknown),
         _ => None,
     }
 }
@@ -285,11 +315,13 @@ fn by_path(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
 /// A new invite of this node, which names some other members that are up, too. The log must have it before anyone gets the line.
 pub fn new_invite(view: &MeshView) -> Invite {
     let (state, own, down) = (view.state(), view.node(), view.down());
-    let mut addresses = members::own_addresses(view.gossip(), &[]);
-    // With those that are announced.
-    let entry = state.members.get(&own).map(|member| member.addresses.clone()).unwrap_or_default();
-    addresses.extend(entry.into_iter().filter(|address| !addresses.contains(address)).collect::<Vec<_>>());
+    let listening = members::own_addresses(view.gossip(), &[]);
+    // The log entry adds the announced addresses. They go first, so that truncation never drops them.
+    let mut addresses = state.members.get(&own).map(|member| member.addresses.clone()).unwrap_or_default();
+    addresses.retain(|address| !listening.contains(address));
+    addresses.extend(listening);
     let (relayed, mut addresses) = by_path(&addresses);
+    addresses.truncate(ADDRESSES_MAX);
     let relays: BTreeSet<_> = relayed.iter().filter_map(relay_of).collect();
     let others = state.members.iter().filter(|(node, member)| **node != own && !down.contains(node) && !member.awaited);
     let others = others.filter_map(|(_, member)| Some((ids::peer_id(&member.peer)?, by_path(&member.addresses))));
