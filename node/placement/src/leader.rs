@@ -129,7 +129,10 @@ impl Leader {
         if facts.leads() {
             let mut unavailable = self.down_since.unavailable(facts.state.placement.as_ref(), now);
             unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
-            unavailable.waited_for.extend(incompatible);
+            for &node in incompatible {
+                let holds = facts.state.placement.as_ref().is_some_and(|placed| placed.of(node).next().is_some());
+                if holds { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
+            }
             report = self.report.clone();
             let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
             self.moved.retain(|at| now < *at + HOUR);

@@ -196,10 +196,23 @@ fn check_quorum(view: &MeshView) -> Result<(), String> {
     view.quorum_lost().map_or(Ok(()), Err)
 }
 
+/// Refuses a handover while the placement is frozen for a member on another release.
+fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
+    let state = view.state();
+    let holds = |node: &NodeId| state.placement.as_ref().is_some_and(|placement| placement.of(*node).next().is_some());
+    match view.other_releases().into_keys().find(holds).and_then(|node| state.members.get(&node)) {
+        Some(member) => Err(format!(
+            "experts cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
+            member.name
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Removes a member that is down for good.
 async fn forget(view: &MeshView, name: &str) -> Result<(), String> {
     check_quorum(view)?;
-    let node = to_forget(&view.state(), view.node(), &view.down(), name)?;
+    let node = to_forget(&view.state(), view.node(), &view.unreachable(), name)?;
     propose(view, Command::Forget { node }).await
 }
 
@@ -364,6 +377,7 @@ async fn leave(handles: &CommandHandles) -> Result<(), String> {
     }
     let _departure = handles.departure.lock().await;
     check_quorum(view)?;
+    check_not_upgrading(view)?;
     once_known(view, |facts| can_spare(facts, node)).await?;
     propose(view, Command::Leaving { node, leaving: true }).await?;
     let mut state = log.state();

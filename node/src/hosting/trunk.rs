@@ -59,7 +59,7 @@ impl Hosting {
     pub(super) async fn gone(&self) -> BTreeSet<NodeId> {
         let (view, now) = (&self.node.view, Instant::now());
         let mut down_since = self.down_since.lock().await;
-        down_since.update(&view.down(), now);
+        down_since.update(&view.unreachable(), now);
         down_since.unavailable(view.state().placement.as_ref(), now).gone
     }
 

@@ -299,7 +299,18 @@ fn assemble(
             }
         }
     }
-    let manifest = served.filter(|served| served.same_content(&manifest)).cloned().unwrap_or(manifest);
+    let manifest = match served {
+        Some(served) if served.same_content(&manifest) => served.clone(),
+        // Entries reused from an older manifest would not be valid in this one.
+        Some(served) if served.format != FORMAT => {
+            return Err(
+                "its weights differ from those of the model that this mesh serves, and a mesh serves one model \
+                        only; start another with `coel up --new --data DIR`"
+                    .into(),
+            );
+        }
+        _ => manifest,
+    };
     let (encoded, id) = manifest.encode().map_err(|error| error.to_string())?;
     put(&encoded)?;
     let meta = ModelMeta::new(id, manifest, encoded.len() as u64, files)?;

@@ -253,7 +253,19 @@ impl MeshView {
         others.iter().filter_map(|(&peer, other)| Some((state.node_of(&ids::peer_key(peer))?, other.clone()))).collect()
     }
 
-    /// Why too few voters are up, if voters on another release are among the missing. Recovery is no remedy for that.
+    /// The members that are down, without those that only run another release.
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        &self.down() - &self.other_releases().into_keys().collect()
+    }
+
+    /// Whether voters run another release, and a majority would be up with them.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        let (quorum, others) = (self.quorum(), self.other_releases());
+        let waiting = quorum.voters.iter().filter(|voter| others.contains_key(voter)).count();
+        waiting > 0 && quorum.up.len() + waiting >= quorum.needed()
+    }
+
+    /// Why too few voters are up, if that is because some run another release. Recovery is no remedy for that.
     pub(crate) fn upgrade_blocks_quorum(&self) -> Option<String> {
         let (state, others) = (self.state(), self.other_releases());
         if others.is_empty() {
@@ -262,7 +274,7 @@ impl MeshView {
         let quorum = self.quorum();
         let blocking = quorum.voters.iter().filter(|voter| others.contains_key(voter));
         let names: Vec<_> = blocking.filter_map(|voter| Some(state.members.get(voter)?.name.as_str())).collect();
-        (quorum.spare().is_none() && !names.is_empty()).then(|| {
+        (quorum.spare().is_none() && self.is_upgrading()).then(|| {
             format!(
                 "{} of {} voters are up on this release, and {} must be. On another release: {}. The mesh resumes by itself \
                  once enough nodes are upgraded",

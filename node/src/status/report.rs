@@ -115,7 +115,7 @@ impl StatusView {
         // What its voters do is no matter to a node that is not let in.
         // The advice about lost voters does not apply to those that await an upgrade.
         let other_releases = self.view.other_releases();
-        let is_upgrading = log.voters().borrow().iter().any(|voter| other_releases.contains_key(voter));
+        let is_upgrading = self.view.is_upgrading();
         let quorum = if exclusion.is_none() && !is_upgrading { self.view.weakest_quorum() } else { Quorum::default() };
         let others = warnings(state, &quorum, self.view.copied(), parted);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));

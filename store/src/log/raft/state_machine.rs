@@ -331,6 +331,14 @@ mod tests {
     }
 
     #[test]
+    fn a_member_upgraded_long_after_the_others_is_not_outdated() {
+        let mut history = History::default();
+        history.push(Applied { index: 9000, digest: [1; 16] }, 1);
+        assert_eq!(history.compare(after(State::default(), (0..3).map(format_1_blank)).applied), Comparison::Same);
+        assert_eq!(history.compare(Applied { index: 2, digest: [1; 16] }), Comparison::Unknown);
+    }
+
+    #[test]
     fn the_digest_covers_stored_bytes_that_this_build_would_encode_differently() {
         // `Leave`, with a field that this build does not know.
         let body = b"\x82\xa1\x66Normal\xa1\x65Leave\xa2\x64node\x04\x63why\x00\x04";

@@ -327,6 +327,8 @@ impl History {
             _ if other == Applied::default() => Comparison::Same,
             Some(own) if *own == other => Comparison::Same,
             Some(_) => Comparison::Other,
+            // It has only entries of format 1, which have no digest to compare.
+            None if other.index < first && other.digest == [0; 16] => Comparison::Same,
             None => Comparison::Unknown,
         }
     }
