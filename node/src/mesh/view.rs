@@ -181,8 +181,8 @@ impl MeshView {
             let answering = self.log.answering_voters(ANSWER_PATIENCE + 2 * round_trip).await;
             let reached = answering.difference(&quorum.disqualified).count();
             let (voters, needed) = (quorum.voters.len(), quorum.needed());
-            // Others may vote by now.
-            if reached < needed && *self.log.voters().borrow() == quorum.voters {
+            // Others may vote by now, and a node that has just joined knows no voters yet.
+            if voters > 0 && reached < needed && *self.log.voters().borrow() == quorum.voters {
                 return format!("{reached} of {voters} voters can be reached, and {needed} must be");
             }
         }

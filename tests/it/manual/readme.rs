@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tokio::process::Child;
 
 use super::root;
-use crate::support::{QUESTION, fixture, get, guarded, launcher, program, run, turn};
+use crate::support::{QUESTION, exclusive_turn, fixture, get, guarded, launcher, program, run};
 
 const HUB_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
 /// What the README writes in place of an invite.
@@ -80,7 +80,7 @@ impl Machine {
 
 #[tokio::test]
 async fn the_commands_run() {
-    let _turn = turn().await;
+    let _turn = exclusive_turn().await;
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let blocks = readme.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let (mut machines, mut invite, mut replies) = (vec![Machine::new()], String::new(), 0);
