@@ -1,0 +1,206 @@
+"""Type-checks and documents a source tree against the dependencies that Cargo has checked for the working tree.
+
+Building a release with Cargo would compile all of its dependencies again, so this calls rustc and rustdoc directly.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+# Crate name to the file that `--extern` takes.
+Externs = dict[str, Path]
+
+
+@dataclass(frozen=True)
+class Package:
+    """A workspace member."""
+
+    name: str
+    version: str
+    edition: str
+    folder: Path
+    dependencies: list[str]
+    binaries: list[str]
+    tests: list[Path]
+
+    @property
+    def library(self) -> Path:
+        return self.folder / "src/lib.rs"
+
+
+def crate_name(package: str) -> str:
+    return package.replace("-", "_")
+
+
+def packages(root: Path) -> list[Package]:
+    """The members of the workspace at `root`, each after its dependencies."""
+    workspace = tomllib.loads((root / "Cargo.toml").read_text())["workspace"]
+    members: dict[str, Package] = {}
+    for member in workspace["members"]:
+        folder = root / member
+        manifest = tomllib.loads((folder / "Cargo.toml").read_text())
+        tables = [manifest, *manifest.get("target", {}).values()]
+        tests = {folder / test["path"] for test in manifest.get("test", []) if "path" in test}
+        package = Package(
+            name=crate_name(manifest["package"]["name"]),
+            version=workspace["package"]["version"],
+            edition=workspace["package"]["edition"],
+            folder=folder,
+            dependencies=[crate_name(name) for table in tables for name in table.get("dependencies", {})],
+            binaries=[binary["name"] for binary in manifest.get("bin", [])],
+            tests=sorted(tests.union(folder.glob("tests/*.rs"), folder.glob("tests/*/main.rs"))),
+        )
+        members[package.name] = package
+
+    ordered: dict[str, Package] = {}
+
+    def visit(name: str) -> None:
+        if name in members and name not in ordered:
+            for dependency in members[name].dependencies:
+                visit(dependency)
+            ordered[name] = members[name]
+
+    for name in members:
+        visit(name)
+    return list(ordered.values())
+
+
+def output(*command: str) -> str:
+    """The standard output of a command that must succeed."""
+    result = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    if result.returncode != 0:
+        sys.exit(f"error: `{' '.join(command)}` failed")
+    return result.stdout
+
+
+def resolve(root: Path) -> tuple[dict[str, Any], dict[str, str]]:
+    """A workspace's dependency graph by package id, and the ids of its members and their direct dependencies."""
+    host = output("rustc", "--print", "host-tuple").strip()
+    flags = ["--locked", "--format-version=1", f"--filter-platform={host}", f"--manifest-path={root / 'Cargo.toml'}"]
+    metadata = json.loads(output("cargo", "metadata", *flags))
+    manifests = {package["id"]: package for package in metadata["packages"]}
+    graph = {node["id"]: manifests[node["id"]] | node for node in metadata["resolve"]["nodes"]}
+    # coel-unify only selects features, and names other versions of some crates.
+    members = [graph[id_] for id_ in metadata["workspace_members"] if graph[id_]["name"] != "coel-unify"]
+    direct = {dependency["name"]: dependency["pkg"] for member in members for dependency in member["deps"]}
+    return graph, direct | {crate_name(member["name"]): member["id"] for member in members}
+
+
+def check_working_tree() -> tuple[Externs, dict[str, Path]]:
+    """Checks the working tree's libraries. Returns them and their direct dependencies, and every library by id."""
+    # Clippy, to share the results of .ci/run. coel-testnet depends on every library, and the gossip tests add the
+    # dev-dependencies.
+    flags = ["--release", "--locked", "--quiet", "--message-format=json-render-diagnostics"]
+    messages = output("cargo", "clippy", *flags, "-p", "coel-testnet", "-p", "coel-gossip", "--lib", "--test", "it")
+    checked: dict[str, Path] = {}
+    for message in map(json.loads, messages.splitlines()):
+        if message["reason"] == "compiler-artifact" and not message["profile"]["test"]:
+            # Dependencies of build scripts are compiled in full, and list an .rlib first.
+            file, kinds = Path(message["filenames"][0]), message["target"]["kind"]
+            if "proc-macro" in kinds or file.suffix == ".rmeta":
+                checked[message["package_id"]] = file
+    _, direct = resolve(Path.cwd())
+    return {name: checked[id_] for name, id_ in direct.items() if id_ in checked}, checked
+
+
+def check_dropped_dependencies(tree: Path, externs: Externs, checked: dict[str, Path], out: Path) -> Externs:
+    """Checks the direct dependencies of `tree` that are not in `externs`. Build scripts are not run."""
+    graph, direct = resolve(tree)
+    out.mkdir(parents=True, exist_ok=True)
+    checked = dict(checked)
+    search = [f"-Ldependency={folder}" for folder in {out, *(file.parent for file in checked.values())}]
+
+    def check(id_: str) -> Path:
+        if id_ not in checked:
+            package = graph[id_]
+            target = package["targets"][0]
+            file = out / f"lib{target['name']}-{package['version']}.rmeta"
+            flags = [f"--crate-name={target['name']}", f"--edition={target['edition']}", f"--emit=metadata={file}"]
+            flags += [f'--cfg=feature="{feature}"' for feature in package["features"]]
+            flags += [f"--extern={dependency['name']}={check(dependency['pkg'])}" for dependency in package["deps"]]
+            output("rustc", target["src_path"], "--crate-type=lib", "--cap-lints=allow", *flags, *search)
+            checked[id_] = file
+        return checked[id_]
+
+    return {name: check(id_) for name, id_ in direct.items() if name not in externs and graph[id_]["source"]}
+
+
+def remove_blanket_impls(file: Path) -> None:
+    """Shrinks rustdoc JSON. Most of it lists the dependencies' blanket implementations again for every type."""
+    crate = json.loads(file.read_text())
+    index = {id_: item for id_, item in crate["index"].items() if not item["inner"].get("impl", {}).get("blanket_impl")}
+    for item in index.values():
+        for kind, key in [("struct", "impls"), ("enum", "impls"), ("union", "impls"), ("trait", "implementations")]:
+            if inner := item["inner"].get(kind):
+                inner[key] = [id_ for id_ in inner[key] if str(id_) in index]
+    file.write_text(json.dumps(crate | {"index": index}))
+
+
+@dataclass(frozen=True)
+class Compiler:
+    """Runs rustc and rustdoc with a set of dependencies, writing to `out`."""
+
+    externs: Externs
+    out: Path
+
+    def run(self, tool: str, package: Package, root: Path, *flags: str) -> subprocess.CompletedProcess[str]:
+        self.out.mkdir(parents=True, exist_ok=True)
+        is_library = root == package.library
+        command = [tool, str(root), f"--edition={package.edition}", "--cap-lints=allow", *flags]
+        command += [f"--crate-name={package.name}", "--crate-type=lib"] if is_library else ["--test"]
+        # Only the crates that the code names are loaded.
+        externs = {name: file for name, file in self.externs.items() if name != package.name or not is_library}
+        command += [f"--extern={name}={file}" for name, file in externs.items()]
+        command += [f"-Ldependency={folder}" for folder in {file.parent for file in self.externs.values()}]
+        environment = os.environ | {
+            "CARGO_MANIFEST_DIR": str(package.folder),
+            "CARGO_PKG_VERSION": package.version,
+            "CARGO_TARGET_TMPDIR": str(self.out),
+        }
+        environment |= {f"CARGO_BIN_EXE_{binary}": binary for binary in package.binaries}
+        if tool == "rustdoc":
+            # JSON output is unstable.
+            environment["RUSTC_BOOTSTRAP"] = package.name
+        return subprocess.run(command, env=environment, stderr=subprocess.PIPE, text=True, check=False)
+
+    def check(self, package: Package) -> None:
+        """Type-checks a library, and makes it the one that later packages depend on."""
+        file = self.out / f"lib{package.name}.rmeta"
+        result = self.run("rustc", package, package.library, f"--emit=metadata={file}", f"-Cmetadata={self.out.name}")
+        if result.returncode != 0:
+            sys.exit(f"{result.stderr}error: {package.library} does not compile with the current dependencies")
+        self.externs[package.name] = file
+
+    def document(self, package: Package) -> Path:
+        """Writes a library's rustdoc JSON, including private and hidden items."""
+        file = self.out / "raw" / f"{package.name}.json"
+        flags = ["-Zunstable-options", "--output-format=json", "--document-private-items", "--document-hidden-items"]
+        flags += [f"--crate-version={package.version}", f"--out-dir={file.parent}"]
+        result = self.run("rustdoc", package, package.library, *flags)
+        if result.returncode != 0:
+            sys.exit(f"{result.stderr}error: rustdoc failed on {package.library}")
+        remove_blanket_impls(file)
+        return file.replace(self.out / file.name)
+
+    def test_errors(self, package: Package, test: Path, tree: Path) -> dict[str, str]:
+        """Type-checks an integration test. Returns each error's message by its location in `tree`."""
+        flags = [f"--emit=metadata={self.out / 'test.rmeta'}", "--error-format=json", f"--remap-path-prefix={tree}="]
+        result = self.run("rustc", package, test, *flags)
+        errors: dict[str, str] = {}
+        for line in result.stderr.splitlines():
+            diagnostic = json.loads(line) if line.startswith("{") else {}
+            if diagnostic.get("level") != "error":
+                continue
+            for span in diagnostic["spans"]:
+                if span["is_primary"]:
+                    while span["expansion"]:
+                        span = span["expansion"]["span"]
+                    errors.setdefault(f"{span['file_name']}:{span['line_start']}", diagnostic["message"])
+        if result.returncode != 0 and not errors:
+            sys.exit(f"{result.stderr}error: rustc failed on {test}")
+        return errors

@@ -1,0 +1,145 @@
+"""Checks the working tree's public API against a release, and fails on breaks that are not listed as known."""
+
+import argparse
+import gc
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from compat_api import Api, breaks
+from compat_build import Compiler, Externs, Package, check_dropped_dependencies, check_working_tree, output, packages
+
+# Members that are not libraries for other programs.
+INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit"}
+
+# Replacements in private code that let a release compile with the current dependencies: file, old text, new text.
+PATCHES = {
+    "4994005": [
+        ("gossip/src/swarm.rs", " noise,", ""),
+        ("gossip/src/swarm.rs", "noise::", "libp2p_tls::"),
+    ],
+}
+
+# cargo-semver-checks reports these for every path that is hidden or re-exported from another crate, although it still
+# resolves. compat_api reports the paths that do not.
+PATH_LINTS = re.compile(
+    r"(module|struct|enum|trait|function|inherent_method|pub_module_level_const|pub_static)_(missing|now_doc_hidden)"
+)
+
+
+def libraries(tree: Path) -> list[Package]:
+    return [package for package in packages(tree) if package.library.exists() and package.name not in INTERNAL]
+
+
+def extract(commit: str, folder: Path) -> Path:
+    """Extracts a release into `folder`, unless a run with the same compiler already has. Returns the source tree."""
+    tree, stamp, version = folder / "src", folder / "rustc-version", output("rustc", "--version")
+    if not stamp.exists() or stamp.read_text() != version:
+        shutil.rmtree(folder, ignore_errors=True)
+        tree.mkdir(parents=True)
+        output("git", "archive", f"--output={folder / 'src.tar'}", commit)
+        output("tar", "-xf", str(folder / "src.tar"), "-C", str(tree))
+        (folder / "src.tar").unlink()
+        for name, old, new in PATCHES.get(commit[:7], []):
+            (tree / name).write_text((tree / name).read_text().replace(old, new))
+        stamp.write_text(version)
+    return tree
+
+
+def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Path]:
+    """A release's rustdoc JSON, which is generated once."""
+    out, members = tree.parent / "baseline", libraries(tree)
+    files = [out / f"{package.name}.json" for package in members]
+    if not all(file.exists() for file in files):
+        compiler = Compiler(externs | check_dropped_dependencies(tree, externs, checked, out), out)
+        for package, file in zip(members, files, strict=True):
+            print(f"Building the baseline of {package.name}", file=sys.stderr)
+            if not file.exists():
+                compiler.document(package)
+            if any(package.name in other.dependencies for other in members):
+                compiler.check(package)
+    return files
+
+
+def current(compiler: Compiler, package: Package) -> Path:
+    """The rustdoc JSON of a library in the working tree. It is reused until Cargo checks the library again."""
+    file = compiler.out / f"{package.name}.json"
+    stamp, library = file.with_suffix(".stamp"), compiler.externs[package.name]
+    source = f"{library} {library.stat().st_mtime_ns}"
+    if not (file.exists() and stamp.exists() and stamp.read_text() == source):
+        compiler.document(package)
+        stamp.write_text(source)
+    return file
+
+
+def semver_breaks(old: Path, new: Path) -> dict[str, str]:
+    """The findings of cargo-semver-checks for one library, without their source locations."""
+    command = ["cargo-semver-checks", "semver-checks", "--release-type=minor", "--color=never"]
+    command += [f"--baseline-rustdoc={old}", f"--current-rustdoc={new}"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    failures = re.findall(
+        r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n?)+)", result.stdout, re.DOTALL | re.MULTILINE
+    )
+    if result.returncode != 0 and not failures:
+        sys.exit(f"{result.stderr}error: cargo-semver-checks failed on {old.stem}")
+    found: dict[str, str] = {}
+    for lint, lines in failures:
+        if not PATH_LINTS.fullmatch(lint):
+            for line in lines.splitlines():
+                finding = re.sub(r",? (previously )?(in |at )?(file )?\S+\.rs:\d+", "", line.strip())
+                found[f"semver {old.stem} {lint}: {finding}"] = ""
+    return found
+
+
+def find_breaks(commit: str, work: Path) -> dict[str, str]:
+    externs, checked = check_working_tree()
+    tree = extract(commit, work / commit[:7])
+    old = baseline(tree, externs, checked)
+    compiler = Compiler(externs, work / "current")
+    print("Comparing public paths", file=sys.stderr)
+    new = {package.name: current(compiler, package) for package in libraries(Path.cwd())}
+    found = breaks(Api(old), Api(list(new.values())))
+    for file in old:
+        if file.stem in new:
+            print(f"Running cargo-semver-checks on {file.stem}", file=sys.stderr)
+            found |= semver_breaks(file, new[file.stem])
+    for package in packages(tree):
+        for test in package.tests:
+            errors = compiler.test_errors(package, test, tree)
+            print(f"{test.relative_to(tree)}: {len(errors)} lines do not compile", file=sys.stderr)
+            found |= {f"test {location}": message for location, message in errors.items()}
+    return found
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog=".ci/compat", description=__doc__)
+    parser.add_argument("release", help="commit or tag of the release")
+    parser.add_argument("--accept", action="store_true", help="replace the list of known breaks with the current ones")
+    arguments = parser.parse_args()
+    command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{arguments.release}^{{commit}}"]
+    commit = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
+    if not commit:
+        parser.error(f"{arguments.release} is not a commit in this repository (a shallow clone may lack it)")
+
+    # Collection takes most of the time of parsing large JSON files, which have no cycles.
+    gc.disable()
+    found = find_breaks(commit, Path(os.environ["CARGO_TARGET_DIR"]) / "compat")
+    listed = Path(".ci/compat-known") / f"{commit[:7]}.txt"
+    if arguments.accept:
+        listed.parent.mkdir(exist_ok=True)
+        listed.write_text("".join(f"{line}\n" for line in sorted(found)))
+    known = set(listed.read_text().splitlines()) if listed.exists() else set()
+    new, fixed = sorted(found.keys() - known), sorted(known - found.keys())
+    for line in fixed:
+        print(f"fixed: {line}")
+    for line in new:
+        print(f"NEW: {line}" + (f" ({found[line]})" if found[line] else ""))
+    print(f"{commit[:7]}: {len(new)} new breaks, {len(found) - len(new)} known, {len(fixed)} fixed ({listed})")
+    return 1 if new else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
