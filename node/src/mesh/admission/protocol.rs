@@ -35,6 +35,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Of strangers that are refused, one is told of in so long: whoever knocks all day must not fill the disk.
 const WARNS_EVERY: Duration = Duration::from_secs(1);
 
+/// The refusal that means [`Membership::Unknown`]. It is part of the protocol.
+const NO_RECORD: &str = "the mesh's log has no record of this node";
+
 /// Members that an invite names besides its issuer, and how many addresses of each.
 const OTHERS: usize = 3;
 const ADDRESSES_OF_OTHERS: usize = 2;
@@ -127,7 +130,7 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
         let is_current = view.is_caught_up(&state) && view.leader().is_some();
         let is_known = state.node_of(&peer).is_some() || view.log().peers().values().any(|known| *known == peer);
         let reply = if why.is_none() && state.mesh == mesh && is_current && !is_known {
-            Message::Refused { reason: "the mesh's log has no record of this node".into(), for_now: false }
+            Message::Refused { reason: NO_RECORD.into(), for_now: false }
         } else {
             Message::Excluded { why }
         };
@@ -293,6 +296,17 @@ pub(crate) enum Membership {
     Undisputed,
 }
 
+impl Membership {
+    fn from_reply(reply: &Message) -> Option<Self> {
+        match reply {
+            Message::Excluded { why } => Some(why.map_or(Self::Undisputed, Self::Excluded)),
+            // Other refusals say nothing: an older release refuses the question itself.
+            Message::Refused { reason, .. } if reason == NO_RECORD => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
+
 /// Asks a member about this node, which works even if it refuses other traffic; `None` if it does not respond.
 pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<Membership> {
     let (gossip, log) = (view.gossip(), view.log());
@@ -300,11 +314,7 @@ pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<M
     let host = gossip.dial(addresses, Some(ids::peer_id(&member.peer)?), REASON_DEADLINE).await.ok()?;
     let mut stream = timeout(REASON_DEADLINE, gossip.open(host, PROTOCOL)).await.ok()?.ok()?;
     say(&mut stream, &Message::Missed { mesh: log.mesh_id(), node: log.node_id() }).await.ok()?;
-    match hear(&mut stream, REASON_DEADLINE).await.ok()? {
-        Message::Excluded { why } => Some(why.map_or(Membership::Undisputed, Membership::Excluded)),
-        Message::Refused { .. } => Some(Membership::Unknown),
-        _ => None,
-    }
+    Membership::from_reply(&hear(&mut stream, REASON_DEADLINE).await.ok()?)
 }
 
 /// The addresses that lead through a relay, and the others.
@@ -334,4 +344,16 @@ pub fn new_invite(view: &MeshView) -> Invite {
         addresses.extend(best.filter_map(|address| address.with_p2p(peer).ok()));
     }
     Invite { mesh: view.log().mesh_id(), token: rand::random(), peer: view.gossip().local_peer_id(), addresses }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_refusal_means_that_a_node_is_unknown() {
+        let refused =
+            |reason: &str| Membership::from_reply(&Message::Refused { reason: reason.into(), for_now: false });
+        assert_eq!([NO_RECORD, "expected Hello", "timed out"].map(refused), [Some(Membership::Unknown), None, None]);
+    }
 }
