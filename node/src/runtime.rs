@@ -38,7 +38,7 @@ use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
 use crate::mesh::identity::{self, IdentityError};
 use crate::mesh::readmission::{self, Readmitted};
-use crate::mesh::{self, advert, exclusion, leader, members, original, orphan, raft_network, reports, suspicion};
+use crate::mesh::{self, advert, exclusion, leader, members, original, raft_network, reports, suspicion};
 use crate::system::{cpu_time, open_files_max, raise_open_files, run_blocking};
 use crate::weights::derive::Deriver;
 use crate::weights::serve::ServeHandles;
@@ -201,10 +201,6 @@ pub(crate) async fn run_until(
         if claim.is_none() {
             return Err(RunError::Duplicate { data, peer: identity.peer_id() });
         }
-    }
-    if matches!(origin, Origin::Join(_)) && orphan::is_marked(&data) {
-        let kept = Log::set_aside(&data).await?;
-        info!(kept = %kept.display(), "the mesh has no record of this node; joining with an empty log");
     }
     let mut started = Some(started);
     let mut tell = |file: &NodeFile| {

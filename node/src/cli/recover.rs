@@ -9,8 +9,8 @@ use super::Failure;
 use super::console::printable;
 use crate::config::stored_formats;
 use crate::ids;
-use crate::mesh::identity;
 use crate::mesh::readmission::Readmitted;
+use crate::mesh::{identity, orphan};
 use crate::runtime::{self, RunError};
 
 /// Says what recovering the mesh from the data folder `data` would do; does it if `yes`.
@@ -31,6 +31,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     // Otherwise the node would go on as whom the former mesh had admitted it anew.
     Readmitted::done(data)?;
     let mesh = recovery.commit(ids::peer_key(identity.peer_id())).await?;
+    orphan::unmark(data);
     writeln!(out, "This node is now the only voter of mesh {mesh}. Start it with `coel up`.")?;
     Ok(())
 }

@@ -55,8 +55,8 @@ pub(crate) fn is_marked(data: &Path) -> bool {
     marker(data).exists()
 }
 
-/// Removes the marker, once a leader replicates to this node again.
-pub(super) fn unmark(data: &Path) {
+/// Removes the marker, once a leader replicates to this node again or the mesh is recovered from it.
+pub(crate) fn unmark(data: &Path) {
     if let Err(error) = remove_note(&marker(data)) {
         warn!(%error, "cannot remove {}", marker(data).display());
     }

@@ -17,7 +17,7 @@ use crate::ids;
 use crate::mesh::admission::handshake::Newcomer;
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::readmission::{Readmitted, remove_note};
-use crate::mesh::{members, raft_network, welcome};
+use crate::mesh::{members, orphan, raft_network, welcome};
 
 use super::{Origin, RunError, forget_mesh, io};
 
@@ -59,7 +59,9 @@ pub(super) async fn open_log(config: &Config, origin: Origin, gossip: &Handle, d
             let noted = std::fs::read(joining_path(data)).ok();
             let noted: Option<Readmitted> = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok());
             let resumes = own.is_none() && noted.is_some_and(|noted| noted.mesh == invite.mesh);
-            let anew = !resumes && own.is_none_or(|(_, mesh)| mesh != invite.mesh);
+            // An orphan's log has diverged, even if it is given its old id. It is set aside only after the admission.
+            let is_orphan = orphan::is_marked(data);
+            let anew = is_orphan || !resumes && own.is_none_or(|(_, mesh)| mesh != invite.mesh);
             let me = Newcomer {
                 name: config.name.clone(),
                 addresses: members::own_addresses(gossip, &config.announce),
@@ -69,14 +71,16 @@ pub(super) async fn open_log(config: &Config, origin: Origin, gossip: &Handle, d
             let joining = protocol::join(gossip, &invite, me);
             // A member that starts again can do without an answer.
             let joined = match own {
-                Some((_, mesh)) if mesh == invite.mesh => timeout(REJOIN_DEADLINE, joining)
+                Some((_, mesh)) if mesh == invite.mesh && !is_orphan => timeout(REJOIN_DEADLINE, joining)
                     .await
                     .unwrap_or_else(|_| Err(JoinError::Broken("timed out".into()))),
                 _ => joining.await,
             };
             match (joined, own) {
                 // A restart with the same command line; the mesh may not be there, and the invite may be used up.
-                (Ok(Admitted { node, .. }), Some((same, mesh))) if (node, invite.mesh) == (same, mesh) => {
+                (Ok(Admitted { node, .. }), Some((same, mesh)))
+                    if (node, invite.mesh) == (same, mesh) && !is_orphan =>
+                {
                     open_existing(gossip, data, transport, timing).await?
                 }
                 (Err(error), Some((_, mesh))) if mesh == invite.mesh => {
