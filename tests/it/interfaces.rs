@@ -101,6 +101,13 @@ fn an_import_has_its_source_under_both_names() {
     }
 }
 
+/// Whether a plan suggests this depends on measured speed.
+#[test]
+fn a_plan_names_a_change_of_precision() {
+    let change = coel_node::placement::Change::Precision(coel_store::Bounds::AUTO);
+    assert!(serde_json::to_value(change).unwrap()["precision"].is_string());
+}
+
 #[tokio::test]
 async fn the_version_names_the_commit() {
     let (coel, testnet) = (coel(["--version"]).await, testnet(["--version"]).await);

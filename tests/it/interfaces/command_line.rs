@@ -5,14 +5,14 @@
 //! | `command coel up` | A command |
 //! | `flag coel up --memory` | A long or short flag of a command |
 //! | `env coel up COEL_MEMORY` | A variable that sets an argument of a command |
-//! | `variable HF_TOKEN` | A variable without a flag. Added by hand; only its name is looked for in the binary |
+//! | `variable HF_TOKEN` | A variable without a flag. Not listed automatically; the sources must have it as a string literal |
 //! | `key memory` | A key of `coel.toml` |
 
 use std::process::Command;
 
-use super::{Interfaces, command, other_binary};
+use super::{Interfaces, command};
 use crate::manual::help::Help;
-use crate::support::{program, run};
+use crate::support::run;
 
 /// What `--help` and the error for an unknown key list.
 pub async fn advertised() -> Interfaces {
@@ -53,7 +53,8 @@ pub async fn is_accepted(line: &str) -> bool {
         }
         ("variable", name) => {
             let mut grep = Command::new("grep");
-            grep.env("LC_ALL", "C").args(["-qaF", name]).arg(other_binary().unwrap_or_else(|| program().into()));
+            grep.args(["-rqF", "--include=*.rs", "--exclude=*tests.rs", "--exclude-dir=tests", &format!("\"{name}\"")]);
+            grep.args(["model", "node", "store"]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
             run(grep).await.code == Some(0)
         }
         _ => false,

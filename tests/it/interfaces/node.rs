@@ -79,8 +79,9 @@ struct Found(Interfaces);
 
 impl Found {
     fn fields(&mut self, of: &str, text: &str) {
-        // Which events the dashboard has recorded depends on timing, and the keys of this map are tokens.
-        let is_stable = |path: &String| !path.starts_with(".event/") && !path.contains(".logprobs.top_logprobs[].");
+        // These depend on timing, on the generated tokens and on measured speed.
+        let unstable = [".event/", ".logprobs.top_logprobs[].", ".alternatives[].change.precision"];
+        let is_stable = |path: &String| !unstable.iter().any(|part| path.contains(part));
         self.0.extend(paths(text).into_iter().filter(is_stable).map(|path| format!("json {of} {path}")));
     }
 
