@@ -145,9 +145,16 @@ fn bytes_from_a_peer_count_only_if_they_match() {
 fn an_entry_whose_chunks_do_not_make_the_blob_is_refused() {
     let (dir, blobs) = fresh();
     let long = content(2 * CHUNK_BYTES);
-    let entry = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(&long) };
-    assert!(matches!(blobs.receive(&entry), Err(BlobError::Entry(_))));
+    let short = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(b"short") };
+    assert!(matches!(blobs.receive(&short), Err(BlobError::Entry(_))));
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
+    // Several chunks may be of manifest format 3, so only their content tells.
+    let entry = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(&long) };
+    assert!(entry.check().is_err());
+    let mut partial = blobs.receive(&entry).unwrap();
+    (0..2).for_each(|chunk| partial.write(chunk, piece(&long, chunk)).unwrap());
+    assert!(matches!(partial.finish(), Err(BlobError::OtherContent { .. })));
+    assert!(!blobs.has(&entry.id));
     let lies = BlobEntry { bytes: u64::MAX, ..BlobEntry::of(&long) };
     assert!(matches!(blobs.receive(&lies), Err(BlobError::Entry(_))));
     assert!(matches!(blobs.read_verified(&lies), Err(BlobError::Entry(_))));
