@@ -671,7 +671,7 @@ fn a_blob_of_manifest_format_3_is_received_only_under_its_own_id() {
 
     blobs.remove(&entry.id).unwrap();
     let mut draft = blobs.draft().unwrap();
-    std::io::Write::write_all(&mut draft, &content).unwrap();
+    draft.write_all(&content).unwrap();
     blobs.keep_as(draft, &entry).unwrap();
     blobs.verify(&entry).unwrap();
 }
