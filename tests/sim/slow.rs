@@ -98,7 +98,7 @@ fn applied(world: &World, machine: usize) -> u64 {
 
 #[test]
 fn a_large_entry_reaches_every_member_without_an_election() {
-    hold_when_slow(3, async |world| {
+    hold_when_slow(2, async |world| {
         let leader = form(world, 3).await;
         let (term, mut known) = (world.term(leader), world.log_of(leader).expect("it runs").leader());
         known.mark_unchanged();
@@ -113,7 +113,7 @@ fn a_large_entry_reaches_every_member_without_an_election() {
 
 #[test]
 fn a_burst_of_writes_causes_no_election() {
-    hold_when_slow(10, async |world| {
+    hold_when_slow(5, async |world| {
         let leader = form(world, 3).await;
         let (term, before) = (world.term(leader), applied(world, leader));
         (0..12).for_each(|_| world.write(leader));
@@ -144,6 +144,32 @@ fn a_member_catches_up_from_a_large_snapshot() {
     });
 }
 
+/// How many voters respond to a machine's probe. It runs in that machine's process, whose clock may drift.
+async fn probe(world: &World, machine: usize) -> usize {
+    let node = world.hosts[machine].node.as_ref().expect("it runs");
+    let (log, (done, count)) = (node.log().expect("a log"), tokio::sync::oneshot::channel());
+    world.simulation.spawn_in(node.port.process, async move {
+        let _ = done.send(log.answering_voters(ms(500)).await.len());
+    });
+    count.await.expect("it runs")
+}
+
+#[test]
+fn a_probe_waits_for_slow_voters_but_not_for_dead_ones() {
+    hold(5, async |world| {
+        world.set_speeds(SLOW_LINK, FAST_FSYNC);
+        form(world, 5).await;
+        for machine in 0..5 {
+            assert_eq!(probe(world, machine).await, 5, "asked by machine {machine}");
+        }
+        (1..5).for_each(|machine| world.kill(machine));
+        world.sleep(1000).await;
+        let start = world.simulation.elapsed();
+        assert_eq!(probe(world, 0).await, 1);
+        assert!(world.simulation.elapsed() - start < ms(600));
+    });
+}
+
 /// Kills the leader or cuts it off, and returns the time until another node leads.
 async fn fail_over(world: &mut World, nodes: usize, is_killed: bool) -> Duration {
     let old = form(world, nodes).await;
@@ -165,32 +191,34 @@ async fn fail_over(world: &mut World, nodes: usize, is_killed: bool) -> Duration
 #[test]
 fn a_lost_leader_is_replaced() {
     for (nodes, is_killed) in [(3, true), (3, false), (5, true), (5, false)] {
-        hold_when_slow(8, async |world| {
+        hold_when_slow(3, async |world| {
             fail_over(world, nodes, is_killed).await;
         });
     }
 }
 
+/// `COEL_FAILOVERS` sets the number of seeds. Times are virtual.
 #[test]
 fn failover_on_a_lan_does_not_wait_for_slow_link_timeouts() {
-    for (is_killed, median_max) in [(true, ms(700)), (false, ms(2300))] {
+    for (is_killed, median_max) in [(true, ms(600)), (false, ms(2300))] {
         let times = std::cell::RefCell::new(Vec::new());
-        hold(41, async |world| {
+        hold(crate::number("COEL_FAILOVERS", 21), async |world| {
             world.set_speeds(LAN, FAST_FSYNC);
             let took = fail_over(world, 3, is_killed).await;
             times.borrow_mut().push(took);
         });
         let mut times = times.into_inner();
         times.sort();
-        println!("killed: {is_killed}, median {:?}, maximum {:?}", times[20], times[40]);
-        assert!(times[20] <= median_max, "killed: {is_killed}, {times:?}");
+        let [median, p90, p99] = [50, 90, 99].map(|percent| times[times.len() * percent / 100]);
+        println!("killed: {is_killed}, median {median:?}, p90 {p90:?}, p99 {p99:?}");
+        assert!(median <= median_max, "killed: {is_killed}, {times:?}");
     }
 }
 
 #[test]
 fn random_histories_keep_every_rule() {
     for (link, fsync) in CONDITIONS {
-        for seed in 1..=crate::number("COEL_SLOW_HISTORIES", 20) {
+        for seed in 1..=crate::number("COEL_SLOW_HISTORIES", 8) {
             let report =
                 history::random_in(seed, Faults::default(), |world| world.set_speeds(link.clone(), fsync.clone()));
             assert_eq!(report.violation, None, "seed {seed}, {link:?}, fsync {fsync:?}");

@@ -7,8 +7,8 @@ use coel_gossip::membership::overlay::FULL_MAX;
 use coel_store::State;
 
 use crate::ids;
-use crate::mesh::MeshView;
 use crate::mesh::advert::{has_lost_log, log_of};
+use crate::mesh::{MeshView, now_ms};
 
 /// A large placement reaches four members over a shared 1 Mbit/s link in about half this time.
 const PERSISTENT: Duration = Duration::from_secs(30);
@@ -17,7 +17,7 @@ const PERSISTENT: Duration = Duration::from_secs(30);
 struct Position<'a> {
     name: &'a str,
     applied: u64,
-    /// The age of the oldest entry that it lacks.
+    /// For how long its process has lacked an entry.
     lag: Duration,
 }
 
@@ -27,18 +27,21 @@ pub(super) fn lagging(view: &MeshView, state: &State) -> Vec<String> {
     let other_releases = view.other_releases();
     let (voters, parted) = (log.voters().borrow().clone(), log.parted().borrow().clone());
     let positions = state.members.iter().filter_map(|(node, member)| {
-        let applied = if *node == view.node() {
-            (!log.standing().borrow().is_lost()).then_some(state.applied.index)?
+        let (applied, uptime) = if *node == view.node() {
+            (!log.standing().borrow().is_lost()).then_some((state.applied.index, Duration::MAX))?
         } else {
             let peer = peers.get(&ids::peer_id(&member.peer)?)?;
             let (mesh, id, progress) = log_of(peer)?;
+            // A member that has just joined or restarted gets time to catch up.
+            let uptime = Duration::from_millis(now_ms().saturating_sub(peer.started_ms));
             // In a large mesh, only voters gossip every change of their progress.
             let is_current =
                 peer.liveness != Liveness::Down && (voters.contains(node) || state.members.len() <= FULL_MAX);
             let is_same_log = (mesh, id) == (log.mesh_id(), *node) && !has_lost_log(peer) && !parted.contains_key(node);
-            (is_current && is_same_log && !other_releases.contains_key(node)).then_some(progress.applied.index)?
+            (is_current && is_same_log && !other_releases.contains_key(node))
+                .then_some((progress.applied.index, uptime))?
         };
-        Some(Position { name: &member.name, applied, lag: log.lag(applied) })
+        Some(Position { name: &member.name, applied, lag: log.lag(applied).min(uptime) })
     });
     warnings(&positions.collect::<Vec<_>>())
 }
@@ -48,7 +51,7 @@ fn warnings(positions: &[Position]) -> Vec<String> {
     let lagging = positions.iter().filter(|position| position.applied < newest && position.lag >= PERSISTENT);
     let warning = |Position { name, applied, lag }: &Position| {
         format!(
-            "the log of {name} is {} s behind (at entry {applied} of {newest}), so it may be using an outdated placement. \
+            "the log of {name} has been behind for {} s (at entry {applied} of {newest}), so it may be using an outdated placement. \
              Check its disk and its link to the leader",
             lag.as_secs()
         )
@@ -70,7 +73,7 @@ mod tests {
     fn only_a_persistent_lag_is_reported() {
         let found = check(&[("tower", 90, 0), ("attic", 20, 29), ("cellar", 89, 84)]);
         let [warning] = &found[..] else { panic!("{found:?}") };
-        assert!(warning.starts_with("the log of cellar is 84 s behind (at entry 89 of 90)"), "{warning}");
+        assert!(warning.starts_with("the log of cellar has been behind for 84 s (at entry 89 of 90)"), "{warning}");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use super::calls::admission;
 use super::calls::admission_cache::AdmissionCache;
+use super::calls::probe::answering;
 use super::calls::propose::{self, ProposeError};
 use super::calls::serve;
 use super::error::LogError;
@@ -15,8 +16,7 @@ use super::lag::Timeline;
 use super::local::LocalMember;
 use super::raft::heartbeats::Heartbeats;
 use super::raft::links::Links;
-use super::raft::network::{RaftNetwork, Transport, call};
-use super::raft::rpc::RpcRequest;
+use super::raft::network::{RaftNetwork, Transport};
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::state_machine::StateMachine;
 use super::raft::types::{Metrics, RaftNode};
@@ -43,7 +43,7 @@ use tokio::sync::watch;
 
 /// How long one change of the consensus group may take before the next attempt takes over.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a member that is to vote may take to answer before it counts as silent, besides two round trips.
+/// How long a member that is to vote may take to answer before it counts as silent.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 /// How long the creator of a mesh waits until it leads. It is alone, so only a stalled disk takes this long.
 const CREATE_PATIENCE: Duration = Duration::from_secs(60);
@@ -333,13 +333,14 @@ impl Log {
     /// Takes note of how far the log of the member `node` has got, as it says.
     pub fn heard(&self, node: NodeId, progress: Progress) {
         self.0.recollection.heard(&self.0, node, progress);
-        if !self.parted().borrow().contains_key(&node) {
+        // Another member may be ahead in a history that the mesh has lost.
+        if *self.leader().borrow() == Some(node) {
             lock(&self.0.timeline).note(progress.applied.index, runtime::now());
         }
     }
 
     /// How long a member that has applied the entries up to index `applied` has been behind: the time since this process first saw or
-    /// [heard of](Self::heard) a later entry. Zero if it knows of none.
+    /// [heard](Self::heard) from the leader of a later entry. Zero if it knows of none.
     pub fn lag(&self, applied: u64) -> Duration {
         lock(&self.0.timeline).lag(applied, runtime::now())
     }
@@ -452,29 +453,13 @@ impl Log {
         Ok(())
     }
 
-    /// The voters that answer within this time, this node among them if it is one.
+    /// The voters that answer within this time, this node among them if it is one. Up to 4 s are added if a link turns out to be slower.
     pub fn answering_voters(&self, patience: Duration) -> BoxFuture<'_, BTreeSet<NodeId>> {
         async move {
             let voters = self.0.voters.borrow().clone();
-            self.answering(&voters, patience).await
+            answering(&self.0, &voters, patience).await
         }
         .boxed()
-    }
-
-    /// Those of `nodes` that answer within this time.
-    async fn answering(&self, nodes: &BTreeSet<NodeId>, patience: Duration) -> BTreeSet<NodeId> {
-        let asked = nodes.iter().map(|&node| async move {
-            if node == self.node_id() {
-                return Some(node);
-            }
-            let peer = self.0.peer_of(node)?;
-            let question = RpcRequest::Knows(peer.clone());
-            let asked = call(&*self.0.transport, self.0.identity.mesh, node, peer, question);
-            // Any answer will do.
-            let answered = runtime::timeout(patience, asked).await;
-            matches!(answered, Ok(Ok(_))).then_some(node)
-        });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Why these voters must not be chosen at this very moment: one of them that would be promoted does not answer, or no majority
@@ -482,8 +467,7 @@ impl Log {
     /// since they were last seen.
     async fn silent(&self, target: &BTreeSet<NodeId>) -> Option<NodeId> {
         let voting = self.0.voters.borrow().clone();
-        let round_trip = target.iter().map(|node| lock(&self.0.links).round_trip(*node)).max().unwrap_or_default();
-        let answering = self.answering(target, ANSWER_PATIENCE + 2 * round_trip).await;
+        let answering = answering(&self.0, target, ANSWER_PATIENCE).await;
         let silent: Vec<NodeId> = target.difference(&answering).copied().collect();
         let is_minority = target.len() - silent.len() < majority(target.len());
         silent.into_iter().find(|node| is_minority || !voting.contains(node))

@@ -15,6 +15,7 @@ use crate::log::raft::types::TypeConfig;
 use crate::log::rollback::standing::Memory;
 use crate::runtime::{self, timeout};
 use crate::state::Applied;
+use crate::sync::lock;
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest};
 use std::time::Duration;
@@ -104,6 +105,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             // The request may now wait behind several fsyncs, which is no reason to replace the leader.
             let is_current = request.vote >= local.raft.metrics().borrow().vote;
             if is_current {
+                lock(&local.links).heard(request.vote.leader_id.node_id, runtime::now());
                 local.elections.leader_heard(local);
             }
             match local.raft.append_entries(request).await {

@@ -16,8 +16,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const LARGE_BYTES: usize = 16 << 10;
 /// The transfer time allowed doubles with each abandoned large call, at most this often: down to 1 KiB/s.
 const DOUBLINGS_MAX: u32 = 4;
-/// A longer round trip is a stalled process rather than a slow link.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 /// What a call carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +67,8 @@ struct Link {
     /// When the last extra heartbeat was sent.
     heartbeat: Option<Instant>,
     ack: Option<Ack>,
+    /// When an append or a reply last arrived from the member.
+    heard: Option<Instant>,
 }
 
 /// This node's links to the other members.
@@ -140,6 +140,7 @@ impl Links {
     /// Records that `node` accepted a heartbeat with this vote.
     pub fn acknowledged(&mut self, node: NodeId, vote: Vote, sent: Instant, now: Instant) {
         let link = self.links.entry(node).or_default();
+        link.heard = Some(now);
         if link.ack.is_none_or(|ack| ack.sent <= sent) {
             link.ack = Some(Ack { vote, sent, round_trip: now.saturating_duration_since(sent) });
         }
@@ -168,10 +169,13 @@ impl Links {
         !voters.is_empty() && voters.iter().all(|set| set.iter().filter(accepts).count() >= majority(set.len()))
     }
 
-    /// The round-trip time of the last heartbeat to `node`; zero if unknown.
-    pub fn round_trip(&self, node: NodeId) -> Duration {
-        let ack = self.links.get(&node).and_then(|link| link.ack);
-        ack.map_or(Duration::ZERO, |ack| ack.round_trip.min(ROUND_TRIP_MAX))
+    /// Records that a message from `node` has arrived.
+    pub fn heard(&mut self, node: NodeId, now: Instant) {
+        self.links.entry(node).or_default().heard = Some(now);
+    }
+
+    pub fn is_heard(&self, node: NodeId, within: Duration, now: Instant) -> bool {
+        self.links.get(&node).and_then(|link| link.heard).is_some_and(|heard| now < heard + within)
     }
 
     /// Forgets idle links to former members.

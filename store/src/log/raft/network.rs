@@ -122,6 +122,7 @@ impl PeerClient {
             }
         };
         outstanding.is_answered = true;
+        lock(links).heard(self.to, runtime::now());
         RpcReply::decode(&reply).map_err(|error| self.pause(Unreachable(format!("reply of node {}: {error}", self.to))))
     }
 
