@@ -81,10 +81,10 @@ pub fn remove_note(path: &Path) -> std::io::Result<()> {
 
 /// Tells the log how far those of the others have got, as they say, until the node stops.
 pub async fn hear_others(view: MeshView) {
-    let mut peers = view.gossip().peers();
+    let (mut peers, mut state) = (view.gossip().peers(), view.log().state());
     let mut heard: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     loop {
-        let now = peers.borrow_and_update().clone();
+        let (now, applied) = (peers.borrow_and_update().clone(), state.borrow_and_update().applied.index);
         for (peer, member) in &*now {
             let version = (member.started_ms, member.facts_version);
             if heard.insert(*peer, version) != Some(version)
@@ -94,10 +94,18 @@ pub async fn hear_others(view: MeshView) {
                 && view.state().node_of(&ids::peer_key(*peer)) == Some(node)
             {
                 view.log().heard(node, progress);
+                // Its digest can be compared only once this node has caught up, and it may not gossip again by then.
+                if progress.applied.index > applied {
+                    heard.remove(peer);
+                }
             }
         }
         heard.retain(|peer, _| now.contains_key(peer));
-        if peers.changed().await.is_err() {
+        let changed = tokio::select! {
+            changed = peers.changed() => changed,
+            changed = state.changed() => changed,
+        };
+        if changed.is_err() {
             return std::future::pending().await;
         }
     }
