@@ -134,7 +134,7 @@ impl OwnOffer {
     /// What this node says for people.
     pub fn about(&self) -> About {
         let speed_age_s = self.measured.get().map(|at| at.elapsed().as_secs());
-        About { release: crate::system::release().into(), vram_bytes: self.vram_bytes, speed_age_s }
+        About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: self.vram_bytes, speed_age_s }
     }
 
     /// The offer now.

@@ -50,8 +50,8 @@ mod tests {
             ("{ name = 'a' }, { name = 'b', cores = [1] }", "The nodes share"),
             ("{ name = 'a', cores = [0, 1] }, { name = 'b', cores = [1] }", "The nodes share"),
             ("{ name = 'a', cores = [0] }, { name = 'b', cores = [1] }", "cores of its own"),
-            ("{ name = 'a' }, { name = 'b', speed = '25%' }", "b runs in 25 %"),
-            ("{ name = 'a', compute = { gb_s = 0.5, gflop_s = 2 } }", "a takes the time of 0.5 GB/s and 2 GFLOP/s"),
+            ("{ name = 'a' }, { name = 'b', speed = '25%' }", "b is limited to 25 %"),
+            ("{ name = 'a', compute = { gb_s = 0.5, gflop_s = 2 } }", "a emulates 0.5 GB/s and 2 GFLOP/s"),
         ] {
             let scenario: Scenario = toml::from_str(&format!("nodes = [{nodes}]")).unwrap();
             let equal = held_equal(&scenario, Duration::from_micros(512));
