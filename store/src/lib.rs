@@ -58,7 +58,10 @@ pub use precision::{Bounds, Precision, Preference};
 pub use state::apply::apply;
 pub use state::command::{Assignment, Command, Origin, Outcome, Refusal};
 pub use state::extensions::apply::apply_update;
-pub use state::extensions::{Cause, Extensions, Move, Update, UpdateRefusal};
+pub use state::extensions::{
+    AdapterVersion, Cause, Deployment, Extensions, Layout, Move, Pending, RunningStage, Slot, Split, Stage, Stages,
+    UnknownSplit, Update, UpdateRefusal,
+};
 pub use state::{
     Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, ModelDetails, Placement, Replica, State,
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coel_store::{Bounds, ExpertId, Extensions, Model, ModelId, NodeId, Precision, State};
 
-use super::budget::{ExpertSizes, Offer};
+use super::budget::{ExpertSizes, Offer, StageOffer};
 use super::inputs::{candidate, expected_loss};
 use super::shed::Loads;
 use super::{Allowance, Candidate, ExpectedLoss, MeshFacts, ModelFacts, Plan, frozen};
@@ -24,6 +24,8 @@ pub struct MeshContext {
     pub compute: BTreeMap<NodeId, u8>,
     /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
+    /// What each member offers for stages, once it has measured its devices.
+    pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
 }
 
 impl MeshContext {

@@ -14,7 +14,9 @@ use super::raft::types::{Entry, LogId, Payload, Vote};
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer};
 use crate::precision::Precision;
 use crate::state::command::Command;
-use crate::state::extensions::{Cause, Extensions, Move, Update, UpdateRefusal};
+use crate::state::extensions::{
+    Cause, Deployment, Extensions, Layout, Move, RunningStage, Slot, Split, Stage, Update, UpdateRefusal,
+};
 use crate::state::{Model, ModelDetails};
 
 /// Whether a member's call is sound.
@@ -59,6 +61,12 @@ pub fn calls() -> Vec<Vec<u8>> {
         Update::Routing { model, counts: vec![vec![1, 2]] },
         Update::Moves(vec![sample_move()]),
         Update::RegisterModel { id: model, model: Model::default(), details: sample_details() },
+        Update::Deploy { expect: crate::Epoch(1), model, layout: sample_layout() },
+        Update::Running {
+            model,
+            node: NodeId(1),
+            stages: [(0, RunningStage::new(Stage::new(0..2, Precision::Q8), 64))].into(),
+        },
     ];
     let updates = updates.map(|update| RpcRequest::Update { update, wait_ms: 7 });
     let register = Payload::Normal(Command::RegisterModel { id: model, model: Model::default() });
@@ -68,6 +76,11 @@ pub fn calls() -> Vec<Vec<u8>> {
     ];
     let append = AppendEntriesRequest { vote, prev_log_id: Some(place(4)), entries, leader_commit: None };
     requests.into_iter().chain(updates).chain([RpcRequest::Append(append)]).map(sent).collect()
+}
+
+fn sample_layout() -> Layout {
+    let stages = [(Slot::new(NodeId(1), 0), Stage::new(0..2, Precision::Q8))].into();
+    Layout::new(stages, [(ExpertId::new(0, 1), [(NodeId(1), Precision::Q8)].into())].into())
 }
 
 fn sample_move() -> Move {
@@ -105,6 +118,8 @@ pub fn snapshots() -> Vec<Vec<u8>> {
         details: [(model, sample_details())].into(),
         moves: [sample_move()].into(),
         move_totals: [(Cause::MemoryPressure, 212)].into(),
+        split: Split::Layers,
+        deployments: [(model, Deployment { stages: sample_layout().stages, ..Deployment::default() })].into(),
     };
     [Replicated::default(), Replicated { extensions: Arc::new(extensions), ..Replicated::default() }]
         .map(|replicated| state_machine::snapshot_bytes(&replicated, &Default::default()).unwrap_or_default())

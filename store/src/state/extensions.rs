@@ -6,16 +6,21 @@
 //! `SNAPSHOT_FORMAT` and `RPC_VERSION`, because older builds cannot decode it.
 
 pub mod apply;
+mod deployment;
 mod moves;
 
+pub use deployment::{
+    AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages, UnknownSplit,
+};
 pub use moves::{Cause, Move};
 
 use super::command::Refusal;
-use super::{Model, ModelDetails};
-use crate::ids::{ExpertId, ModelId};
+use super::{Model, ModelDetails, State};
+use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
 use crate::precision::Precision;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::LazyLock;
 
 /// Mesh settings and records that are replicated with the state. `Default` is a log without updates.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +41,10 @@ pub struct Extensions {
     pub moves: VecDeque<Move>,
     /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created, by cause.
     pub move_totals: BTreeMap<Cause, u64>,
+    /// How the planner may divide models among nodes.
+    pub split: Split,
+    /// The stages and adapters of each model. A model that is absent has the default [`Deployment`].
+    pub deployments: BTreeMap<ModelId, Deployment>,
 }
 
 impl Extensions {
@@ -49,6 +58,17 @@ impl Extensions {
     /// The target number of replicas per expert.
     pub fn replicas(&self) -> usize {
         self.replicas.unwrap_or(Self::REPLICAS_DEFAULT).into()
+    }
+
+    /// The deployment of `model`.
+    pub fn deployment(&self, model: ModelId) -> &Deployment {
+        static DEFAULT: LazyLock<Deployment> = LazyLock::new(Deployment::default);
+        self.deployments.get(&model).unwrap_or(&DEFAULT)
+    }
+
+    /// Drops what only holds for members of `state`.
+    pub(crate) fn retain_members(&mut self, state: &State) {
+        self.deployments.values_mut().for_each(|deployment| deployment.retain(|node| state.members.contains_key(node)));
     }
 
     /// The frozen precision assignment, if there is one for `model`.
@@ -93,6 +113,54 @@ pub enum Update {
         /// What goes into [`Extensions::details`].
         details: ModelDetails,
     },
+    /// Sets how the planner may divide models among nodes.
+    Split(Split),
+    /// Announces a model's next layout so that nodes can download it, or withdraws it. Only the leader may propose it.
+    Prepare {
+        /// A registered model.
+        model: ModelId,
+        /// Announcing the pending layout again changes nothing.
+        layout: Option<Layout>,
+    },
+    /// A node has downloaded its part of the pending layout. Only that node may propose it.
+    Fetched {
+        /// A registered model.
+        model: ModelId,
+        /// The node.
+        node: NodeId,
+        /// [`Pending::revision`]. A report on another revision changes nothing.
+        revision: u64,
+    },
+    /// [`Command::Place`](super::command::Command::Place) and the model's stages, in one entry. It drops the pending layout, and
+    /// the reports of nodes whose layers change. Only the leader may propose it.
+    Deploy {
+        /// The epoch that the plan was made at. The next one begins.
+        expect: Epoch,
+        /// A registered model.
+        model: ModelId,
+        /// Stages and replicas.
+        layout: Layout,
+    },
+    /// Replaces a node's report of the stages that it runs. Only that node may propose it.
+    Running {
+        /// A registered model.
+        model: ModelId,
+        /// The node.
+        node: NodeId,
+        /// By device. A stage over other layers than those assigned is ignored.
+        stages: BTreeMap<u8, RunningStage>,
+    },
+    /// Replaces the versions of an adapter, which publishes one, rolls it back or, with none, removes it.
+    Adapter {
+        /// A registered model.
+        model: ModelId,
+        /// The adapter's name.
+        name: String,
+        /// Its current version as the proposer saw it, so that concurrent changes do not overwrite each other.
+        expect: Option<AdapterVersion>,
+        /// The current one last.
+        versions: Vec<AdapterVersion>,
+    },
 }
 
 impl Update {
@@ -105,6 +173,12 @@ impl Update {
             Self::RoutingCheckpoint { .. } => "routing-checkpoint",
             Self::Moves(_) => "moves",
             Self::RegisterModel { .. } => "register-model",
+            Self::Split(_) => "split",
+            Self::Prepare { .. } => "prepare",
+            Self::Fetched { .. } => "fetched",
+            Self::Deploy { .. } => "deploy",
+            Self::Running { .. } => "running",
+            Self::Adapter { .. } => "adapter",
         }
     }
 }
@@ -125,6 +199,12 @@ pub enum UpdateRefusal {
     /// The routing counts do not match the model's layers and experts.
     #[error("the routing counts do not match the layers and experts of model {0}")]
     RoutingShape(ModelId),
+    /// The stages cannot be run.
+    #[error("invalid stages: {0}")]
+    Stages(String),
+    /// The adapter's current version is not the expected one.
+    #[error("the adapter {0:?} has changed in the meantime")]
+    AdapterChanged(String),
 }
 
 impl UpdateRefusal {
@@ -135,6 +215,8 @@ impl UpdateRefusal {
             Self::Replicas(_) => "choose a number in that range",
             Self::NothingToFreeze => "import a model and wait until `coel status` shows its placement",
             Self::RoutingShape(_) => "send one count for each expert of each layer",
+            Self::Stages(_) => "give each device a non-empty range of layers, without overlap within a node",
+            Self::AdapterChanged(_) => "read its versions again, and retry",
         }
     }
 }

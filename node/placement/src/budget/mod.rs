@@ -10,6 +10,7 @@ mod checks;
 mod holdings;
 mod limits;
 mod offer;
+mod stage_offer;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -36,6 +37,7 @@ pub use checks::TooSmall;
 pub use holdings::Holdings;
 pub use limits::Limits;
 pub use offer::Offer;
+pub use stage_offer::{DeviceOffer, StageOffer};
 
 /// Generations a node computes at once. A KV pool of more full contexts is never used.
 pub const RUNNING_MAX: usize = 32;

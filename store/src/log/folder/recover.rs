@@ -71,12 +71,14 @@ impl Survivor {
 
     /// Makes the log in `disk` that of the only voter of the new `mesh`, which is called `peer` from now on.
     pub async fn begin(self, disk: &Disk, log: &SledLog, mesh: MeshId, peer: Peer) -> Result<Identity, StoreError> {
-        let Self { identity, replicated: Replicated { state, extensions }, term, last } = self;
+        let Self { identity, replicated: Replicated { state, mut extensions }, term, last } = self;
         let mut next = state.recovered(identity.node, peer, mesh);
         let at = LogId::new(CommittedLeaderId::new(term + 1, identity.node), last.index + 1);
         next.applied = next.applied.then(at.index, &mesh.0, &[]);
         let identity = Identity { mesh, ..identity };
         let mut batch = WriteBatch::default();
+        // Like its replicas, the survivor's stages are verified and reported again.
+        Arc::make_mut(&mut extensions).retain_members(&State::default());
         let next = Replicated { state: Arc::new(next), extensions };
         // Nobody follows with a log of the former mesh.
         let bytes = snapshot_bytes(&next, &History::default())?;

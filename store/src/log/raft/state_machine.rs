@@ -30,8 +30,9 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-/// The format of new snapshots, which is their first field. Format 2 has no extensions, and format 1 no such field.
-pub const SNAPSHOT_FORMAT: u32 = 3;
+/// The format of new snapshots, which is their first field. Format 3 has no deployments, format 2 no extensions, and format 1
+/// no such field.
+pub const SNAPSHOT_FORMAT: u32 = 4;
 /// Longest encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
@@ -178,7 +179,7 @@ pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(Rep
         Err(error) => return format_1_contents(bytes, last.map_or(0, |last| last.index)).ok_or(error),
     };
     match format {
-        SNAPSHOT_FORMAT => {}
+        3 | SNAPSHOT_FORMAT => {}
         2 => extensions.details = inline_details::of_snapshot(bytes)?,
         _ => return Err(CborError::Malformed(format!("snapshot format {format} is not supported"))),
     }
@@ -204,7 +205,11 @@ pub(in crate::log) fn apply_entry(replicated: &mut Replicated, entry: &Entry) ->
     let outcome = match &entry.payload {
         Payload::Normal(command) => {
             let before = (state.precisions, state.preference);
+            let members: Vec<_> = state.members.keys().copied().collect();
             let outcome = apply(state, command, entry.origin());
+            if members.iter().any(|node| !state.members.contains_key(node)) {
+                Arc::make_mut(&mut replicated.extensions).retain_members(state);
+            }
             // Nodes refuse new bounds while frozen, but one whose log is behind may not know of the freeze.
             if (state.precisions, state.preference) != before {
                 Arc::make_mut(&mut replicated.extensions).frozen = None;
@@ -368,11 +373,19 @@ mod tests {
         let (replicated, mut history) = (replay(Replicated::default(), [entry]), History::default());
         assert_eq!(replicated.extensions.replicas(), 3);
         history.push(replicated.state.applied, 1);
-        let newer = cbor::to_vec(&(4, &*replicated.state, &history)).unwrap();
-        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 4"));
+        let newer = cbor::to_vec(&(5, &*replicated.state, &history)).unwrap();
+        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 5"));
         let bytes = snapshot_bytes(&replicated, &history).unwrap();
         assert_eq!(contents(&bytes, Some(log_id(7))), Ok((replicated, history)));
         assert!(contents(&[0], None).is_err());
+    }
+
+    #[test]
+    fn a_format_3_snapshot_has_no_stages() {
+        let extensions = BTreeMap::from([("replicas", 3)]);
+        let bytes = cbor::to_vec(&(3, State::default(), History::default(), extensions)).unwrap();
+        let expected = Extensions { replicas: Some(3), ..Extensions::default() };
+        assert_eq!(*contents(&bytes, None).unwrap().0.extensions, expected);
     }
 
     #[test]

@@ -15,9 +15,9 @@ use serde_bytes::ByteBuf;
 use std::fmt;
 use std::io::Cursor;
 
-/// The format of new entries. Format 2 has no [`Payload::Update`], and stores a model's details inside the model.
-/// Format 1 also has `payload` and `author` in place of `body`.
-pub const ENTRY_FORMAT: u32 = 3;
+/// The format of new entries. Format 3 has no updates of deployments. Format 2 has no [`Payload::Update`], and stores a model's
+/// details inside the model. Format 1 also has `payload` and `author` in place of `body`.
+pub const ENTRY_FORMAT: u32 = 4;
 
 /// What came of an entry. Only an update yields an error.
 pub type EntryOutcome = Result<Outcome, UpdateRefusal>;

@@ -5,8 +5,11 @@
 //!
 //! | update | author |
 //! |---|---|
-//! | `Routing`, `RoutingCheckpoint`, `Moves` | the leader that put it into the log, a member |
-//! | `Replicas`, `Freeze`, `RegisterModel` | any member |
+//! | `Routing`, `RoutingCheckpoint`, `Moves`, `Prepare`, `Deploy` | the leader that put it into the log, a member |
+//! | `Fetched`, `Running` | the node that the update names |
+//! | `Replicas`, `Freeze`, `RegisterModel`, `Split`, `Adapter` | any member |
+
+mod deploy;
 
 use super::{Extensions, Move, Update, UpdateRefusal};
 use crate::ids::ModelId;
@@ -24,7 +27,10 @@ type Step = Result<(), UpdateRefusal>;
 fn authority(update: &Update) -> Authority {
     match update {
         Update::Routing { .. } | Update::RoutingCheckpoint { .. } | Update::Moves(_) => Authority::Leader,
+        Update::Prepare { .. } | Update::Deploy { .. } => Authority::Leader,
+        Update::Fetched { node, .. } | Update::Running { node, .. } => Authority::Node(*node),
         Update::Replicas(_) | Update::Freeze(_) | Update::RegisterModel { .. } => Authority::Member,
+        Update::Split(_) | Update::Adapter { .. } => Authority::Member,
     }
 }
 
@@ -57,6 +63,14 @@ pub fn apply_update(
         }
         Update::Moves(moves) => record(extensions, moves)?,
         Update::RegisterModel { id, model, details } => register(state, extensions, *id, model, details, origin)?,
+        Update::Split(split) => extensions.split = *split,
+        Update::Prepare { model, layout } => deploy::prepare(state, extensions, *model, layout.as_ref())?,
+        Update::Fetched { model, node, revision } => deploy::fetched(state, extensions, *model, *node, *revision)?,
+        Update::Deploy { expect, model, layout } => deploy::deploy(state, extensions, *expect, *model, layout)?,
+        Update::Running { model, node, stages } => deploy::running(state, extensions, *model, *node, stages)?,
+        Update::Adapter { model, name, expect, versions } => {
+            deploy::adapter(state, extensions, *model, name, *expect, versions)?;
+        }
     }
     heard_from(state, origin);
     Ok(())

@@ -1,0 +1,30 @@
+//! What a node offers for pipeline stages, beside its [`Offer`](super::Offer).
+
+use coel_store::Bounds;
+use serde::{Deserialize, Serialize};
+
+use crate::SpeedReport;
+
+/// A node's devices. It is gossiped as it is here, so fields are only ever added, with a default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StageOffer {
+    /// In the order of `--device`; never empty.
+    pub devices: Vec<DeviceOffer>,
+    /// The precisions at which it accepts a stage's trunk.
+    pub trunk: Bounds,
+}
+
+/// What one device can give a stage.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DeviceOffer {
+    /// Its name, such as `cpu` or `cuda:1`.
+    pub name: String,
+    /// Bytes that its ledger may reach.
+    pub memory_bytes: u64,
+    /// Of those, the bytes in which trunk, KV cache and buffers must fit. It is less only on a GPU with CPU offload.
+    pub fixed_bytes_max: u64,
+    /// How fast it computes.
+    pub speed: Option<SpeedReport>,
+}

@@ -1,0 +1,208 @@
+//! How one model is deployed: which layers each device runs, the change that is being prepared, and its adapters.
+
+use crate::ids::{BlobId, NodeId};
+use crate::precision::Precision;
+use crate::state::command::Assignment;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::str::FromStr;
+
+/// How the planner may divide a model among nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Split {
+    /// Whichever is predicted to be faster.
+    #[default]
+    Auto,
+    /// Every node runs all layers, and calls the experts that it lacks.
+    Experts,
+    /// Nodes run ranges of layers, as the stages of a pipeline.
+    Layers,
+}
+
+/// Text that names no [`Split`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a way to split a model; expected auto, experts or layers")]
+#[non_exhaustive]
+pub struct UnknownSplit(String);
+
+impl Split {
+    /// The value of `--split`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Experts => "experts",
+            Self::Layers => "layers",
+        }
+    }
+}
+
+impl fmt::Display for Split {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Split {
+    type Err = UnknownSplit;
+
+    fn from_str(text: &str) -> Result<Self, UnknownSplit> {
+        let found = [Self::Auto, Self::Experts, Self::Layers].into_iter().find(|split| split.name() == text);
+        found.ok_or_else(|| UnknownSplit(text.to_owned()))
+    }
+}
+
+/// One device of one node. It runs at most one stage of a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Slot {
+    /// The node.
+    pub node: NodeId,
+    /// The device's position in that node's `--device` list.
+    pub device: u8,
+}
+
+impl Slot {
+    /// Most devices of one node.
+    pub const DEVICES_MAX: usize = 16;
+
+    /// This device of this node.
+    pub const fn new(node: NodeId, device: u8) -> Self {
+        Self { node, device }
+    }
+}
+
+/// A contiguous range of layers on one device.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Stage {
+    /// The layers; never empty.
+    pub layers: Range<u16>,
+    /// The precision of their trunk.
+    pub trunk: Precision,
+}
+
+impl Stage {
+    /// These layers, with their trunk at this precision.
+    pub const fn new(layers: Range<u16>, trunk: Precision) -> Self {
+        Self { layers, trunk }
+    }
+}
+
+/// The stages of a model. Any chain of them that covers every layer once is a route, so a stage's replicas are simply other
+/// stages over the same layers. The stages of one node do not overlap.
+pub type Stages = BTreeMap<Slot, Stage>;
+
+/// A node's report that it has loaded a stage's trunk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RunningStage {
+    /// What is loaded. Its trunk may still be at the precision of an earlier plan.
+    pub stage: Stage,
+    /// The size of its KV pool.
+    pub kv_tokens: u64,
+}
+
+impl RunningStage {
+    /// `stage` is loaded, with a KV pool of `kv_tokens`.
+    pub const fn new(stage: Stage, kv_tokens: u64) -> Self {
+        Self { stage, kv_tokens }
+    }
+}
+
+/// Stages together with the expert replicas that go with them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Layout {
+    /// Empty if every node runs all layers.
+    pub stages: Stages,
+    /// Which nodes hold each expert, and at which precision.
+    pub replicas: Assignment,
+}
+
+impl Layout {
+    /// These stages with these replicas.
+    pub const fn new(stages: Stages, replicas: Assignment) -> Self {
+        Self { stages, replicas }
+    }
+}
+
+/// A layout that nodes download while the present one still serves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Pending {
+    /// Distinguishes it from earlier pending layouts of the model.
+    pub revision: u64,
+    /// What will be deployed.
+    pub layout: Layout,
+    /// The nodes that have their part of it on disk, or as much as their disks allow.
+    pub fetched: BTreeSet<NodeId>,
+}
+
+/// One published version of an adapter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AdapterVersion {
+    /// The hash of its manifest, which lists its blobs by layer so that a stage fetches only its own.
+    pub manifest: BlobId,
+    /// The length of that manifest.
+    pub manifest_bytes: u64,
+}
+
+impl AdapterVersion {
+    /// The version with this manifest.
+    pub const fn new(manifest: BlobId, manifest_bytes: u64) -> Self {
+        Self { manifest, manifest_bytes }
+    }
+}
+
+/// The deployment of one model. The default has no stages: every node runs all layers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Deployment {
+    /// If there are any, a node without a stage loads no trunk. It still takes requests, and may host experts.
+    pub stages: Stages,
+    /// The stages that their nodes have reported as loaded.
+    pub running: BTreeMap<Slot, RunningStage>,
+    /// The layout that will replace this one.
+    pub pending: Option<Pending>,
+    /// The revision of the latest pending layout.
+    pub revisions: u64,
+    /// The versions of each adapter by name, the current one last.
+    pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
+}
+
+impl Deployment {
+    /// Whether the model is split by layers.
+    pub fn is_staged(&self) -> bool {
+        !self.stages.is_empty()
+    }
+
+    /// The stages of `node`, by device.
+    pub fn stages_of(&self, node: NodeId) -> impl Iterator<Item = (u8, &Stage)> {
+        stages_of(&self.stages, node)
+    }
+
+    /// Drops the reports of former members, and a pending layout that needs one. Their stages stay until the leader replaces
+    /// them, because a deployment without stages would have every node load the whole trunk.
+    pub(super) fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
+        self.running.retain(|slot, _| is_member(&slot.node));
+        self.pending.take_if(|pending| !pending.layout.nodes().all(|node| is_member(&node)));
+    }
+}
+
+impl Layout {
+    /// Every node that has a stage or a replica, possibly several times.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        let hosts = self.replicas.values().flat_map(|hosts| hosts.keys().copied());
+        self.stages.keys().map(|slot| slot.node).chain(hosts)
+    }
+}
+
+pub(super) fn stages_of(stages: &Stages, node: NodeId) -> impl Iterator<Item = (u8, &Stage)> {
+    stages.range(Slot::new(node, 0)..=Slot::new(node, u8::MAX)).map(|(slot, stage)| (slot.device, stage))
+}
