@@ -9,11 +9,11 @@ use coel_gossip::PeerView;
 use coel_model::offload::meter::OffloadStats;
 use coel_store::{BlobEntry, Bounds, ExpertId, ModelId, Precision};
 
+use crate::base::metrics::Metrics;
 use crate::budget::Offer;
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::{Config, Limits};
 use crate::mesh::advert::{self, Facts};
-use crate::metrics::Metrics;
-use crate::registry::{ModelMeta, ModelRegistry};
 use crate::weights::fetch::{FetchError, Fetcher};
 
 #[doc(hidden)]
@@ -52,8 +52,8 @@ pub mod admission {
 #[doc(hidden)]
 #[deprecated(note = "moved to `registry`")]
 pub mod library {
-    pub use crate::registry::{ModelMeta as Known, ModelRegistry as Library, RegistryError as LibraryError};
-    pub use crate::system::run_blocking;
+    pub use crate::base::system::run_blocking;
+    pub use crate::catalog::registry::{ModelMeta as Known, ModelRegistry as Library, RegistryError as LibraryError};
 }
 
 #[doc(hidden)]
@@ -177,21 +177,21 @@ pub(crate) mod in_placement {
     pub type Harm = coel_placement::ExpectedLoss;
 }
 
-/// Re-exported by [`crate::experts::dispatch`].
+/// Re-exported by [`crate::deployment::experts::dispatch`].
 pub(crate) mod in_dispatch {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `Assignment`")]
-    pub type Call = crate::experts::dispatch::Assignment;
+    pub type Call = crate::deployment::experts::dispatch::Assignment;
 
     #[doc(hidden)]
     #[deprecated(note = "renamed to `MissingExperts`")]
-    pub type Missing = crate::experts::dispatch::MissingExperts;
+    pub type Missing = crate::deployment::experts::dispatch::MissingExperts;
 }
 
-/// Re-exported by [`crate::hosting`].
+/// Re-exported by [`crate::deployment::hosting`].
 pub(crate) mod in_hosting {
+    use crate::catalog::registry::ModelMeta;
     use crate::config::Config;
-    use crate::registry::ModelMeta;
 
     #[doc(hidden)]
     #[deprecated(note = "renamed to `budget::LOADS_MAX`")]
@@ -206,13 +206,13 @@ pub(crate) mod in_hosting {
     #[doc(hidden)]
     #[deprecated(note = "moved to `system`")]
     pub fn resident_bytes() -> u64 {
-        crate::system::resident_bytes()
+        crate::base::system::resident_bytes()
     }
 
     #[doc(hidden)]
     #[deprecated(note = "internal to hosting")]
     pub mod loading {
-        pub use crate::hosting::reservations::{Reservation as Taken, Reservations as Loading};
+        pub use crate::deployment::hosting::reservations::{Reservation as Taken, Reservations as Loading};
     }
 }
 
@@ -246,7 +246,7 @@ pub(crate) mod in_runtime {
     }
 }
 
-/// Re-exported by [`crate::status`].
+/// Re-exported by [`crate::monitor::status`].
 pub(crate) mod in_status {
     #[doc(hidden)]
     #[deprecated(note = "moved to `import::ImportProgress`")]
@@ -339,7 +339,7 @@ impl ModelMeta {
 
     #[deprecated(note = "use `experts::wire::rows_max`")]
     pub fn rows_max(&self) -> usize {
-        crate::experts::wire::rows_max(self.config.hidden_size, self.config.num_experts_per_tok)
+        crate::deployment::experts::wire::rows_max(self.config.hidden_size, self.config.num_experts_per_tok)
     }
 
     #[deprecated(note = "use `sizes.fixed_bytes`")]

@@ -30,28 +30,26 @@
 // These macros panic if the write fails; use `cli::console::note` or `writeln!`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod base;
+mod catalog;
 pub mod cli;
-pub mod cloud;
 mod compat;
 pub mod config;
 pub mod control;
-pub mod dashboard;
-pub mod experts;
-pub mod generation;
-pub mod hosting;
+mod deployment;
 pub mod http;
-pub mod ids;
 pub mod import;
-pub mod lifecycle;
 pub mod mesh;
-pub mod metrics;
+mod monitor;
 pub mod perception;
-pub mod registry;
 pub mod runtime;
 pub mod service;
-pub mod status;
-pub mod system;
 pub mod weights;
+
+pub use base::{ids, lifecycle, metrics, system};
+pub use catalog::{cloud, registry};
+pub use deployment::{experts, generation, hosting};
+pub use monitor::{dashboard, status};
 
 /// The crate `coel-placement`.
 pub mod placement {

@@ -17,33 +17,34 @@ use coel_gossip::{Access, Handle, Identity, Incoming, PeerId, Protocol, StartErr
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
+use futures::FutureExt;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
+use crate::base::ids;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::system::{open_files_max, raise_open_files, run_blocking};
 pub use crate::compat::in_runtime::*;
 use crate::config::{Config, Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
-use crate::dashboard::{self, stats};
-use crate::experts::host::{self, HostHandles};
-use crate::experts::wire;
-use crate::generation::Generator;
-use crate::hosting::budget::Request;
-use crate::hosting::{self, Loaded, repair};
+use crate::deployment::experts::host::{self, HostHandles};
+use crate::deployment::experts::wire;
+use crate::deployment::generation::Generator;
+use crate::deployment::hosting::budget::Request;
+use crate::deployment::hosting::{self, Loaded, repair};
 use crate::http;
-use crate::ids;
 use crate::import::pull::{helper, wire as pull_wire};
-use crate::lifecycle::Lifecycle;
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
 use crate::mesh::identity::{self, IdentityError};
 use crate::mesh::readmission::{self, Readmitted};
 use crate::mesh::{self, advert, exclusion, leader, members, original, raft_network, reports, suspicion};
+use crate::monitor::dashboard::{self, stats};
 use crate::perception::{self, PerceptionHandles};
-use crate::system::{open_files_max, raise_open_files, run_blocking};
 use crate::weights::derive::Deriver;
 use crate::weights::serve::ServeHandles;
 use crate::weights::uploads::Uploads;
@@ -443,6 +444,9 @@ async fn serve(
     task("pushes", calls.serve(pushing::PROTOCOL, Access::Members, |calls| pushing::serve(calls, pushed)));
     if config.is_gate_biased() {
         task("gate bias", Box::pin(hosting::gate_bias::follow(parts.loaded.clone(), config.gate_bias.clone())));
+    }
+    if let Some(split) = config.split {
+        task("split", Box::pin(mesh::split::set(parts.view.clone(), split).then(|()| std::future::pending())));
     }
     task("flips", Box::pin(mesh::flips::follow(parts.view.clone(), parts.hosting.metrics.clone())));
     task("claims", Box::pin(hosting::claims::follow(parts.view.clone(), parts.loaded)));

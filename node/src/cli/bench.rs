@@ -334,7 +334,7 @@ impl BenchArgs {
             memory_gb_s: memory,
             read_gb_s,
             memory_share: memory / read_gb_s,
-            resident_bytes: crate::system::resident_bytes(),
+            resident_bytes: crate::base::system::resident_bytes(),
             peak_rss_bytes: peak_rss_bytes(),
             packed_bytes: ledger.trunk_bytes
                 + ledger.expert_bytes

@@ -13,8 +13,8 @@ use super::console::{note, printable};
 use super::{ClientArgs, Failure, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, ask, ask_with_environment};
+use crate::monitor::status::{FullStatus, Status};
 use crate::service::ModelInfo;
-use crate::status::{FullStatus, Status};
 
 /// How often `coel status --watch` looks.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);

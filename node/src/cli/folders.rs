@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::print::{self, Progress};
 use super::{Failure, Output, block_on};
 use crate::budget::{Fit, ModelSizes};
-use crate::cloud::standalone;
+use crate::catalog::cloud::standalone;
 use crate::config::{KV_TOKENS, Size};
 
 /// The remote checkpoint that a model argument names; `None` for a path.

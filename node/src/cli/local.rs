@@ -26,7 +26,7 @@ use super::folders::{model_dir, require_experts};
 use super::policies::{self, Comparison};
 use super::{Failure, Output, print};
 use crate::config::Size;
-use crate::experts::loopback::{Loopback, LoopbackOptions};
+use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};
 
 /// A model on this machine.
 #[derive(Debug, Args)]

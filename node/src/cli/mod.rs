@@ -29,13 +29,13 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use coel_cloud::Location;
 
+use crate::base::system::end_on_closed_pipe;
 use crate::config::{DataArgs, StartArgs};
-use crate::system::end_on_closed_pipe;
 use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
 /// One Mixture-of-Experts language model, served by the machines you already have.
 #[derive(Debug, Parser)]
-#[command(name = "coel", version = crate::system::release(), arg_required_else_help = true)]
+#[command(name = "coel", version = crate::base::system::release(), arg_required_else_help = true)]
 struct Cli {
     /// Format of log lines on stderr; RUST_LOG sets the level.
     #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum, default_value_t)]

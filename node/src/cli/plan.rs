@@ -15,8 +15,8 @@ use super::{ClientArgs, Failure, print};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::{KV_TOKENS, Rate, Size, size};
 use crate::control::{Request, ask};
+use crate::monitor::status::FullPlan;
 use crate::placement::{Machine, Proposal};
-use crate::status::FullPlan;
 
 /// Machines for which a plan is made at most.
 const MACHINES_MAX: usize = 64;

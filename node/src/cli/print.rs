@@ -14,8 +14,8 @@ use super::Failure;
 use super::console::{note, printable, single_line};
 use crate::config::Size;
 use crate::mesh::now_ms;
+use crate::monitor::status::{FullStatus, NodeStatus, PlacementDetails, StatusDetails};
 use crate::placement::{Alternative, Change, JudgedBy, Proposal, Share};
-use crate::status::{FullStatus, NodeStatus, PlacementDetails, StatusDetails};
 
 /// Moves listed in text output. The JSON documents have all that the log keeps.
 const MOVES_SHOWN: usize = 8;

@@ -13,8 +13,8 @@ use super::console::note;
 use super::print::Progress;
 use super::{Failure, client, interruptible, until_interrupted};
 use crate::control::{ControlError, Request, ask};
+use crate::monitor::status::{FullStatus, Status};
 use crate::service::ModelInfo;
-use crate::status::{FullStatus, Status};
 
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a node that has just started may take to hear from the leader. Elections take up to 3 s.

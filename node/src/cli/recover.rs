@@ -7,8 +7,8 @@ use coel_store::{LogEnd, NodeId, Recovery, State, drop_ballast};
 
 use super::Failure;
 use super::console::printable;
+use crate::base::ids;
 use crate::config::stored_formats;
-use crate::ids;
 use crate::mesh::readmission::Readmitted;
 use crate::mesh::{identity, orphan};
 use crate::runtime::{self, RunError};

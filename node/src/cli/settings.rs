@@ -11,7 +11,7 @@ use super::console::note;
 use super::{ClientArgs, Failure, print};
 use crate::control::settings::{MeshSettings, SettingsRequest};
 use crate::control::{Request, ask, ask_settings};
-use crate::status::Status;
+use crate::monitor::status::Status;
 
 /// The arguments of `coel model precision`.
 #[derive(Debug, clap::Args)]

@@ -10,7 +10,7 @@ use super::console::{LogWriter, note};
 pub const NODE_FILTER: &str = "warn,coel=info,coel_node=info,coel_gossip=info,coel_store=info,coel_model=info,openraft=off,\
      libp2p_yamux=error,libp2p_identify=error";
 /// The filter of a node that shares its terminal with a chat. The chat itself reports failed requests.
-pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::generation=error";
+pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=error";
 /// The filter of all other commands.
 pub const COMMAND_FILTER: &str = "warn";
 

@@ -19,11 +19,12 @@ use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::system::memory_bytes;
 use coel_store::Bounds;
+use coel_store::Split;
 use serde::Deserialize;
 use toml::de::DeTable;
 
+use crate::base::system;
 use crate::http::{self, Auth, Cors};
-use crate::system;
 
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
@@ -189,15 +190,24 @@ struct ExtraArgs {
     /// Implementation that computes the model: `tuned` (coel's kernels) or `burn` (burn's tensor operations) [default: tuned].
     #[arg(long, env = "COEL_EXECUTOR", value_name = "EXECUTOR", help_heading = RESOURCES)]
     executor: Option<ExecutorKind>,
+    /// How the mesh divides the model among nodes: `layers` (pipeline stages), `experts`, or `auto` for the faster one [default: auto].
+    ///
+    /// This is a setting of the whole mesh. It lasts until a node starts with another value.
+    #[arg(long, env = "COEL_SPLIT", value_name = "auto|experts|layers", help_heading = RESOURCES)]
+    split: Option<Split>,
 }
 
 impl ExtraArgs {
     /// Its keys in `coel.toml`.
-    const KEYS: [&str; 2] = ["shed", "executor"];
+    const KEYS: [&str; 3] = ["shed", "executor", "split"];
 
     /// These values where they are given, `below` where they are not.
     fn over(self, below: Self) -> Self {
-        Self { shed: self.shed.or(below.shed), executor: self.executor.or(below.executor) }
+        Self {
+            shed: self.shed.or(below.shed),
+            executor: self.executor.or(below.executor),
+            split: self.split.or(below.split),
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use coel_model::nn::wire_costs::{KlBudget, WireSetting};
 use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
+use coel_store::Split;
 
 use super::remembered::{Settings, flag, keys};
 use super::{Config, ConfigError, ExtraArgs, FILE_NAME, NodeArgs, PEER_PORT, data_folder, default_listen};
@@ -40,6 +41,8 @@ pub(crate) struct NodeConfig {
     memory_is_default: bool,
     executor: ExecutorKind,
     sheds: bool,
+    /// The mesh's new setting, if this start was given one.
+    pub split: Option<Split>,
     kl_budget: Option<KlBudget>,
 }
 
@@ -149,10 +152,12 @@ impl StartArgs {
                 memory_is_default: args.memory.is_none(),
                 executor: extra.executor.unwrap_or_default(),
                 sheds: extra.shed.unwrap_or(true),
+                split: extra.split,
                 kl_budget,
                 config: args.check(data)?,
             },
-            next: given.without(is_guarded).over(restored.clone()),
+            // The mesh remembers its split. Restoring an old value would undo a later change on another node.
+            next: given.without(|key| is_guarded(key) || key == "split").over(restored.clone()),
             previous,
             restored,
             notes,
@@ -237,7 +242,15 @@ impl Deref for NodeConfig {
 impl From<Config> for NodeConfig {
     fn from(config: Config) -> Self {
         let executor = ExecutorKind::default();
-        Self { config, kv_tokens_is_default: false, memory_is_default: false, executor, sheds: true, kl_budget: None }
+        Self {
+            config,
+            kv_tokens_is_default: false,
+            memory_is_default: false,
+            executor,
+            sheds: true,
+            split: None,
+            kl_budget: None,
+        }
     }
 }
 

@@ -15,21 +15,21 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
 use super::{Conversation, Incoming, InviteInfo, Reply, Request, settings, weights};
-use crate::dashboard::stats::clock_offsets;
-use crate::generation::AnswerGate;
-use crate::hosting::PartStore;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::system::run_blocking;
+use crate::deployment::generation::AnswerGate;
+use crate::deployment::hosting::PartStore;
 use crate::import::pull::pull;
 use crate::import::restore::restore;
 use crate::import::{Importer, import};
-use crate::lifecycle::Lifecycle;
 use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::members::{Departure, FAREWELL};
 use crate::mesh::reports::{OwnMeasurements, gather};
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
+use crate::monitor::dashboard::stats::clock_offsets;
+use crate::monitor::status::StatusView;
 use crate::placement::{MeshFacts, Proposal, Unplaceable, model_to_serve};
-use crate::status::StatusView;
-use crate::system::run_blocking;
 
 /// How long `leave` waits for others to take over what this node holds: a download of all of it.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);

@@ -30,7 +30,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Request {
-    /// The [`crate::status::Status`] document.
+    /// The [`crate::monitor::status::Status`] document.
     Status,
     /// A new invite; answers with the line.
     Invite { uses: u32, ttl_s: u64 },

@@ -21,9 +21,9 @@ use coel_store::{
 use tracing::warn;
 
 use super::Progress;
+use crate::base::ids;
+use crate::base::system::free_disk_bytes;
 use crate::config::Size;
-use crate::ids;
-use crate::system::free_disk_bytes;
 
 /// Slices written before they are kept: what an interruption may cost, against a sync of the disk for each part.
 const BATCH_BYTES: u64 = 64 << 20;

@@ -10,7 +10,7 @@ use coel_model::weights::model_files::is_extra;
 use coel_store::ModelDetails;
 use tracing::warn;
 
-use crate::registry::ExtraFiles;
+use crate::catalog::registry::ExtraFiles;
 
 /// The files that describe a model, by name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;

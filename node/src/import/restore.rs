@@ -7,10 +7,10 @@ use coel_store::{BlobId, Blobs, Manifest, Model, ModelDetails, ModelId, Slices, 
 use tracing::info;
 
 use super::Importer;
+use crate::base::system::run_blocking;
+use crate::catalog::registry::{held_extra_files, held_manifest};
 use crate::placement::model_to_serve;
-use crate::registry::{held_extra_files, held_manifest};
 use crate::service::ModelInfo;
-use crate::system::run_blocking;
 
 /// How every encoded manifest begins.
 const BEGINNING: &[u8] = b"\xa5\x66format";

@@ -16,7 +16,7 @@ use tracing::warn;
 use super::admission::formats;
 use super::admission::handshake::ADDRESSES_MAX;
 use super::members::{own_addresses, parse_addresses};
-use crate::budget::{Holdings, Offer};
+use crate::budget::{Holdings, Offer, StageOffer};
 use crate::config::Limits;
 use crate::placement::{Allowance, SpeedReport};
 
@@ -45,6 +45,9 @@ pub struct Facts {
     /// The precisions that its trunk may change to. Absent if the trunk is fixed, and from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     trunk_accepts: Option<Bounds>,
+    /// Absent until it has measured its devices, and if it only stores weights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stage_offer: Option<StageOffer>,
 }
 
 /// What a member says for people to read. Nothing is planned by it.
@@ -92,6 +95,11 @@ pub fn trunk_accepts_of(view: &PeerView) -> Option<Bounds> {
     decode(view)?.trunk_accepts
 }
 
+/// What a peer offers for stages, once it has said so.
+pub(crate) fn stage_offer_of(view: &PeerView) -> Option<Arc<StageOffer>> {
+    decode(view)?.stage_offer.map(Arc::new)
+}
+
 /// Which node's log a peer has, and how far it has got; `None` until it has said so.
 pub fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
     decode(view)?.log
@@ -133,6 +141,7 @@ pub struct OwnOffer {
     measured: Arc<OnceLock<Instant>>,
     allowance: Arc<watch::Sender<Allowance>>,
     trunk_bounds: Bounds,
+    stage_offer: Arc<watch::Sender<Option<Arc<StageOffer>>>>,
     is_trunk_fixed: Arc<AtomicBool>,
 }
 
@@ -153,6 +162,7 @@ impl OwnOffer {
             measured: Arc::default(),
             allowance: Arc::new(watch::Sender::new(Allowance::default())),
             trunk_bounds: limits.trunk,
+            stage_offer: Arc::default(),
             is_trunk_fixed: Arc::default(),
         }
     }
@@ -186,6 +196,20 @@ impl OwnOffer {
     /// The precisions that this node's trunk may change to; `None` if it keeps the one that it has.
     pub fn trunk_accepts(&self) -> Option<Bounds> {
         (!self.is_trunk_fixed.load(Ordering::Acquire)).then_some(self.trunk_bounds)
+    }
+
+    /// What this node offers for stages.
+    pub(crate) fn stage_offer(&self) -> Option<Arc<StageOffer>> {
+        self.stage_offer.borrow().clone()
+    }
+
+    /// Publishes what this node offers for stages.
+    pub(crate) fn set_stage_offer(&self, offer: StageOffer) {
+        if self.stage_offer().as_deref() != Some(&offer) {
+            self.stage_offer.send_replace(Some(Arc::new(offer)));
+            // It is published with the offer.
+            self.offer.send_modify(|_| ());
+        }
     }
 
     /// At which precision this node holds the trunk, once it has decided.
@@ -300,6 +324,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             addresses,
             allowance: Some(allowance).filter(|allowance| *allowance != Allowance::default()),
             trunk_accepts: own.trunk_accepts(),
+            stage_offer: own.stage_offer().as_deref().cloned(),
         });
         if let Err(error) = gossip.set_facts(encoded, is_urgent) {
             warn!(%error, "this node's advertisement is too large to gossip");

@@ -19,8 +19,8 @@ use super::admission::protocol::{Membership, ask_membership, why_excluded};
 use super::members::REMOVED;
 use super::raft_network::PROTOCOL;
 use super::{MeshView, orphan};
-use crate::ids;
-use crate::lifecycle::Lifecycle;
+use crate::base::ids;
+use crate::base::lifecycle::Lifecycle;
 
 /// Pause between two rounds, and between the first ones: a node that was removed while it was down should say so soon.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 use super::MeshView;
-use crate::metrics::Metrics;
+use crate::base::metrics::Metrics;
 use crate::placement::Flips;
 
 /// How often those that are long ago are forgotten.

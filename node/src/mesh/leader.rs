@@ -11,11 +11,11 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
+use crate::base::system::run_blocking;
 use crate::config::Size;
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
 use crate::placement::{Effect, Leader, LeaderReport};
-use crate::system::run_blocking;
 
 /// Time between two looks: at least this, and on the leader no more.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -13,10 +13,10 @@ use tracing::warn;
 
 use super::admission::handshake::ADDRESSES_MAX;
 use super::{MeshView, ProposalError, advert};
+use crate::base::ids;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::system::outward_addresses;
 pub use crate::compat::in_members::*;
-use crate::ids;
-use crate::lifecycle::Lifecycle;
-use crate::system::outward_addresses;
 
 /// How long to wait before a change of this node's entry that failed is proposed again.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);

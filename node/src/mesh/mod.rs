@@ -38,6 +38,7 @@ pub mod readmission;
 pub(crate) mod releases;
 pub mod reports;
 pub(crate) mod routing;
+pub(crate) mod split;
 pub mod standing;
 pub mod suspicion;
 pub mod updates;

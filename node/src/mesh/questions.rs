@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::MeshView;
-use crate::ids;
+use crate::base::ids;
 
 /// Questions answered at once for a protocol.
 const ANSWERS_MAX: usize = 8;

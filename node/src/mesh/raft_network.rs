@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
-use crate::ids;
+use crate::base::ids;
 
 /// Raft's calls carry log entries and snapshots, both bounded by the store.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);

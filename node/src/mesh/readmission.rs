@@ -16,8 +16,8 @@ use tracing::{debug, error, info};
 use super::admission::handshake::Greeted;
 use super::advert::log_of;
 use super::{MeshView, orphan, standing, welcome};
-use crate::ids;
-use crate::lifecycle::Lifecycle;
+use crate::base::ids;
+use crate::base::lifecycle::Lifecycle;
 
 /// Pause before the mesh is asked again.
 const AGAIN: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use coel_gossip::{GOSSIP_PROTOCOL, Handle, Liveness, PeerId, PeerView, Peers};
 
 use super::admission::formats;
 use super::advert;
-use crate::system;
+use crate::base::system;
 
 /// What a member on another release says about itself, safe to print.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,9 +17,9 @@ use tracing::{info, warn};
 
 use super::reports::{OwnMeasurements, OwnTraffic};
 use super::{MeshView, questions};
-use crate::ids;
+use crate::base::ids;
+use crate::base::system::run_blocking;
 use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow, model_to_serve};
-use crate::system::run_blocking;
 
 /// The largest window: five bytes for each of 200,000 experts.
 const BYTES_MAX: usize = 1 << 20;

@@ -2,7 +2,7 @@
 //! waiting for a long silence.
 
 use super::MeshView;
-use crate::ids;
+use crate::base::ids;
 
 /// Watches the leader until the node stops.
 pub async fn follow(view: MeshView) {

@@ -19,10 +19,10 @@ use super::quorum::Quorum;
 use super::releases::{OtherRelease, Releases};
 use super::standing::{explain, parted_from_voter};
 use super::{PROPOSE_DEADLINE, ProposalError, now_ms};
+use crate::base::ids;
 use crate::budget::Offer;
-use crate::ids;
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::placement::{HomeReport, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts, model_to_serve};
-use crate::registry::{ModelMeta, ModelRegistry};
 use crate::weights::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
 
 /// A command is agreed on in less, unless the leader is lost or too few voters are there.
@@ -317,6 +317,11 @@ impl MeshView {
                 Some(view) => (advert::allowance_of(view), advert::trunk_accepts_of(view), view.status),
                 None => continue,
             };
+            let stage_offer = match ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer)) {
+                Some(view) if node != self.node() => advert::stage_offer_of(view),
+                _ => self.offer.stage_offer(),
+            };
+            context.stage_offers.extend(stage_offer.map(|offer| (node, offer)));
             context.compute.extend(status.map(|status| (node, status.compute)));
             context.allowances.insert(node, allowance);
             context.trunk_accepts.extend(trunk.map(|bounds| (node, bounds)));

@@ -11,7 +11,7 @@ use coel_store::{NodeId, Peer, replace_file};
 
 use super::admission::handshake::Greeted;
 use super::members::parse_addresses;
-use crate::ids;
+use crate::base::ids;
 
 fn path(data: &Path) -> PathBuf {
     data.join("welcome.json")

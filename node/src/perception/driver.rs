@@ -11,11 +11,11 @@ use super::estimate::{Estimator, Headroom, SAMPLE_PERIOD};
 use super::imposed::ImposedLoad;
 use super::readings::Usage;
 use super::sensor::Sensor;
+use crate::base::system::run_blocking;
 use crate::config::{Limits, Size};
-use crate::hosting::Loaded;
+use crate::deployment::hosting::Loaded;
 use crate::mesh::OwnOffer;
 use crate::placement::{Allowance, Governor};
-use crate::system::run_blocking;
 
 /// What perception needs of its node.
 pub(crate) struct PerceptionHandles {

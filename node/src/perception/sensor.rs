@@ -16,7 +16,7 @@ use tracing::info;
 
 use super::cgroup;
 use super::readings::{Cpu, Memory, Readings};
-use crate::system::cpu_time;
+use crate::base::system::cpu_time;
 
 /// How often the process's cgroups are looked up again. It can be moved to another one.
 const CGROUPS_PERIOD: Duration = Duration::from_secs(2);

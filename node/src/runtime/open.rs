@@ -12,8 +12,8 @@ use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Timing, repla
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use crate::base::ids;
 use crate::config::{Config, stored_formats};
-use crate::ids;
 use crate::mesh::admission::handshake::Newcomer;
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::readmission::{Readmitted, remove_note};

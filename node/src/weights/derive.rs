@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::exact::ExactBlob;
-use crate::ids;
-use crate::system::yield_to_everybody;
+use crate::base::ids;
+use crate::base::system::yield_to_everybody;
 
 /// Pieces of slices that are kept for the next question: those of a few experts.
 const KEPT_BYTES: usize = 32 << 20;

@@ -21,10 +21,10 @@ use super::link::ChunkReader;
 use super::sources::{BlobSource, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode, request};
+use crate::base::metrics::Metrics;
+use crate::base::system::run_blocking;
 use crate::budget::Holdings;
 pub use crate::compat::in_fetch::*;
-use crate::metrics::Metrics;
-use crate::system::run_blocking;
 
 /// Longest wait for one chunk: 1 MiB over the slowest link worth having (about 300 kbit/s).
 const CHUNK_DEADLINE: Duration = Duration::from_secs(30);

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use coel_model::tools::report::{DeviceReport, SYNTHETIC_BYTES, SYNTHETIC_NAME, start_synthetic};
 
+use crate::base::system::release;
 use crate::cli::console::note;
 use crate::cli::local::LocalArgs;
 use crate::cli::{Failure, print};
 use crate::config::Size;
-use crate::system::release;
 
 /// The value of `--model` if none was given.
 pub(super) const NO_MODEL: &str = "(synthetic)";

@@ -14,9 +14,9 @@ use rustyline::{Behavior, Config, DefaultEditor};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use crate::base::system::TerminalMode;
 use crate::cli::console::note;
 use crate::config::Size;
-use crate::system::TerminalMode;
 
 const HISTORY_FILE: &str = "chat_history";
 const HISTORY_LINES: usize = 1000;

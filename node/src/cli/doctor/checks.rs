@@ -14,9 +14,9 @@ use humantime::format_duration;
 use serde::Serialize;
 
 use super::reach::{Endpoint, Reply, Transport};
+use crate::base::system::Allowance;
 use crate::config::Size;
-use crate::status::{NodeStatus, Status};
-use crate::system::Allowance;
+use crate::monitor::status::{NodeStatus, Status};
 
 /// With less free disk than this, a node soon takes no more weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;

@@ -15,11 +15,11 @@ use futures::future::join_all;
 
 use super::console::printable;
 use super::{ClientArgs, Failure, print};
+use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
 use crate::config::{Config, NodeConfig, StartArgs};
 use crate::control::{ControlError, Request, ask};
+use crate::monitor::status::Status;
 use crate::placement::Proposal;
-use crate::status::Status;
-use crate::system::{Allowance, free_disk_bytes, raise_open_files};
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, knock};
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, Slice};
 
 use super::{Did, FetchFrom, Report, Step, Stock, Talk, count};
-use crate::hosting::make_slices;
-use crate::system::run_blocking;
+use crate::base::system::run_blocking;
+use crate::deployment::hosting::make_slices;
 use crate::weights::tools::parts::ModelPart;
 
 /// Blobs whose checks are noted in one write.

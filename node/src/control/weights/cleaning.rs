@@ -7,9 +7,9 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{Did, Report, Step, Stock, Talk};
+use crate::base::ids;
+use crate::base::system::run_blocking;
 use crate::config::Size;
-use crate::ids;
-use crate::system::run_blocking;
 use crate::weights::tools::parts::ModelPart;
 use crate::weights::tools::spare::{Disk, Verdict, WeightFile, judge, spare};
 

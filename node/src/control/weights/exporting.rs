@@ -22,9 +22,9 @@ use coel_model::weights::parts::{Part, PartKind, kinds};
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Slice, free_disk_bytes, replace_file};
 
 use super::{Did, FetchFrom, Report, Step, Stock, Talk};
+use crate::base::system::run_blocking;
+use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
-use crate::registry::held_extra_files;
-use crate::system::run_blocking;
 use crate::weights::tools::parts::{ModelPart, PartName};
 
 /// What a file is called until it is complete, behind its name.

@@ -13,8 +13,8 @@ use tokio::time::interval;
 
 use super::running::{Running, Sources};
 use super::{Did, FetchFrom, Report, Step, Stock, Talk, count};
+use crate::base::system::run_blocking;
 use crate::config::Size;
-use crate::system::run_blocking;
 use crate::weights::fetch::FETCHES_MAX;
 use crate::weights::tools::copies::{Copies, Way};
 use crate::weights::tools::parts::{ModelPart, PartName};

@@ -6,7 +6,7 @@ use coel_store::{BlobId, NodeId, Precision, Slice};
 use serde::{Deserialize, Serialize};
 
 use super::Stock;
-use crate::system::run_blocking;
+use crate::base::system::run_blocking;
 use crate::weights::tools::copies::{Copies, Way};
 use crate::weights::tools::parts::{Assigned, ModelPart, PartName, Selection, slice_name};
 

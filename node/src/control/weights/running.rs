@@ -12,13 +12,13 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::{FetchFrom, Stock};
-use crate::cloud::{BorrowedCloud, CloudModels};
-use crate::hosting::{Loaded, PartStore, WantedPart};
-use crate::ids;
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::{BorrowedCloud, CloudModels};
+use crate::catalog::registry::ModelMeta;
+use crate::deployment::hosting::{Loaded, PartStore, WantedPart};
 use crate::import::Imports;
 use crate::mesh::{MeshView, OwnOffer};
-use crate::registry::ModelMeta;
-use crate::system::run_blocking;
 use crate::weights::fetch::{FetchError, Fetcher};
 use crate::weights::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 use crate::weights::tools::parts::{ModelPart, PartName};

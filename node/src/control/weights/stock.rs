@@ -15,12 +15,12 @@ use coel_store::{
 use tracing::warn;
 
 use super::running::Running;
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::registry::held_manifest;
 use crate::control::commands::{CommandHandles, member_named};
-use crate::hosting::HeldExperts;
-use crate::ids;
+use crate::deployment::hosting::HeldExperts;
 use crate::placement::{Liveness, model_to_serve};
-use crate::registry::held_manifest;
-use crate::system::run_blocking;
 use crate::weights::tools::copies::Copies;
 use crate::weights::tools::parts::{Assigned, PartName};
 

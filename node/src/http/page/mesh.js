@@ -5,7 +5,7 @@ const PRECISIONS = ["q4", "q8", "exact"];
 const TIERS = { memory: "abc", disk: "ABC", gpu: "xyz" };
 const HELD = new Map(Object.entries(TIERS).flatMap(([tier, letters]) => PRECISIONS.map((precision, at) => [letters[at], { precision, tier }])));
 
-/** Parts by name, as in `node/src/dashboard/parts.rs`. */
+/** Parts by name, as in `node/src/monitor/dashboard/parts.rs`. */
 export function read(parts) {
   const numbered = (kind) => {
     const found = Object.entries(parts).filter(([name]) => name.startsWith(`${kind}/`));

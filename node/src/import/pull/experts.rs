@@ -20,8 +20,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Arrived, Shared, arrival};
-use crate::ids;
-use crate::system::trim_heap;
+use crate::base::ids;
+use crate::base::system::trim_heap;
 use crate::weights::fetch::{FetchError, Fetcher};
 use crate::weights::sources::Priority;
 

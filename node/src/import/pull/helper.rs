@@ -14,8 +14,8 @@ use tracing::{debug, info, warn};
 
 use super::part::PartPuller;
 use super::wire::{Answer, Ask, VERSION, decode, encode};
-use crate::cloud::CloudModels;
-use crate::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::cloud::CloudModels;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::import::Imports;
 use crate::import::running::HelpGuard;
 

@@ -38,10 +38,10 @@ use super::{
     Calibration, ImportProgress, Importer, Served, another_model, assemble, load_text, read_files, register,
     registration, served, surveyed,
 };
-use crate::cloud::checkpoint::CloudCheckpoint;
-use crate::ids;
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::service::ModelInfo;
-use crate::system::run_blocking;
 use crate::weights::exact::mapped_tensors;
 use crate::weights::sources::{BlobSource, Likelihood, Priority, Source};
 use experts::{AHEAD, PulledExperts};

@@ -20,8 +20,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::cloud::checkpoint::CloudCheckpoint;
-use crate::system::run_blocking;
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::weights::exact::ExactBlob;
 
 /// Parts that are sliced at once: requests are computed on the same cores.

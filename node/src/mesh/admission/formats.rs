@@ -10,15 +10,19 @@ use crate::weights::wire;
 
 /// The protocol by which nodes compute experts for one another. Like the log's version, it changes with any version in
 /// [`spoken`], so that different releases exchange no expert calls.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/6";
+pub const EXPERT_PROTOCOL: &str = "/coel/expert/7";
+
+/// The protocol by which a request passes through the stages of a model.
+pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/1";
 
 /// The versions that this release speaks.
 pub fn spoken() -> String {
     let number = |protocol: &'static str| protocol.rsplit('/').next().unwrap_or_default();
     format!(
-        "log {RPC_VERSION}, gossip {}, expert calls {}, weights {}, manifests {}, slices {FORMAT}",
+        "log {RPC_VERSION}, gossip {}, expert calls {}, stages {}, weights {}, manifests {}, slices {FORMAT}",
         number(GOSSIP_PROTOCOL),
         number(EXPERT_PROTOCOL),
+        number(STAGE_PROTOCOL),
         wire::VERSION,
         manifest::FORMAT,
     )
@@ -49,6 +53,7 @@ mod tests {
             "log 10, gossip 3, expert calls 4, weights 5, manifests 4, slices 3",
             "log 11, gossip 3, expert calls 5, weights 5, manifests 4, slices 3",
             "log 12, gossip 3, expert calls 6, weights 5, manifests 4, slices 3",
+            "log 13, gossip 3, expert calls 7, stages 1, weights 5, manifests 4, slices 3",
         ];
         assert_eq!(lines.last(), Some(&spoken().as_str()));
         for protocol in ["log", "expert calls"] {

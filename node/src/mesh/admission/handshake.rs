@@ -19,8 +19,8 @@ use humantime::format_rfc3339_seconds;
 use serde::{Deserialize, Serialize};
 
 use super::formats;
+use crate::base::ids;
 use crate::config::NAME_BYTES_MAX;
-use crate::ids;
 
 /// Nodes of version 1 do not say what they speak.
 pub const VERSION: u32 = 2;

@@ -15,7 +15,7 @@ use super::handshake::{
 };
 use super::invite::{Invite, token_hash};
 use super::places::Places;
-use crate::ids;
+use crate::base::ids;
 use crate::mesh::{MeshView, ProposalError, members, now_ms};
 
 /// The only protocol that answers a stranger.

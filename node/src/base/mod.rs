@@ -1,0 +1,6 @@
+//! What every other module may use: id conversions, the operating system, metrics and shutdown.
+
+pub mod ids;
+pub mod lifecycle;
+pub mod metrics;
+pub mod system;

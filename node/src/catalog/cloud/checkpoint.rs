@@ -1,0 +1,472 @@
+//! A checkpoint that lies in the cloud, read as one that lies here.
+//!
+//! Owns [`CloudCheckpoint`]. A folder has the files that describe the model and, of each weight file, the header and a hole as long as
+//! the weights. So the reader of checkpoints reads this one too, and says where each part lies. Invariant: of the weights themselves no
+//! byte comes before it is asked for. Nothing is verified here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use coel_cloud::{File, Reader, Repository};
+use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX, weight_files};
+use coel_model::weights::error::LoadError;
+use coel_model::weights::model_files::is_extra;
+use coel_model::weights::parts::{Part, PartKind, parts};
+use coel_model::weights::slices::FORMAT;
+use coel_model::weights::tensors::{HEADER_BYTES_MAX, TensorView};
+use coel_store::PartKey;
+use tokio::io::AsyncWriteExt;
+
+/// Longest file that describes a model: the largest tokenizers have some 40 MB.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+/// What is read first of a weight file; nearly all headers are shorter.
+const HEADER_BYTES: u64 = 256 << 10;
+
+/// Why a checkpoint in the cloud cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum CloudError {
+    /// The cloud does not deliver.
+    #[error(transparent)]
+    Cloud(#[from] coel_cloud::Error),
+    /// This node's settings for the cloud are unusable.
+    #[error("{0}")]
+    Settings(String),
+    /// What lies there is no checkpoint that coel runs.
+    #[error("{location}: {why}")]
+    Checkpoint { location: String, why: String },
+    /// Its headers cannot be kept here.
+    #[error("{}: {source}", .path.display())]
+    Io { path: PathBuf, source: io::Error },
+}
+
+/// An open checkpoint in the cloud.
+pub struct CloudCheckpoint {
+    repository: Repository,
+    checkpoint: Checkpoint,
+    parts: Vec<Part>,
+    /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
+    weight_files: Vec<String>,
+    /// What the content of each is known by, today and tomorrow; one of this opening where the server tells nothing apart.
+    states: Vec<String>,
+    /// The path of each in the Hugging Face cache, if it was there when the checkpoint was opened.
+    cached: Vec<Option<PathBuf>>,
+    /// The files that belong to the model, weights included.
+    files: Vec<File>,
+    _folder: Option<TemporaryFolder>,
+}
+
+/// A folder that is removed when this is dropped.
+struct TemporaryFolder(PathBuf);
+
+impl Drop for TemporaryFolder {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Whether a file other than weights belongs to a model.
+pub(super) fn is_model_file(name: &str) -> bool {
+    FILES.contains(&name) || name == INDEX || is_extra(name)
+}
+
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_ {
+    move |source| CloudError::Io { path: path.to_owned(), source }
+}
+
+impl CloudCheckpoint {
+    /// Reads the headers of `repository` into `folder`, which is made anew.
+    ///
+    /// # Errors
+    /// [`CloudError`].
+    pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
+        Self::open_with(repository, folder, is_model_file).await
+    }
+
+    /// The same with only the `wanted` files beside the headers. The folder is removed when the checkpoint is dropped.
+    pub(super) async fn open_temporary(
+        repository: Repository,
+        folder: PathBuf,
+        wanted: fn(&str) -> bool,
+    ) -> Result<Self, CloudError> {
+        let folder = TemporaryFolder(folder);
+        let opened = Self::open_with(repository, &folder.0, wanted).await?;
+        Ok(Self { _folder: Some(folder), ..opened })
+    }
+
+    async fn open_with(repository: Repository, folder: &Path, wanted: fn(&str) -> bool) -> Result<Self, CloudError> {
+        let location = repository.location().to_string();
+        let bytes: BTreeMap<&str, u64> =
+            repository.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
+        match tokio::fs::remove_dir_all(folder).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
+            _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
+        }
+        let wanted: Vec<&str> = bytes.keys().copied().filter(|name| wanted(name)).collect();
+        for name in wanted {
+            let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
+            let path = folder.join(name);
+            tokio::fs::create_dir_all(path.parent().unwrap_or(folder)).await.map_err(io_error(&path))?;
+            tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
+        }
+        let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
+        let malformed = |error: LoadError| CloudError::Checkpoint {
+            location: location.clone(),
+            why: in_the_cloud(&error, folder) + hint,
+        };
+        let weight_files = weight_files(folder, |name| bytes.contains_key(name)).map_err(malformed)?;
+        for name in &weight_files {
+            // A shard that is not there is found missing below.
+            if let Some(&bytes) = bytes.get(name.as_str()) {
+                read_header(&repository, name, bytes, folder).await?;
+            }
+        }
+        let checkpoint = Checkpoint::open_headers(folder).map_err(malformed)?;
+        let parts = parts(&checkpoint);
+        let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
+        let states = weight_files.iter().map(state).collect();
+        let mut cached = Vec::new();
+        for name in &weight_files {
+            cached.push(repository.cached(name).await?);
+        }
+        let belongs = |file: &&File| is_model_file(&file.name) || weight_files.contains(&file.name);
+        let files = repository.files().await?.iter().filter(belongs).cloned().collect();
+        Ok(Self { repository, checkpoint, parts, weight_files, states, cached, files, _folder: None })
+    }
+
+    /// The files that belong to the model, weights included.
+    pub fn files(&self) -> &[File] {
+        &self.files
+    }
+
+    pub(crate) fn repository(&self) -> &Repository {
+        &self.repository
+    }
+
+    /// For each tensor of a part, the file in the Hugging Face cache that holds it. `None` unless all are cached.
+    pub(crate) fn cached_files(&self, part: &Part) -> Option<Vec<&Path>> {
+        part.tensors.iter().map(|tensor| self.cached[tensor.file].as_deref()).collect()
+    }
+
+    /// Its weight files, with what the content of each is known by.
+    pub fn states(&self) -> BTreeMap<String, String> {
+        self.weight_files.iter().cloned().zip(self.states.iter().cloned()).collect()
+    }
+
+    /// Where it lies, pinned to the state that was opened.
+    pub fn location(&self) -> &coel_cloud::Location {
+        self.repository.location()
+    }
+
+    /// The checkpoint, whose weights are holes.
+    pub fn headers(&self) -> &Checkpoint {
+        &self.checkpoint
+    }
+
+    /// Its parts, in the order that every node finds them in.
+    pub fn parts(&self) -> &[Part] {
+        &self.parts
+    }
+
+    /// Compares the output head with the embeddings, where both are stored and have to be equal: that reads both.
+    ///
+    /// # Errors
+    /// [`CloudError::Checkpoint`] where they differ.
+    pub async fn check_head(&self) -> Result<(), CloudError> {
+        let Some([head, embeddings]) = self.checkpoint.copied_head() else { return Ok(()) };
+        let stream = |view: &TensorView| {
+            let range = view.offset..view.offset + view.bytes.len() as u64;
+            self.repository.stream(&self.weight_files[view.source], range)
+        };
+        let mut is_same = (head.element, &head.shape) == (embeddings.element, &embeddings.shape);
+        let (mut head, mut embeddings) = (stream(head), stream(embeddings));
+        let (mut one, mut other) = (Bytes::new(), Bytes::new());
+        while is_same {
+            if one.is_empty() {
+                one = head.next().await?.unwrap_or_default();
+            }
+            if other.is_empty() {
+                other = embeddings.next().await?.unwrap_or_default();
+            }
+            let common = one.len().min(other.len());
+            if common == 0 {
+                return Ok(());
+            }
+            is_same = one.split_to(common) == other.split_to(common);
+        }
+        let why = in_the_cloud(&self.checkpoint.untied(), self.checkpoint.dir());
+        Err(CloudError::Checkpoint { location: self.location().to_string(), why })
+    }
+
+    /// A part by what it holds.
+    pub fn part(&self, kind: &PartKind) -> Option<&Part> {
+        self.parts.iter().find(|part| part.kind == *kind)
+    }
+
+    /// What identifies the blobs of a part of this checkpoint, in the present format. A file that changes changes only its own parts.
+    pub fn part_key(&self, part: &Part) -> PartKey {
+        let mut key = blake3::Hasher::new();
+        key.update(format!("{FORMAT}\0{}\0{}\0", self.location(), part.kind).as_bytes()).update(&part.header());
+        for tensor in &part.tensors {
+            let (name, state) = (&self.weight_files[tensor.file], &self.states[tensor.file]);
+            key.update(format!("{name}\0{state}\0{}\0", tensor.offset).as_bytes());
+        }
+        *key.finalize().as_bytes()
+    }
+
+    /// The bytes of a part's exact blob in `range`, as they come.
+    pub fn read(&self, part: &Part, range: Range<u64>) -> PartReader<'_> {
+        PartReader { from: self, pieces: pieces(part, range), reader: None }
+    }
+
+    /// Bytes of a file that is not weights.
+    ///
+    /// # Errors
+    /// [`coel_cloud::Error`].
+    pub async fn read_file(&self, name: &str, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
+        self.repository.read(name, range).await
+    }
+
+    /// The bytes of a part's exact blob in `range`, in one piece.
+    ///
+    /// # Errors
+    /// [`coel_cloud::Error`].
+    pub async fn read_whole(&self, part: &Part, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
+        let mut whole = Vec::with_capacity((range.end - range.start) as usize);
+        let mut reader = self.read(part, range);
+        while let Some(bytes) = reader.next().await? {
+            whole.extend_from_slice(&bytes);
+        }
+        Ok(whole.into())
+    }
+}
+
+/// A fault of the headers in `folder`, which is nobody's business: a person knows the one in the cloud.
+fn in_the_cloud(error: &LoadError, folder: &Path) -> String {
+    let folder = folder.display().to_string();
+    error.to_string().replace(&format!("{folder}/"), "").replace(&folder, "it")
+}
+
+/// Reads the header of a weight file, and makes a file here that has it, and a hole for the rest.
+async fn read_header(repository: &Repository, name: &str, bytes: u64, folder: &Path) -> Result<(), CloudError> {
+    let mut header = repository.read(name, 0..bytes.min(HEADER_BYTES)).await?.to_vec();
+    let claimed = header.first_chunk().map_or(0, |length| u64::from_le_bytes(*length)).min(HEADER_BYTES_MAX as u64);
+    let end = (8 + claimed).min(bytes);
+    if end > header.len() as u64 {
+        let rest = repository.read(name, header.len() as u64..end).await?;
+        header.extend_from_slice(&rest);
+    }
+    header.truncate(end as usize);
+    let path = folder.join(name);
+    let write = async {
+        let mut file = tokio::fs::File::create(&path).await?;
+        file.write_all(&header).await?;
+        file.flush().await?;
+        file.set_len(bytes).await
+    };
+    write.await.map_err(io_error(&path))
+}
+
+/// Where some bytes of a part's exact blob are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Piece {
+    /// In the blob's own header, which is made here.
+    Header(Bytes),
+    /// In a weight file.
+    File { file: usize, bytes: Range<u64> },
+}
+
+/// The pieces of `range`, as few as possible.
+fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
+    let header = Bytes::from(part.header());
+    let mut pieces = VecDeque::new();
+    let mut at = header.len() as u64;
+    if range.start < at {
+        pieces.push_back(Piece::Header(header.slice(range.start as usize..range.end.min(at) as usize)));
+    }
+    for tensor in &part.tensors {
+        let (from, to) = (range.start.max(at), range.end.min(at + tensor.bytes));
+        if from < to {
+            let bytes = tensor.offset + (from - at)..tensor.offset + (to - at);
+            match pieces.back_mut() {
+                Some(Piece::File { file, bytes: before }) if *file == tensor.file && before.end == bytes.start => {
+                    before.end = bytes.end;
+                }
+                _ => pieces.push_back(Piece::File { file: tensor.file, bytes }),
+            }
+        }
+        at += tensor.bytes;
+    }
+    pieces
+}
+
+/// The bytes of an exact blob as they come from the cloud. It holds one piece at a time.
+pub struct PartReader<'a> {
+    from: &'a CloudCheckpoint,
+    pieces: VecDeque<Piece>,
+    reader: Option<Reader>,
+}
+
+impl PartReader<'_> {
+    /// The next bytes; none at the end.
+    ///
+    /// # Errors
+    /// [`coel_cloud::Error`], after the repeats that could help.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, coel_cloud::Error> {
+        loop {
+            if let Some(reader) = &mut self.reader {
+                if let Some(bytes) = reader.next().await? {
+                    return Ok(Some(bytes));
+                }
+                self.reader = None;
+            }
+            match self.pieces.pop_front() {
+                None => return Ok(None),
+                Some(Piece::Header(bytes)) => return Ok(Some(bytes)),
+                Some(Piece::File { file, bytes }) => {
+                    self.reader = Some(self.from.repository.stream(&self.from.weight_files[file], bytes));
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_cloud::testing::Hub;
+    use coel_cloud::{Cloud, Environment, Limits};
+
+    use super::*;
+    use crate::catalog::cloud::CloudModels;
+
+    fn fixture() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture")
+    }
+
+    #[tokio::test]
+    async fn a_checkpoint_in_the_cloud_has_the_parts_of_the_one_on_disk_and_costs_its_headers() {
+        let (hub, dir) = (Hub::start("coel/tiny", fixture()).await.unwrap(), tempfile::tempdir().unwrap());
+        let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
+        let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
+        let opened = CloudCheckpoint::open(repository, &dir.path().join("headers")).await.unwrap();
+        let local = Checkpoint::open(&fixture()).unwrap();
+        assert_eq!(opened.parts(), parts(&local));
+        let weights = std::fs::read(fixture().join("model.safetensors")).unwrap();
+        let described: u64 = local.files().iter().map(|(_, path)| path.metadata().unwrap().len()).sum();
+        assert!(hub.bytes_sent() < described + 2 * HEADER_BYTES + 4096, "{} of {}", hub.bytes_sent(), weights.len());
+
+        let part = opened.parts().last().unwrap();
+        let data = part.tensors.iter().flat_map(|t| &weights[t.offset as usize..][..t.bytes as usize]);
+        let exact: Vec<u8> = part.header().iter().chain(data).copied().collect();
+        let end = exact.len() as u64;
+        for range in [0..end, 0..10, 5..end - 3, end - 1..end, 700..70_000] {
+            let read = opened.read_whole(part, range.clone()).await.unwrap();
+            assert!(read[..] == exact[range.start as usize..range.end as usize], "{range:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_part_is_known_again_as_long_as_its_file_is_the_same() {
+        let (served, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        for file in std::fs::read_dir(fixture()).unwrap().flatten().filter(|file| file.path().is_file()) {
+            std::fs::copy(file.path(), served.path().join(file.file_name())).unwrap();
+        }
+        let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
+        let environment = [
+            ("AWS_ENDPOINT", hub.endpoint()),
+            ("AWS_ACCESS_KEY_ID", "key".into()),
+            ("AWS_SECRET_ACCESS_KEY", "secret".into()),
+        ];
+        let cloud = Cloud::new(Environment::new(environment), Limits::default()).unwrap();
+        let keys = async |location: &str| {
+            let repository = cloud.open(&location.parse().unwrap()).await.unwrap();
+            let opened = CloudCheckpoint::open(repository, &dir.path().join("headers")).await.unwrap();
+            opened.parts().iter().map(|part| opened.part_key(part)).collect::<Vec<_>>()
+        };
+        let folder = served.path().display().to_string();
+        let places = [hub.web(), "s3://files".into(), folder];
+        let mut before = Vec::new();
+        for place in &places {
+            before.push(keys(place).await);
+            assert_eq!(keys(place).await, before[before.len() - 1], "{place}");
+        }
+        let file = std::fs::File::options().append(true).open(served.path().join("model.safetensors")).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        for (place, before) in places.iter().zip(&before) {
+            assert!(keys(place).await.iter().zip(before).all(|(now, then)| now != then), "{place}");
+        }
+    }
+
+    #[tokio::test]
+    async fn what_is_odd_in_a_folder_is_odd_in_the_cloud() {
+        let (served, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        for file in std::fs::read_dir(fixture()).unwrap().flatten().filter(|file| file.path().is_file()) {
+            std::fs::copy(file.path(), served.path().join(file.file_name())).unwrap();
+        }
+        let path = |name: &str| served.path().join(name);
+        let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
+        let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
+        let open = async || {
+            let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
+            CloudCheckpoint::open(repository, &dir.path().join("headers")).await
+        };
+        // A head that is stored although the configuration ties it to the embeddings.
+        let config = std::fs::read_to_string(path("config.json")).unwrap();
+        let tied = config.replace("\"tie_word_embeddings\": false", "\"tie_word_embeddings\": true");
+        std::fs::write(path("config.json"), tied).unwrap();
+        let opened = open().await.unwrap();
+        let refused = opened.check_head().await.unwrap_err().to_string();
+        assert!(refused.contains("lm_head.weight differs from model.embed_tokens.weight"), "{refused}");
+        assert!(refused.contains("coel/tiny") && !refused.contains("headers"), "{refused}");
+        let [head, embeddings] = opened.headers().copied_head().unwrap();
+        let mut weights = std::fs::read(path("model.safetensors")).unwrap();
+        let from = embeddings.offset as usize;
+        weights.copy_within(from..from + embeddings.bytes.len(), head.offset as usize);
+        std::fs::write(path("model.safetensors"), weights).unwrap();
+        open().await.unwrap().check_head().await.unwrap();
+
+        // An index beside a file that it does not name.
+        let names = opened.headers().tensors().iter().map(|(name, _)| (name.to_owned(), "model-1.safetensors".into()));
+        let index = serde_json::json!({"weight_map": names.collect::<serde_json::Map<_, _>>()});
+        std::fs::rename(path("model.safetensors"), path("model-1.safetensors")).unwrap();
+        std::fs::write(path("model.safetensors.index.json"), index.to_string()).unwrap();
+        let pointer = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 9\n";
+        std::fs::write(path("model.safetensors"), pointer).unwrap();
+        assert_eq!(open().await.unwrap().weight_files, ["model-1.safetensors"]);
+        std::fs::write(path("model-1.safetensors"), pointer).unwrap();
+        let refused = open().await.err().unwrap().to_string();
+        assert!(refused.contains("model-1.safetensors but a Git LFS pointer"), "{refused}");
+    }
+
+    #[tokio::test]
+    async fn a_folder_of_links_is_read_through_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot = dir.path().join("models--coel--tiny/snapshots/0123abcd");
+        std::fs::create_dir_all(&snapshot).unwrap();
+        for file in std::fs::read_dir(fixture()).unwrap().flatten().filter(|file| file.path().is_file()) {
+            std::os::unix::fs::symlink(file.path().canonicalize().unwrap(), snapshot.join(file.file_name())).unwrap();
+        }
+        let models = CloudModels::new(dir.path().join("cloud"));
+        // The snapshot, and the folder of its repository.
+        let opened = models.open(&snapshot.clone().into()).await.unwrap();
+        let repository = models.open(&dir.path().join("models--coel--tiny").into()).await.unwrap();
+        assert_eq!(repository.location(), opened.location());
+        let part = opened.parts().last().unwrap();
+        let read = opened.read_whole(part, 0..part.header().len() as u64 + part.data_bytes()).await.unwrap();
+        assert!(read.starts_with(&part.header()) && read.iter().skip(part.header().len()).any(|byte| *byte != 0));
+    }
+
+    #[test]
+    fn tensors_that_lie_side_by_side_are_read_in_one_piece() {
+        let part = parts(&Checkpoint::open(&fixture()).unwrap()).pop().unwrap();
+        let end = part.header().len() as u64 + part.data_bytes();
+        let all = pieces(&part, 0..end);
+        let files =
+            all.iter().filter_map(|piece| if let Piece::File { bytes, .. } = piece { Some(bytes) } else { None });
+        assert_eq!(files.map(|bytes| bytes.end - bytes.start).sum::<u64>(), part.data_bytes());
+        assert!(all.len() <= 1 + part.tensors.len() && matches!(all[0], Piece::Header(_)), "{all:?}");
+        assert!(pieces(&part, end..end).is_empty());
+    }
+}

@@ -1,0 +1,200 @@
+//! Where models come from that no peer has: checkpoints in the cloud.
+//!
+//! Owns [`CloudModels`]: the checkpoints that this node has opened there, and which blobs of the served model it could read from each.
+//! [`checkpoint`] reads one of them, [`seen`] knows what has changed there. Invariants: a checkpoint is opened once, however many read it;
+//! only exact blobs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
+//! nothing: the download does.
+
+pub mod checkpoint;
+mod seen;
+pub mod standalone;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use coel_cloud::{Cloud, Environment, Limits, Location};
+use coel_model::weights::hub_cache;
+use coel_model::weights::parts::PartKind;
+use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::OnceCell;
+
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::weights::link::ChunkReader;
+use crate::weights::sources::Place;
+use checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+
+/// Folders in the one that is kept for the cloud.
+const HEADERS: &str = "headers";
+const SEEN: &str = "seen";
+
+/// What this node knows of the cloud. Cloning is cheap; all clones are the same.
+#[derive(Clone)]
+pub struct CloudModels {
+    node: Arc<Inner>,
+    client: Arc<Client>,
+}
+
+/// One set of endpoints and credentials, and the checkpoints that were opened with it.
+struct Client {
+    /// Or why there is none.
+    cloud: Result<Cloud, String>,
+    opened: Mutex<HashMap<Location, Opening>>,
+}
+
+struct Inner {
+    /// Where headers and notes are kept.
+    folder: PathBuf,
+    /// Where the served model came from, and where people said to read for now.
+    places: Mutex<HashMap<Place, Arc<CloudModel>>>,
+    borrowed: AtomicU32,
+}
+
+type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
+
+/// What a place in the cloud has of the served model.
+struct CloudModel {
+    client: Arc<Client>,
+    location: Location,
+    blobs: HashMap<BlobId, Origin>,
+}
+
+/// What a blob is made of.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Origin {
+    File(String),
+    Part(PartKind),
+}
+
+impl CloudModels {
+    /// The cloud as this process's environment describes it. Headers and notes are kept in `folder`.
+    pub fn new(folder: PathBuf) -> Self {
+        let cloud = Cloud::new(Environment::of_process(), Limits::default()).map_err(|problem| problem.to_string());
+        // Headers of earlier runs: they are read again when they are needed.
+        let _ = std::fs::remove_dir_all(folder.join(HEADERS));
+        let node = Arc::new(Inner { folder, places: Mutex::default(), borrowed: AtomicU32::default() });
+        Self { node, client: Arc::new(Client { cloud, opened: Mutex::default() }) }
+    }
+
+    /// The same for one command, whose variables override the node's. They are forgotten when the command ends.
+    pub(crate) fn for_command(&self, variables: &Environment) -> Self {
+        let cloud = match &self.client.cloud {
+            Ok(cloud) => cloud.for_command(variables),
+            Err(_) => Cloud::new(variables.clone(), Limits::default()),
+        };
+        let client = Client { cloud: cloud.map_err(|problem| problem.to_string()), opened: Mutex::default() };
+        Self { node: self.node.clone(), client: Arc::new(client) }
+    }
+
+    /// Bytes that this node has received from the cloud.
+    pub fn bytes_read(&self) -> u64 {
+        self.client.cloud.as_ref().map_or(0, Cloud::bytes_read)
+    }
+
+    /// The checkpoint at a location, opened once.
+    ///
+    /// # Errors
+    /// [`CloudError`].
+    pub async fn open(&self, location: &Location) -> Result<Arc<CloudCheckpoint>, CloudError> {
+        // Whoever wants the same one waits for it, and nobody else.
+        let cell = self.opened().entry(location.clone()).or_default().clone();
+        let opened = cell.get_or_try_init(|| async {
+            let cloud = self.client.cloud.as_ref().map_err(|why| CloudError::Settings(why.clone()))?;
+            // The folder of a repository in Hugging Face's cache stands for its snapshot.
+            let snapshot = location.folder().map(|folder| Location::from(hub_cache::checkpoint(folder)));
+            let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
+            // A folder of its own: somebody may still read the one before.
+            let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
+            Ok::<_, CloudError>(Arc::new(CloudCheckpoint::open_temporary(repository, folder, is_model_file).await?))
+        });
+        opened.await.cloned()
+    }
+
+    /// Opens the checkpoint again the next time: what lies there may have changed.
+    pub fn forget(&self, location: &Location) {
+        if !location.is_pinned() {
+            self.opened().remove(location);
+        }
+    }
+
+    /// The weight files of a checkpoint that changed since this was last asked, which is before each pull.
+    pub async fn changed(&self, checkpoint: &Arc<CloudCheckpoint>) -> Vec<String> {
+        let (folder, checkpoint) = (self.node.folder.join(SEEN), checkpoint.clone());
+        run_blocking(move || seen::changed(&folder, &checkpoint.location().to_string(), &checkpoint.states())).await
+    }
+
+    fn opened(&self) -> MutexGuard<'_, HashMap<Location, Opening>> {
+        self.client.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes where the served model came from. Its blobs can be read from there from now on.
+    pub fn serve_from(&self, location: Location, manifest: &Manifest) {
+        self.places().insert(Place::ORIGIN, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
+    }
+
+    /// The model's blobs can be read from another place too, until this is dropped.
+    pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
+        let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
+        self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
+        BorrowedCloud { cloud: self.clone(), place }
+    }
+
+    fn places(&self) -> MutexGuard<'_, HashMap<Place, Arc<CloudModel>>> {
+        self.node.places.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, String> {
+        let Some(model) = self.places().get(&place).cloned() else { return Ok(None) };
+        let Some(origin) = model.blobs.get(&entry.id) else { return Ok(None) };
+        let start = u64::from(chunk) * CHUNK_BYTES as u64;
+        let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
+        let cloud = Self { client: model.client.clone(), ..self };
+        let checkpoint = cloud.open(&model.location).await.map_err(|error| error.to_string())?;
+        let read = match origin {
+            Origin::File(name) => checkpoint.read_file(name, start..end).await,
+            Origin::Part(kind) => {
+                let part = checkpoint.part(kind).ok_or_else(|| format!("it no longer has any {kind}"))?;
+                checkpoint.read_whole(part, start..end).await
+            }
+        };
+        read.map(Some).map_err(|error| {
+            cloud.forget(&model.location);
+            error.to_string()
+        })
+    }
+}
+
+impl CloudModel {
+    fn new(client: Arc<Client>, location: Location, manifest: &Manifest) -> Self {
+        let files = manifest.files.iter().map(|file| (file.blob.id, Origin::File(file.name.clone())));
+        let part = |kind, exact: &BlobEntry| (exact.id, Origin::Part(kind));
+        let trunk = manifest.trunk.iter();
+        let trunk = trunk.map(|trunk| part(PartKind::Trunk { name: trunk.name.clone() }, &trunk.slices.exact));
+        let experts = manifest.experts.iter();
+        let experts = experts.map(|(id, slices)| part(PartKind::Expert(ids::to_model(*id)), &slices.exact));
+        Self { client, location, blobs: files.chain(trunk).chain(experts).collect() }
+    }
+}
+
+/// A place that may be read until this is dropped.
+pub struct BorrowedCloud {
+    cloud: CloudModels,
+    pub place: Place,
+}
+
+impl Drop for BorrowedCloud {
+    fn drop(&mut self) {
+        self.cloud.places().remove(&self.place);
+    }
+}
+
+impl ChunkReader for CloudModels {
+    fn read(&self, place: Place, entry: &BlobEntry, chunk: u32) -> BoxFuture<'static, Result<Option<Bytes>, String>> {
+        self.clone().read_chunk(place, entry.clone(), chunk).boxed()
+    }
+}

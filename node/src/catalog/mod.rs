@@ -1,0 +1,4 @@
+//! The models that this node knows, and their checkpoints in the cloud.
+
+pub mod cloud;
+pub mod registry;

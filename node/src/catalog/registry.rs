@@ -1,0 +1,240 @@
+//! The models that this node knows, apart from their tensors: manifest, configuration, tokenizer, chat template.
+//!
+//! Owns [`ModelRegistry`]. Every member gets these files, small as they are: the leader plans with them, and every node can be a home.
+//! Invariants: what the registry hands out was verified against the model id, except the [extra files](ExtraFiles), which come from
+//! the log; a model's entry is complete or absent. It does not know what a node loads or how much room it has.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use coel_model::text::model::TextModel;
+use coel_model::weights::config::{ModelConfig, ModelSpec};
+use coel_model::weights::model_files::is_extra;
+use coel_store::manifest::MANIFEST_BYTES_MAX;
+use coel_store::{
+    BlobEntry, BlobId, Blobs, CHUNK_BYTES, Extensions, Manifest, Model, ModelId, Precision, replace_file,
+};
+use tokio::sync::{Mutex, watch};
+
+use crate::base::system::run_blocking;
+use crate::budget::ModelSizes;
+use crate::weights::fetch::{FetchError, Fetcher};
+use crate::weights::sources::BlobSource;
+
+/// The tokenizer and template files that are not part of a model's id, by name.
+pub(crate) type ExtraFiles = BTreeMap<String, String>;
+
+/// A model without its tensors.
+pub struct ModelMeta {
+    /// The hash of the manifest.
+    pub id: ModelId,
+    /// The blobs.
+    pub manifest: Arc<Manifest>,
+    /// Length of the encoded manifest.
+    pub manifest_bytes: u64,
+    /// What it takes on a node.
+    pub sizes: Arc<ModelSizes>,
+    /// `config.json`, as far as a [`ModelConfig`] holds it. [`ModelSizes::spec`] has all of it.
+    pub config: Arc<ModelConfig>,
+    /// Tokenizer and chat template.
+    pub text: TextModel,
+    /// Bytes of the longest token: a text of more than the context times this cannot fit.
+    pub token_bytes_max: usize,
+}
+
+/// Why a model is not known here yet.
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    /// Its files have to come from peers, and have not. Retryable.
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    /// Its files are as registered, and cannot be run. Fatal for this version of coel.
+    #[error("the registered model cannot be run: {0}")]
+    Unusable(String),
+}
+
+impl ModelMeta {
+    /// Puts together what was read of a model.
+    ///
+    /// # Errors
+    /// In words, where the files do not make a model that runs.
+    pub fn new(
+        id: ModelId,
+        manifest: Manifest,
+        manifest_bytes: u64,
+        files: &BTreeMap<String, Vec<u8>>,
+    ) -> Result<Self, String> {
+        let text = files.get("config.json").ok_or("it has no config.json")?;
+        let text = std::str::from_utf8(text).map_err(|_| "config.json is not UTF-8")?;
+        let spec = ModelSpec::parse(text).map_err(|error| error.to_string())?;
+        let text = TextModel::from_files(spec.config(), files).map_err(|error| error.to_string())?;
+        let tokens = 0..text.tokenizer.vocab_size() as u32;
+        let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
+        let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
+        let (manifest, config) = (Arc::new(manifest), spec.config().clone());
+        Ok(Self { id, manifest, manifest_bytes, sizes, config, text, token_bytes_max })
+    }
+
+    /// The blobs that every node keeps, whatever experts it hosts: files, and the trunk at this precision. The manifest is not among
+    /// them.
+    pub fn fixed_blobs(&self, trunk: Precision) -> impl Iterator<Item = &BlobEntry> {
+        let files = self.manifest.files.iter().map(|file| &file.blob);
+        let trunk = self.manifest.trunk.iter().flat_map(move |part| {
+            let precision = part.slices.nearest(trunk).0;
+            part.slices.at(precision).into_iter().flatten().map(|(_, blob)| blob)
+        });
+        files.chain(trunk)
+    }
+}
+
+/// The models that this node knows. Cloning is cheap; all clones are the same registry.
+#[derive(Clone)]
+pub struct ModelRegistry {
+    fetcher: Fetcher,
+    blobs: Arc<Blobs>,
+    models: Arc<watch::Sender<BTreeMap<ModelId, Arc<ModelMeta>>>>,
+    /// The extra files that each entry was built with. Importing a model again can change them.
+    extra_files: Arc<Mutex<BTreeMap<ModelId, ExtraFiles>>>,
+    /// Where the log publishes the extra files, once it is open.
+    extensions: Arc<OnceLock<watch::Receiver<Arc<Extensions>>>>,
+    data_dir: Option<PathBuf>,
+}
+
+impl ModelRegistry {
+    /// An empty registry, which reads `blobs` and fetches what is not there.
+    pub fn new(fetcher: Fetcher, blobs: Arc<Blobs>) -> Self {
+        Self {
+            fetcher,
+            blobs,
+            models: Arc::default(),
+            extra_files: Arc::default(),
+            extensions: Arc::default(),
+            data_dir: None,
+        }
+    }
+
+    /// Keeps a copy of each model's extra files in this folder, so that it can be restored without the log.
+    #[must_use]
+    pub fn with_data_dir(self, dir: impl Into<PathBuf>) -> Self {
+        Self { data_dir: Some(dir.into()), ..self }
+    }
+
+    /// Takes the extra files of registered models from this log. Only the first call has an effect.
+    pub(crate) fn follow(&self, extensions: watch::Receiver<Arc<Extensions>>) {
+        self.extensions.get_or_init(|| extensions);
+    }
+
+    /// The model, if it is known already.
+    pub fn get(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
+        self.models.borrow().get(&id).cloned()
+    }
+
+    /// The first that a known model gives.
+    pub fn find<T>(&self, look: impl Fn(&Arc<ModelMeta>) -> Option<T>) -> Option<T> {
+        self.models.borrow().values().find_map(look)
+    }
+
+    /// Tells when a model becomes known.
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>> {
+        self.models.subscribe()
+    }
+
+    /// Adds a model.
+    pub fn insert(&self, meta: ModelMeta) -> Arc<ModelMeta> {
+        let meta = Arc::new(meta);
+        self.models.send_modify(|models| {
+            models.insert(meta.id, meta.clone());
+        });
+        meta
+    }
+
+    /// Writes the copy of extra files that the log has accepted.
+    pub(crate) async fn keep_copy(&self, id: ModelId, files: &ExtraFiles) {
+        if let Some(dir) = self.data_dir.as_ref().filter(|_| !files.is_empty()) {
+            let (path, json) = (extra_files_path(dir, id), serde_json::json!(files).to_string());
+            if let Err(error) = run_blocking(move || replace_file(&path, json.as_bytes())).await {
+                tracing::warn!(%error, "cannot keep a copy of the model's extra tokenizer files");
+            }
+        }
+    }
+
+    /// Adds a model that was built with these extra files.
+    pub(crate) async fn insert_with(&self, meta: ModelMeta, files: &ExtraFiles) -> Arc<ModelMeta> {
+        let mut built_with = self.extra_files.lock().await;
+        built_with.insert(meta.id, files.clone());
+        self.insert(meta)
+    }
+
+    /// The model, from this node's blobs or else from `sources`.
+    ///
+    /// # Errors
+    /// [`RegistryError`]; fetched files are kept.
+    pub async fn obtain(
+        &self,
+        id: ModelId,
+        registered: &Model,
+        sources: &[BlobSource],
+    ) -> Result<Arc<ModelMeta>, RegistryError> {
+        let extensions = self.extensions.get().map(|extensions| extensions.borrow().clone()).unwrap_or_default();
+        let none = ExtraFiles::new();
+        let extra = extensions.details.get(&id).map_or(&none, |details| &details.files);
+        self.obtain_with(id, registered, extra, sources).await
+    }
+
+    /// [`Self::obtain`] with these extra files instead of the log's.
+    pub(crate) async fn obtain_with(
+        &self,
+        id: ModelId,
+        registered: &Model,
+        extra: &ExtraFiles,
+        sources: &[BlobSource],
+    ) -> Result<Arc<ModelMeta>, RegistryError> {
+        let is_current = self.extra_files.lock().await.get(&id).map_or(extra.is_empty(), |files| files == extra);
+        if let Some(meta) = self.get(id).filter(|_| is_current) {
+            return Ok(meta);
+        }
+        let blobs = self.blobs.clone();
+        let bytes = match run_blocking(move || held_manifest(&blobs, id)).await {
+            Some(bytes) => bytes,
+            None => self.fetcher.fetch_manifest(BlobId(id.0), registered.manifest_bytes, sources).await?,
+        };
+        let manifest_bytes = bytes.len() as u64;
+        let manifest = Manifest::decode_as(&bytes, id).map_err(|error| RegistryError::Unusable(error.to_string()))?;
+        let named = extra.iter().filter(|(name, _)| is_extra(name));
+        let mut files: BTreeMap<_, _> = named.map(|(name, text)| (name.clone(), text.clone().into_bytes())).collect();
+        for file in &manifest.files {
+            let what = format!("the file {}", file.name);
+            let read = self.fetcher.obtain(&what, &file.blob, sources).await?;
+            files.insert(file.name.clone(), read);
+        }
+        let meta = ModelMeta::new(id, manifest, manifest_bytes, &files).map_err(RegistryError::Unusable)?;
+        self.keep_copy(id, extra).await;
+        Ok(self.insert_with(meta, extra).await)
+    }
+}
+
+fn extra_files_path(data_dir: &Path, id: ModelId) -> PathBuf {
+    data_dir.join(format!("model-files-{id}.json"))
+}
+
+/// The copy of a model's extra files in a data folder; empty if there is none.
+pub(crate) fn held_extra_files(data_dir: &Path, id: ModelId) -> Result<ExtraFiles, String> {
+    let path = extra_files_path(data_dir, id);
+    let read = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(ExtraFiles::new()),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+    read.map_err(|error| format!("{}: {error}; remove it, or import the checkpoint again", path.display()))
+}
+
+/// The manifest from this node's disk, if it is there and undamaged.
+pub fn held_manifest(blobs: &Blobs, id: ModelId) -> Option<Vec<u8>> {
+    let blob = BlobId(id.0);
+    let bytes = blobs.bytes(&blob).ok().filter(|&bytes| bytes <= MANIFEST_BYTES_MAX as u64)?;
+    let mut encoded = Vec::with_capacity(bytes as usize);
+    for chunk in 0..bytes.div_ceil(CHUNK_BYTES as u64) {
+        encoded.extend(blobs.read_chunk(&blob, chunk as u32).ok()?);
+    }
+    (BlobId::of(&encoded) == blob).then_some(encoded)
+}

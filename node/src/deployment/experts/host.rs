@@ -1,0 +1,102 @@
+//! The host's driver of expert calls: computes experts that are loaded here for the rows of other nodes.
+//!
+//! Owns the streams that homes opened. The invariant: a frame gets one reply, in order, and nothing is computed from bytes that
+//! were not checked. It does not know homes or placements: an expert's weights never change within a model.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
+use coel_model::nn::codec::RowFormat;
+use coel_model::serve::engine::{EngineError, Summed};
+use coel_store::{ExpertId, Precision};
+use tokio::sync::Semaphore;
+use tracing::{debug, debug_span};
+
+use super::class;
+use super::wire::{Call, ReplyHeader, decode_call, encode_done, encode_reply, model_tag};
+use crate::base::ids;
+use crate::base::metrics::Metrics;
+use crate::deployment::hosting::Loaded;
+use crate::weights::uploads::Uploads;
+
+/// Streams served at once, each with at most one call in memory. A home uses a few. Streams beyond that are dropped, and their
+/// homes ask a replica.
+const STREAMS_MAX: usize = 64;
+
+/// What a host needs of its node.
+#[derive(Clone)]
+pub struct HostHandles {
+    /// The model that is loaded, with its engine, and the experts held in it.
+    pub loaded: Loaded,
+    /// Counts the rows that were served.
+    pub metrics: Arc<Metrics>,
+    /// Weights that leave this node, which wait for calls.
+    pub uploads: Uploads,
+}
+
+/// Serves expert calls until the swarm stops. The calls of one stream are answered in order.
+pub async fn serve(mut incoming: Incoming, handles: HostHandles) {
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+    while let Some((peer, stream)) = incoming.next().await {
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+        let handles = handles.clone();
+        tokio::spawn(async move {
+            let _permit = permit;
+            if let Err(error) = answer(peer, stream, &handles).await {
+                debug!(%peer, error, "an expert stream ended");
+            }
+        });
+    }
+}
+
+async fn answer(peer: PeerId, mut stream: FrameStream, handles: &HostHandles) -> Result<(), String> {
+    while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
+        let _first = handles.uploads.yield_to_call();
+        let reply = compute(peer, &frame, handles).await;
+        stream.send(&reply).await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
+    let since = Instant::now();
+    let Call { model, format, sums: sum_format, experts: call } = match decode_call(frame) {
+        Ok(call) => call,
+        Err(error) => {
+            debug!(%peer, %error, "a malformed expert call");
+            return encode_reply(&ReplyHeader::Refused(error.to_string()));
+        }
+    };
+    let span = debug_span!("experts", %peer, layer = call.layer);
+    let asked: BTreeSet<_> =
+        call.routes.iter().flatten().map(|route| ExpertId { layer: call.layer, index: route.expert }).collect();
+    let Some(serving) = handles.loaded.model().filter(|loaded| model_tag(loaded.meta.id) == model) else {
+        return encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()));
+    };
+    let held = handles.loaded.held();
+    let missing: Vec<_> = asked.iter().copied().filter(|expert| !held.contains_key(expert)).collect();
+    if !missing.is_empty() {
+        return encode_reply(&ReplyHeader::NotHeld(missing));
+    }
+    let precisions: BTreeSet<_> = asked.iter().map(|expert| held[expert]).collect();
+    if format == RowFormat::Quantized && precisions.contains(&Precision::Exact) {
+        return encode_reply(&ReplyHeader::RowsWanted);
+    }
+    let (served, class) = (call.slots() as u64, serving.class(&precisions));
+    match serving.engine.sum_experts(call, format).await {
+        Ok(Summed { sums, cpu_class }) => {
+            let class = cpu_class.map_or(class.clone(), |cpu_class| format!("{class}{}{cpu_class}", class::AND));
+            // A device names itself; homes take nothing but short, printable names.
+            let class = class::printable(&class, class::CLASS_BYTES_MAX);
+            handles.metrics.rows_served.inc_by(served);
+            span.in_scope(|| debug!(served, "computed"));
+            let took_us = u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX);
+            encode_done(&class, took_us, &sums, sum_format)
+        }
+        Err(EngineError::RowsWanted(_)) => encode_reply(&ReplyHeader::RowsWanted),
+        Err(EngineError::NotHeld(expert)) => encode_reply(&ReplyHeader::NotHeld(vec![ids::to_store(expert)])),
+        Err(error) => encode_reply(&ReplyHeader::Refused(error.to_string())),
+    }
+}

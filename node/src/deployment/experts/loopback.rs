@@ -1,0 +1,137 @@
+//! Calls that do not leave this machine, to measure what a precision of the wire costs a model's predictions.
+//!
+//! Owns [`Loopback`], a model with some of its experts that has another engine of this machine compute the others. The invariant: calls and
+//! replies are the frames that would travel, and are decoded as such. There are no delays and no replicas here.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Instant;
+
+use coel_gossip::Frame;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_model::serve::engine::{Engine, EngineOptions, block_on};
+use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
+use coel_model::tools::local::{LocalError, LocalModel};
+use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::layout;
+use coel_model::weights::slices::Precision;
+use coel_store::{ModelId, NodeId};
+
+use super::call::{CallEffect, CallInput, LayerCall};
+use super::dispatch::LayerReplicas;
+use super::hosts::HostTable;
+use super::wire::{ReplyHeader, decode_call, encode_done, encode_reply};
+use crate::base::ids;
+
+const HOME: NodeId = NodeId(1);
+const HOST: NodeId = NodeId(2);
+
+/// A model that lacks some experts.
+pub struct Loopback {
+    /// The trunk, and the experts that it has.
+    pub model: LocalModel,
+    bytes: Arc<AtomicU64>,
+}
+
+/// How such a model is opened.
+#[derive(Debug, Clone, Copy)]
+pub struct LoopbackOptions {
+    /// Percent of each layer's experts that it has.
+    pub held: u8,
+    /// How exactly it holds the trunk.
+    pub trunk: Precision,
+    /// How exactly it and the host hold experts.
+    pub experts: Precision,
+    /// How exactly rows and sums travel.
+    pub wire: WirePrecision,
+}
+
+impl Loopback {
+    /// Opens the folder of `host`, a whole model, once more.
+    ///
+    /// # Errors
+    /// [`LocalError`], of the folder or the engine.
+    pub fn open(folder: &Path, host: &LocalModel, options: LoopbackOptions) -> Result<Self, LocalError> {
+        let folder = ModelFolder::open(folder)?;
+        let config = folder.config().clone();
+        let engine_options = EngineOptions { kv_tokens: host.engine.kv_tokens(), ..EngineOptions::default() };
+        let (device, setup) = (host.engine.device(), host.engine.setup().clone());
+        let engine = Engine::start_with(device, folder.spec().clone(), engine_options, setup)?;
+        block_on(engine.load_trunk_tensors(folder.trunk(options.trunk)?))?;
+        let held_before = |index: u16| usize::from(index) * usize::from(options.held) / 100;
+        for id in layout::experts(&config).filter(|id| held_before(id.index) < held_before(id.index + 1)) {
+            block_on(engine.load_expert_tensors(id, folder.expert(id, options.experts)?))?;
+        }
+        let (requests, asked) = mpsc::channel();
+        let (host_engine, bytes) = (host.engine.clone(), Arc::<AtomicU64>::default());
+        let counted = bytes.clone();
+        // It ends with the engine, which owns the sender.
+        std::thread::spawn(move || asked.iter().for_each(|request| serve(request, &host_engine, options, &counted)));
+        engine.set_source(Arc::new(Requests(requests)));
+        Ok(Self { model: LocalModel { engine, text: host.text.clone() }, bytes })
+    }
+
+    /// Bytes of all calls and replies so far.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+}
+
+struct Requests(mpsc::Sender<ExpertRequest>);
+
+impl ExpertSource for Requests {
+    fn ask(&self, request: ExpertRequest) {
+        // Without a thread that serves it, the request is dropped, and fails.
+        let _ = self.0.send(request);
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
+}
+
+fn serve(request: ExpertRequest, host: &Engine, options: LoopbackOptions, counted: &AtomicU64) {
+    let ExpertRequest { call, reply } = request;
+    let held = BTreeMap::from([(HOST, ids::to_store_precision(options.experts))]);
+    let replicas = LayerReplicas {
+        home: HOME,
+        layer: call.layer,
+        holders: call.routes.iter().flatten().map(|route| (route.expert, held.clone())).collect(),
+        live: [(HOST, None)].into(),
+        ..LayerReplicas::default()
+    };
+    let mut call = LayerCall::new(ModelId([0; 32]), call, replicas).rounded(WireMode::Fixed(options.wire));
+    let (mut hosts, mut input) = (HostTable::default(), CallInput::Start);
+    loop {
+        let effects = call.handle(input, &mut hosts, Instant::now(), &mut rand::rng());
+        input = CallInput::Cancelled;
+        for effect in effects {
+            match effect {
+                CallEffect::Send { attempt, frame, .. } => {
+                    let answer = compute(host, &frame);
+                    let bytes = [&frame, &answer].map(|frame| frame.header.len() + frame.payload.len());
+                    counted.fetch_add(bytes.iter().sum::<usize>() as u64, Ordering::Relaxed);
+                    input = CallInput::Reply { attempt, frame: answer };
+                }
+                CallEffect::Finish(outcome) => {
+                    return reply.answer(outcome.map_err(|error| SourceError::Failed(error.to_string())));
+                }
+                CallEffect::Compute { .. } | CallEffect::ArmSecondChance { .. } | CallEffect::Report { .. } => {}
+            }
+        }
+    }
+}
+
+fn compute(host: &Engine, frame: &Frame) -> Frame {
+    let refused = |why: String| encode_reply(&ReplyHeader::Refused(why));
+    let call = match decode_call(frame) {
+        Ok(call) => call,
+        Err(error) => return refused(error.to_string()),
+    };
+    match block_on(host.sum_experts(call.experts, call.format)) {
+        Ok(summed) => encode_done("cpu-avx512/exact", 0, &summed.sums, call.sums),
+        Err(error) => refused(error.to_string()),
+    }
+}

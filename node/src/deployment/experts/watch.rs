@@ -1,0 +1,210 @@
+//! Who could compute some experts of a layer, as that changes.
+//!
+//! Owns [`ReplicaWatch`] and [`KnownArrangement`]. They gather what the placement, gossip and this node's engine say, and decide
+//! nothing. The invariant: an arrangement that some call saw is counted, however short it was.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use coel_gossip::{Liveness, PeerId, PeerView, Peers};
+use coel_model::serve::expert_source::Arrangement;
+use coel_store::{NodeId, State};
+use tokio::sync::watch;
+
+use super::dispatch::LayerReplicas;
+use crate::base::ids;
+use crate::deployment::hosting::{HeldExperts, Loaded};
+use crate::mesh::MeshView;
+use crate::mesh::releases::Releases;
+
+/// What a home sees of the replicas of some experts, and when it changes.
+pub(super) struct ReplicaWatch {
+    home: NodeId,
+    layer: u16,
+    experts: Vec<u16>,
+    held: watch::Receiver<Arc<HeldExperts>>,
+    state: watch::Receiver<Arc<State>>,
+    peers: watch::Receiver<Peers>,
+    releases: Releases,
+    /// The gossiped compute byte of each live host, as of the last look.
+    compute: Vec<(NodeId, u8)>,
+}
+
+impl ReplicaWatch {
+    /// Of these experts of a layer.
+    pub fn new(view: &MeshView, loaded: &Loaded, layer: u16, mut experts: Vec<u16>) -> Self {
+        experts.sort_unstable();
+        experts.dedup();
+        Self {
+            home: view.node(),
+            layer,
+            experts,
+            held: loaded.held_changes(),
+            state: view.log().state(),
+            peers: view.gossip().peers(),
+            releases: view.releases().clone(),
+            compute: Vec::new(),
+        }
+    }
+
+    /// Who could compute the experts now.
+    pub fn replicas(&mut self) -> LayerReplicas {
+        self.look().1
+    }
+
+    /// The same for a call, whose outputs are those of the arrangement that it sees.
+    pub fn replicas_to_ask(&mut self, arrangement: &KnownArrangement) -> LayerReplicas {
+        let (state, replicas) = self.look();
+        arrangement.of(self.home, &state, &replicas.live);
+        replicas
+    }
+
+    fn look(&mut self) -> (Arc<State>, LayerReplicas) {
+        let held = self.held.borrow_and_update().clone();
+        let state = self.state.borrow_and_update().clone();
+        let peers = self.peers.borrow_and_update().clone();
+        let peers = self.releases.split(peers).usable;
+        let mut live = LiveHosts::new();
+        self.compute.clear();
+        for (node, view) in live_views(&state, &peers) {
+            live.insert(node, round_trip(view));
+            self.compute.extend(view.status.map(|status| (node, status.compute)));
+        }
+        let replicas = LayerReplicas::new(self.home, self.layer, self.experts.iter().copied(), &state, &held, live);
+        (state, replicas)
+    }
+
+    /// The gossiped compute byte of each host that was live in the latest replicas.
+    pub fn compute(&self) -> &[(NodeId, u8)] {
+        &self.compute
+    }
+
+    /// The peer id of a member.
+    pub fn peer(&self, node: NodeId) -> Option<PeerId> {
+        ids::peer_id(&self.state.borrow().members.get(&node)?.peer)
+    }
+
+    /// Resolves when [`Self::replicas`] may give something else.
+    pub async fn changed(&mut self) {
+        let changed = tokio::select! {
+            changed = self.held.changed() => changed,
+            changed = self.state.changed() => changed,
+            changed = self.peers.changed() => changed,
+        };
+        if changed.is_err() {
+            // The node is ending, and nothing changes any more.
+            std::future::pending().await
+        }
+    }
+}
+
+/// Members that could be asked, and their smoothed round trips where measured.
+type LiveHosts = BTreeMap<NodeId, Option<Duration>>;
+
+/// Who computes the experts that other nodes have, and how exactly.
+#[derive(Default)]
+pub(super) struct KnownArrangement(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    arrangement: Arrangement,
+    /// What it was made of: it is asked for with every batch and every call.
+    from: Option<(Arc<State>, Vec<NodeId>)>,
+}
+
+impl KnownArrangement {
+    /// The arrangement of this state, seen from `home`, with those that are live.
+    pub fn of(&self, home: NodeId, state: &Arc<State>, live: &LiveHosts) -> Arrangement {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_known =
+            |(known, there): &(Arc<State>, Vec<NodeId>)| Arc::ptr_eq(known, state) && there.iter().eq(live.keys());
+        if !known.from.as_ref().is_some_and(is_known) {
+            let id = arrangement(home, state, live);
+            known.arrangement.changes += u64::from(known.arrangement.id != id);
+            known.arrangement.id = id;
+            known.from = Some((state.clone(), live.keys().copied().collect()));
+        }
+        known.arrangement
+    }
+}
+
+/// A number for who is asked for each expert, which is the same while nothing of that changes.
+fn arrangement(home: NodeId, state: &State, live: &LiveHosts) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for (expert, replicas) in state.placement.iter().flat_map(|placement| &placement.replicas) {
+        let others = replicas.iter().filter(|(node, _)| **node != home && live.contains_key(node));
+        let ready: Vec<_> = others.filter_map(|(node, replica)| Some((replica.ready?, *node))).collect();
+        // Only the most exact ones are asked while all is well.
+        let best = ready.iter().map(|(precision, _)| *precision).max();
+        let hosts = ready.iter().filter(|(precision, _)| Some(*precision) == best);
+        (expert, hosts.collect::<Vec<_>>()).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+/// The members that gossip does not consider down, and their smoothed round trips.
+pub(super) fn live_hosts(state: &State, peers: &BTreeMap<PeerId, PeerView>) -> LiveHosts {
+    live_views(state, peers).map(|(node, view)| (node, round_trip(view))).collect()
+}
+
+fn live_views<'a>(
+    state: &'a State,
+    peers: &'a BTreeMap<PeerId, PeerView>,
+) -> impl Iterator<Item = (NodeId, &'a PeerView)> {
+    state.members.iter().filter_map(|(&node, member)| {
+        let view = peers.get(&ids::peer_id(&member.peer)?)?;
+        (view.liveness != Liveness::Down).then_some((node, view))
+    })
+}
+
+fn round_trip(view: &PeerView) -> Option<Duration> {
+    view.rtt.map(|rtt| rtt.smoothed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use coel_store::{Epoch, ExpertId, ModelId, Placement, Precision, Replica};
+
+    use super::*;
+
+    const Q4: Option<Precision> = Some(Precision::Q4);
+    const EXACT: Option<Precision> = Some(Precision::Exact);
+
+    /// One expert with these replicas.
+    fn state(replicas: &[(u64, Option<Precision>)]) -> Arc<State> {
+        let replica = |&(node, ready)| (NodeId(node), Replica { precision: Precision::Exact, ready });
+        let replicas = [(ExpertId::new(2, 0), replicas.iter().map(replica).collect())].into();
+        let placement = Placement { epoch: Epoch(4), model: ModelId([1; 32]), replicas, trunk_ready: BTreeSet::new() };
+        Arc::new(State { placement: Some(placement), ..State::default() })
+    }
+
+    fn live(nodes: &[u64]) -> LiveHosts {
+        nodes.iter().map(|&node| (NodeId(node), None)).collect()
+    }
+
+    #[test]
+    fn an_arrangement_changes_with_who_is_asked_and_with_nothing_else() {
+        let number = |replicas: &[_], there: &[u64]| arrangement(NodeId(1), &state(replicas), &live(there));
+        let before = number(&[(2, Q4)], &[2]);
+        for same in [&[(2, Q4), (1, EXACT)][..], &[(2, Q4), (3, None)], &[(2, Q4), (3, EXACT)]] {
+            assert_eq!(number(same, &[2]), before, "{same:?}");
+        }
+        for other in [&[(2, EXACT)][..], &[(3, Q4)], &[(2, Q4), (3, Q4)], &[(2, Q4), (3, EXACT)], &[]] {
+            assert_ne!(number(other, &[2, 3]), before, "{other:?}");
+        }
+        assert_ne!(number(&[(2, Q4)], &[]), before);
+    }
+
+    #[test]
+    fn an_outage_that_is_over_is_still_a_change() {
+        let (known, state) = (KnownArrangement::default(), state(&[(2, EXACT), (3, Q4)]));
+        let seen = |there: &[u64]| known.of(NodeId(1), &state, &live(there));
+        let (before, same, during, after) = (seen(&[2, 3]), seen(&[2, 3]), seen(&[3]), seen(&[2, 3]));
+        assert_eq!(before, same);
+        assert!(during.id != before.id && after.id == before.id && after != before);
+    }
+}

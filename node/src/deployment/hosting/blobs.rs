@@ -1,0 +1,347 @@
+//! Gets the blobs of a part: from this node's disk, sliced from exact weights that lie there, or from peers.
+//!
+//! Invariants: holding blobs takes no memory, only reading them does; blobs are verified as they are read, and damaged ones are
+//! replaced. Slices are made wherever exact weights lie, even if peers have them: reading the part once costs less than sending it
+//! over a network. Peers make them too, so exact weights travel only where the cloud alone has the part.
+
+use std::collections::HashMap;
+use std::sync::{Arc, PoisonError};
+
+use coel_model::weights::memory::Buffer;
+use coel_model::weights::memory::WeightBytes;
+use coel_model::weights::parts::PartKind;
+use coel_model::weights::slices::PartBlobs;
+use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, PartEntry, Precision, Slice, Slices, State};
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tracing::{debug, info, warn};
+
+use super::slicing::make;
+use super::{HeldExperts, Hosting, HostingError, LoadedModel};
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelMeta;
+use crate::weights::fetch::{FetchError, Fetcher};
+use crate::weights::sources::{BlobSource, Priority, Source, SourceFault};
+
+/// A part of the model at a precision.
+pub struct WantedPart<'a> {
+    /// For messages.
+    pub what: String,
+    /// The expert, if it is one.
+    pub expert: Option<ExpertId>,
+    kind: PartKind,
+    slices: &'a Slices,
+    pub precision: Precision,
+}
+
+impl<'a> WantedPart<'a> {
+    /// The part `kind`, which has these slices; `what` is its name in messages.
+    pub fn of(what: String, kind: PartKind, slices: &'a Slices, precision: Precision) -> Self {
+        let expert = match kind {
+            PartKind::Expert(expert) => Some(ids::to_store(expert)),
+            PartKind::Trunk { .. } => None,
+        };
+        Self { what, expert, kind, slices, precision }
+    }
+
+    /// An expert.
+    ///
+    /// # Errors
+    /// The model does not have it.
+    pub fn expert(meta: &'a ModelMeta, expert: ExpertId, precision: Precision) -> Result<Self, HostingError> {
+        let what = format!("expert {expert}");
+        let Some(slices) = meta.manifest.experts.get(&expert) else {
+            return Err(HostingError::load(what, "the manifest does not list it"));
+        };
+        Ok(Self::of(what, PartKind::Expert(ids::to_model(expert)), slices, precision))
+    }
+
+    /// A part of the trunk, at `precision` or exactly where it has no slices.
+    pub fn trunk(part: &'a PartEntry, precision: Precision) -> Self {
+        let (what, kind) = (format!("the trunk part {}", part.name), PartKind::Trunk { name: part.name.clone() });
+        let precision = part.slices.nearest(precision).0;
+        Self::of(what, kind, &part.slices, precision)
+    }
+
+    /// The same part at another precision.
+    pub(super) fn at(&self, precision: Precision) -> Self {
+        Self { what: self.what.clone(), expert: self.expert, kind: self.kind.clone(), slices: self.slices, precision }
+    }
+
+    /// Its blobs, the base before its refine slice.
+    pub fn blobs(&self) -> Result<Vec<(Slice, &'a BlobEntry)>, HostingError> {
+        let why = || format!("the model has no slices for {}", self.precision);
+        self.slices.at(self.precision).ok_or_else(|| HostingError::load(&self.what, why()))
+    }
+}
+
+impl Hosting {
+    /// The part's blobs, verified.
+    pub(super) async fn get(
+        &self,
+        wanted: &WantedPart<'_>,
+        state: &State,
+        meta: &ModelMeta,
+    ) -> Result<PartBlobs, HostingError> {
+        // Not on the heap: what is dropped later, by another thread, has to go back to the system for --memory to be hard.
+        let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Buffer::new);
+        let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
+        let none = || HostingError::load(&wanted.what, "it has no blobs");
+        Ok(PartBlobs { main: read.next().ok_or_else(none)?, refine: read.next() })
+    }
+
+    /// What `read` makes of each of the part's blobs. A blob that turns out to be damaged is replaced, once.
+    pub(super) async fn checked<T: Send + 'static>(
+        &self,
+        wanted: &WantedPart<'_>,
+        state: &State,
+        meta: &ModelMeta,
+        read: fn(&Blobs, &BlobEntry) -> Result<T, BlobError>,
+    ) -> Result<Vec<T>, HostingError> {
+        let blobs = wanted.blobs()?;
+        let mut found: Vec<Option<T>> = blobs.iter().map(|_| None).collect();
+        for _ in 0..2 {
+            self.hold(wanted, state, meta).await?;
+            for ((_, entry), found) in blobs.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
+                *found = self.node.fetcher.held(&wanted.what, entry, read).await?;
+            }
+            if found.iter().all(Option::is_some) {
+                break;
+            }
+        }
+        let why = "the copy that replaced its damaged weights is damaged too; check this node's disk";
+        let damaged = || HostingError::load(&wanted.what, why);
+        found.into_iter().collect::<Option<_>>().ok_or_else(damaged)
+    }
+
+    /// Gets to the disk what is missing of the part.
+    pub(super) async fn hold(
+        &self,
+        wanted: &WantedPart<'_>,
+        state: &State,
+        meta: &ModelMeta,
+    ) -> Result<(), HostingError> {
+        let _claim = self.node.parts.claim(&wanted.slices.exact.id).await;
+        let (mut missing, mut bytes) = (Vec::new(), 0);
+        for (slice, entry) in wanted.blobs()? {
+            if !self.node.parts.has(entry).await {
+                missing.push((slice, entry));
+                bytes += entry.bytes;
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        if self.disk_is_tight(bytes) {
+            self.make_disk_room(meta, bytes).await;
+        }
+        let sources = |slice| self.node.view.sources(state, meta.id, wanted.expert.map(|expert| (expert, slice)));
+        Ok(self.node.parts.bring(wanted, &missing, &sources, self.priority(wanted, state)).await?)
+    }
+
+    /// Gets again what should lie on the disk and does not, although it is loaded: other nodes ask for it, and this one needs it after a
+    /// restart.
+    pub(super) async fn restore_files(
+        &self,
+        state: &State,
+        model: &LoadedModel,
+        assigned: &HeldExperts,
+    ) -> Result<(), HostingError> {
+        let meta = &model.meta;
+        let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, model.trunk)));
+        let experts = assigned.iter().map(|(&expert, &precision)| WantedPart::expert(meta, expert, precision));
+        let parts = trunk.chain(experts).collect::<Result<Vec<_>, _>>()?;
+        let blobs = parts.iter().map(|part| Ok(part.blobs()?.into_iter().map(|(_, entry)| entry.clone()).collect()));
+        let blobs = blobs.collect::<Result<Vec<Vec<BlobEntry>>, HostingError>>()?;
+        let fetcher = self.node.fetcher.clone();
+        let is_gone = move |blob: &BlobEntry| fetcher.is_expected(&blob.id) && !fetcher.has(blob);
+        let gone = run_blocking(move || blobs.iter().map(|part| part.iter().any(&is_gone)).collect::<Vec<_>>()).await;
+        let gone = parts.iter().zip(gone).filter(|(_, is_gone)| *is_gone).map(|(part, _)| part);
+        let fetches: Vec<_> = gone
+            .map(|part| async {
+                let restored = self.hold(part, state, meta).await;
+                restored.map_err(|error| HostingError::Gone { what: part.what.clone(), why: error.to_string() })?;
+                info!(part = part.what, "its weights were missing from the disk and have been restored");
+                Ok(())
+            })
+            .collect();
+        // What nobody has any more keeps nothing else waiting.
+        let fetches = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect::<Vec<_>>();
+        tokio::select! {
+            restored = fetches => {
+                let faults = restored.into_iter().filter_map(Result::err);
+                faults.min_by_key(ToString::to_string).map_or(Ok(()), Err)
+            }
+            () = self.outdated(state) => Ok(()),
+        }
+    }
+
+    /// How much hangs on a part: most where nobody serves it.
+    fn priority(&self, wanted: &WantedPart<'_>, state: &State) -> Priority {
+        let Some(expert) = wanted.expert else { return Priority::Unserved };
+        let down = self.node.view.down();
+        let is_served = state
+            .placement
+            .as_ref()
+            .is_some_and(|placement| placement.hosts(expert).any(|(host, _)| !down.contains(&host)));
+        match self.node.loaded.held().contains_key(&expert) {
+            true => Priority::Finer,
+            false if is_served => Priority::Placed,
+            false => Priority::Unserved,
+        }
+    }
+}
+
+/// Gets slices of parts to this node's disk. Cloning is cheap; between them, all clones slice one part at a time.
+#[derive(Clone)]
+pub struct PartStore {
+    blobs: Arc<Blobs>,
+    fetcher: Fetcher,
+    /// Held while a part is sliced: requests are computed on the same cores.
+    slicing: Arc<Mutex<()>>,
+    /// By exact blobs: read-locked while somebody gets one to keep it, write-locked while one is here for a moment only.
+    claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,
+}
+
+/// The peers to ask for a slice of a part.
+type SourcesOf<'a> = &'a (dyn Fn(Slice) -> Vec<BlobSource> + Sync);
+
+/// Whether a fetch failed on a peer that has the blob and is worth waiting for, so that the cloud is not to be read.
+fn awaits_peer(fault: &FetchError, sources: &[BlobSource], priority: Priority) -> bool {
+    let (FetchError::NoSource { tried, .. } | FetchError::Lost { tried, .. }) = fault else { return false };
+    let mut silent = tried.iter().filter(|(_, fault)| matches!(fault, SourceFault::Unreachable(_)));
+    silent.any(|(name, _)| sources.iter().any(|peer| peer.name == *name && priority.waits_for(peer.likelihood)))
+}
+
+impl PartStore {
+    /// Parts in `blobs`, and those that `fetcher` brings there.
+    pub fn new(blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
+        Self { blobs, fetcher, slicing: Arc::default(), claims: Arc::default() }
+    }
+
+    fn claims(&self, exact: &BlobId) -> Arc<RwLock<()>> {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner).entry(*exact).or_default().clone()
+    }
+
+    /// To be held while a part is looked for and brought here to stay, so that nobody discards it meanwhile.
+    pub async fn claim(&self, exact: &BlobId) -> OwnedRwLockReadGuard<()> {
+        self.claims(exact).read_owned().await
+    }
+
+    /// To be held while exact weights are here for a moment, until they are discarded. `None` where they should lie here anyway, or
+    /// somebody brings them to stay: then they must not be discarded.
+    pub async fn borrow(&self, exact: &BlobId) -> Option<OwnedRwLockWriteGuard<()>> {
+        let alone = self.claims(exact).try_write_owned().ok()?;
+        let (fetcher, exact) = (self.fetcher.clone(), *exact);
+        let is_expected = run_blocking(move || fetcher.is_expected(&exact)).await;
+        (!is_expected).then_some(alone)
+    }
+
+    /// Gets slices that are `missing` of a part: made of exact weights that lie here, or from `sources`.
+    ///
+    /// # Errors
+    /// [`FetchError`]; what had come by then is kept.
+    pub async fn bring(
+        &self,
+        wanted: &WantedPart<'_>,
+        missing: &[(Slice, &BlobEntry)],
+        sources: SourcesOf<'_>,
+        priority: Priority,
+    ) -> Result<(), FetchError> {
+        if self.has(&wanted.slices.exact).await && self.make(wanted, missing).await {
+            return Ok(());
+        }
+        // Together: a peer that has to make the slices makes both at once.
+        let fetches = missing.iter().map(|&(slice, entry)| self.fetch(wanted, slice, entry, sources, priority));
+        let fetched = join_all(fetches).await;
+        let (failed, faults): (Vec<_>, Vec<_>) =
+            missing.iter().copied().zip(fetched).filter_map(|(part, fetched)| Some((part, fetched.err()?))).unzip();
+        let is_awaited =
+            failed.iter().zip(&faults).any(|((slice, _), fault)| awaits_peer(fault, &sources(*slice), priority));
+        let Some(fault) = faults.into_iter().next() else { return Ok(()) };
+        let sources = &|slice| {
+            let mut sources = sources(slice);
+            sources.retain(|known| !is_awaited || matches!(known.source, Source::Peer(_)));
+            sources
+        };
+        // The cloud has exact weights only, and they have what it takes.
+        let is_lost = matches!(fault, FetchError::NoSource { .. } | FetchError::Lost { .. });
+        let is_made = is_lost
+            && failed.iter().all(|(slice, _)| *slice != Slice::Exact)
+            && self.fetch(wanted, Slice::Exact, &wanted.slices.exact, sources, priority).await.is_ok()
+            && self.make(wanted, &failed).await;
+        if is_made { Ok(()) } else { Err(fault) }
+    }
+
+    /// Whether the blob lies here, as far as is known of it.
+    pub async fn has(&self, entry: &BlobEntry) -> bool {
+        let (fetcher, entry) = (self.fetcher.clone(), entry.clone());
+        run_blocking(move || fetcher.has(&entry)).await
+    }
+
+    async fn fetch(
+        &self,
+        wanted: &WantedPart<'_>,
+        slice: Slice,
+        entry: &BlobEntry,
+        sources: SourcesOf<'_>,
+        priority: Priority,
+    ) -> Result<(), FetchError> {
+        self.fetcher.replace(&wanted.what, entry, &sources(slice), priority).await
+    }
+
+    /// Makes slices from the exact weights that lie here. Returns whether that worked.
+    async fn make(&self, wanted: &WantedPart<'_>, missing: &[(Slice, &BlobEntry)]) -> bool {
+        let which: Vec<_> = missing.iter().map(|(slice, _)| *slice).filter(|slice| *slice != Slice::Exact).collect();
+        if which.len() < missing.len() {
+            return false;
+        }
+        let _slicing = self.slicing.lock().await;
+        let (blobs, kind, slices) = (self.blobs.clone(), wanted.kind.clone(), wanted.slices.clone());
+        let made = run_blocking(move || make(&blobs, kind, &slices, &which)).await;
+        match made {
+            Ok(()) => {
+                let repaired = missing.iter().filter(|(_, entry)| self.fetcher.note_repaired(entry)).count();
+                if repaired > 0 {
+                    info!(part = wanted.what, slices = repaired, "damaged slices were rebuilt from exact weights");
+                } else {
+                    debug!(part = wanted.what, slices = missing.len(), "sliced here");
+                }
+                true
+            }
+            Err(error) => {
+                warn!(part = wanted.what, %error, "its slices cannot be made from the exact weights here; asking peers");
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_gossip::PeerId;
+
+    use super::*;
+    use crate::weights::sources::Likelihood;
+
+    #[test]
+    fn only_an_upgrade_waits_for_an_unresponsive_holder_instead_of_reading_the_cloud() {
+        let awaits = |fault, likelihood, priority| {
+            let peer = BlobSource { source: Source::Peer(PeerId::random()), name: "desk".into(), likelihood };
+            let tried = vec![("desk".into(), fault)];
+            awaits_peer(
+                &FetchError::NoSource { blob: BlobId([0; 32]), what: "expert".into(), tried },
+                &[peer],
+                priority,
+            )
+        };
+        let busy = || SourceFault::Unreachable("the stream ended".into());
+        assert!(awaits(busy(), Likelihood::Serves, Priority::Finer));
+        assert!(awaits(busy(), Likelihood::Derives, Priority::Finer));
+        assert!(!awaits(busy(), Likelihood::Unknown, Priority::Finer));
+        assert!(!awaits(busy(), Likelihood::Serves, Priority::Unserved));
+        assert!(!awaits(SourceFault::NotHeld, Likelihood::Serves, Priority::Finer));
+    }
+}

@@ -1,0 +1,75 @@
+//! Sizes the KV pool of a node that was not given `--kv-tokens`.
+//!
+//! The placement counts on the configured minimum, and the pool takes what the placement leaves. It shrinks before weights are
+//! loaded into that memory, so it never costs precision or a replica.
+
+use coel_model::serve::engine::{Engine, EngineError};
+use coel_model::serve::setup::ExecutorKind;
+use coel_store::Precision;
+use tracing::info;
+
+use super::{HeldExperts, Hosting, HostingError, LoadedModel, is_gpu};
+use crate::catalog::registry::ModelMeta;
+use crate::config::Size;
+
+impl Hosting {
+    /// burn's pool is sized with its [budget](super::budget), because its working memory depends on the size.
+    fn grows_kv(&self) -> bool {
+        self.request.kv_tokens_is_default && self.request.executor == ExecutorKind::Tuned
+    }
+
+    /// Sizes the pool before any placement is known, from memory that no placement can need. A GPU keeps this size, and grows
+    /// only within a budget of its own.
+    pub(super) async fn begin_kv_pool(
+        &self,
+        meta: &ModelMeta,
+        engine: &Engine,
+        trunk: Precision,
+    ) -> Result<(), EngineError> {
+        let (limits, sizes) = (&self.net_limits(), &meta.sizes);
+        let is_bounded = !is_gpu(engine.device()) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
+        let tokens = match self.grows_kv() && is_bounded {
+            true => sizes.grown_kv_tokens(limits, trunk, sizes.experts_bytes(limits.experts.highest())),
+            false => sizes.kv_tokens(limits.kv_tokens),
+        };
+        resize(engine, tokens).await
+    }
+
+    /// Gives the pool the memory that the `assigned` experts and the offered trunk leave.
+    pub(super) async fn fit_kv_pool(&self, model: &LoadedModel, assigned: &HeldExperts) -> Result<(), HostingError> {
+        let (node, engine) = (&self.node, &model.engine);
+        if !self.grows_kv() || is_gpu(engine.device()) {
+            return Ok(());
+        }
+        let trunk = model.trunk.max(node.offer.trunk().unwrap_or(model.trunk));
+        // Paging under pressure is temporary, and a smaller pool would fail long requests.
+        let fitting = |limits| match engine.offload_stats().budget_bytes == 0 || self.is_shedding() {
+            true => model.meta.sizes.grown_kv_tokens(&limits, trunk, self.peak_expert_bytes(model, assigned)),
+            false => model.meta.sizes.kv_tokens(self.net_limits().kv_tokens),
+        };
+        // An allowance bounds growth, and never shrinks the pool.
+        let (most, allowed) = (fitting(self.net_limits()), fitting(self.allowed_limits(model)));
+        // A resize recomputes running requests, so growth waits for a later pass.
+        let may_grow = engine.activity().pages_used == 0 && !self.is_shedding();
+        let resized = match engine.kv_tokens() {
+            now if now > most => resize(engine, most).await,
+            now if now < allowed && may_grow => resize(engine, allowed).await,
+            _ => Ok(()),
+        };
+        resized.map_err(|error| HostingError::load("the KV cache", error))
+    }
+
+    /// The most that experts take on the way from those held to those `assigned`, once the others are dropped.
+    pub(super) fn peak_expert_bytes(&self, model: &LoadedModel, assigned: &HeldExperts) -> u64 {
+        let (sizes, held) = (&model.meta.sizes, self.node.loaded.held());
+        let now = assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
+        now.sum::<u64>().max(assigned.iter().map(|(expert, at)| sizes.expert_bytes(*expert, *at)).sum())
+    }
+}
+
+async fn resize(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
+    engine.resize_kv(tokens).await?;
+    let max_model_len = tokens.min(engine.config().max_position_embeddings);
+    info!(tokens, size = %Size(engine.memory().kv_bytes_reserved), max_model_len, "KV cache");
+    Ok(())
+}

@@ -1,0 +1,421 @@
+//! Follows the placement: gets what this node was assigned, loads it, and drops what it no longer holds. [`claims`] reports what is
+//! ready.
+//!
+//! One pass ([`Hosting::reconcile`]) goes as far as it can towards the present placement and says whether it arrived. It is
+//! idempotent: after a restart, a lost peer or a new epoch the next pass starts from what is there.
+//!
+//! A node that was given more than its memory holds keeps its experts on disk and pages them ([`paging`]); others load them.
+//! Under memory pressure any node pages what exceeds its allowance ([`pressure`]).
+//!
+//! Invariants: nothing is held unverified; loading never waits for the log.
+//! What is to be dropped or made smaller goes before anything is loaded in its place, so that both budgets hold at every moment. An
+//! expert that is wanted at another precision is served at the old one until the new one is loaded.
+
+mod blobs;
+pub(crate) mod budget;
+pub mod claims;
+mod discard;
+mod disk_room;
+mod experts;
+pub mod gate_bias;
+mod kv_pool;
+mod limit;
+mod loaded;
+mod paging;
+mod pressure;
+mod progress;
+pub mod repair;
+pub(crate) mod reservations;
+mod slicing;
+mod start;
+pub mod steps;
+mod storing;
+mod trunk;
+mod victims;
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_model::serve::device::Device;
+use coel_model::serve::expert_source::ExpertSource;
+use coel_model::serve::setup::ExecutorKind;
+use coel_store::{BlobId, Blobs, ExpertId, Model, ModelId, Precision, State};
+use futures::{StreamExt, stream};
+use tokio::sync::{Mutex, Semaphore, watch};
+use tracing::{Instrument, info, info_span, warn};
+
+pub use blobs::{PartStore, WantedPart};
+pub use loaded::{HeldExperts, LoadProgress, Loaded, LoadedModel, Released, WeakLoaded};
+pub use slicing::make as make_slices;
+
+use self::budget::{Budget, Request};
+use self::limit::Limit;
+use self::pressure::Residency;
+use self::start::Start;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::metrics::Metrics;
+use crate::base::system::run_blocking;
+#[doc(hidden)]
+pub use crate::base::system::trim_heap;
+use crate::budget::LOADS_MAX;
+use crate::catalog::cloud::CloudModels;
+use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
+pub use crate::compat::in_hosting::*;
+use crate::config::Limits;
+use crate::import::Imports;
+use crate::mesh::reports::OwnTraffic;
+use crate::mesh::{MeshView, OwnOffer, ProposalError};
+use crate::placement::{Popularity, Since, model_to_serve};
+use crate::weights::fetch::{FETCHES_MAX, FetchError, Fetcher};
+
+/// Pause before another pass after one that failed.
+const RETRY: Duration = Duration::from_secs(1);
+/// Pause before another pass after one that arrived: blobs may have been damaged or deleted meanwhile.
+const RECHECK: Duration = Duration::from_secs(30);
+/// How often the bytes that have arrived are counted.
+const COUNT_PERIOD: Duration = Duration::from_millis(500);
+/// Passes in a row that may fail for want of a source before it is called a problem: peers come and go.
+const PATIENCE: u32 = 5;
+/// Experts that are dropped or paged together. The engine takes this many jobs between two layers, which are long during a prompt.
+const ENGINE_JOBS: usize = 16;
+
+/// What hosting needs of the node.
+pub struct HostingHandles {
+    /// What the node may take.
+    pub limits: Limits,
+    /// Where it computes.
+    pub device: Device,
+    /// Compute after other programs.
+    pub low_priority: bool,
+    /// The mesh.
+    pub view: MeshView,
+    /// Models without tensors.
+    pub registry: ModelRegistry,
+    /// Weights on disk.
+    pub blobs: Arc<Blobs>,
+    /// Weights from peers.
+    pub fetcher: Fetcher,
+    /// Parts of the model, made here or fetched.
+    pub parts: PartStore,
+    /// What this node offers the mesh.
+    pub offer: OwnOffer,
+    /// What is loaded here; hosting alone changes it.
+    pub loaded: Loaded,
+    /// Whether blobs of another model are being made.
+    pub imports: Imports,
+    /// Where the model came from, if that was the cloud.
+    pub cloud: CloudModels,
+    /// What this home's tokens need.
+    pub traffic: OwnTraffic,
+    /// What this node counts.
+    pub metrics: Arc<Metrics>,
+    /// How the node ends.
+    pub lifecycle: Lifecycle,
+    /// This node was admitted in this run of its process.
+    pub newcomer: bool,
+    /// Where the engine gets the outputs of experts that are not held here.
+    pub remote_experts: Arc<dyn ExpertSource>,
+    /// Most rows of one expert call, from hidden size and experts per token.
+    pub rows_max: fn(usize, usize) -> usize,
+}
+
+/// The task's own state.
+struct Hosting {
+    node: HostingHandles,
+    request: Request,
+    /// Failed passes in a row.
+    failures: u32,
+    /// The fault that was logged last.
+    logged: Option<String>,
+    /// The blob that did not come, and how much of it was here then: once there is more, the problem is over.
+    stuck: Option<(BlobId, u64)>,
+    start: Mutex<Start>,
+    /// Places for experts that are loaded.
+    loads: Semaphore,
+    /// Held while a replica is exchanged for one of another precision. Both are in memory then: one such pair at a time.
+    exchange: Mutex<()>,
+    /// Held while an expert is fetched and loaded and the disk has little room: what it replaces goes before the next comes.
+    disk: Mutex<()>,
+    /// Since when members have been down.
+    down_since: Mutex<Since>,
+    /// The latest memory limit.
+    limits: watch::Receiver<Limit>,
+    /// The limit that the present pass follows. A pass ends early when it changes.
+    limit: Limit,
+    /// When the node was last seen shedding load.
+    shed_at: Option<Instant>,
+}
+
+/// Why a pass stopped short.
+#[derive(Debug, thiserror::Error)]
+pub enum HostingError {
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error("{what} cannot be loaded: {why}")]
+    Load { what: String, why: String },
+    #[error(
+        "{what} is waiting for free memory: loading it would use {total} bytes of the {budget} that --memory allows. \
+         The placement was made for a larger budget; the leader plans a new one"
+    )]
+    Room { what: String, total: u64, budget: u64 },
+    #[error("{what} is served from memory, but its weights are gone from the disk and cannot be fetched again: {why}")]
+    Gone { what: String, why: String },
+    #[error("cannot record in the log that this node is leaving: {0}")]
+    Leave(#[from] ProposalError),
+}
+
+impl HostingError {
+    /// A load error of `what`.
+    fn load(what: impl Into<String>, why: impl ToString) -> Self {
+        Self::Load { what: what.into(), why: why.to_string() }
+    }
+
+    /// The blob that did not come, if that is the fault.
+    fn blob(&self) -> Option<BlobId> {
+        match self {
+            Self::Fetch(fetch) | Self::Registry(RegistryError::Fetch(fetch)) => fetch.blob(),
+            _ => None,
+        }
+    }
+
+    /// Whether waiting is unlikely to mend it.
+    fn is_lasting(&self) -> bool {
+        match self {
+            Self::Fetch(fetch) | Self::Registry(RegistryError::Fetch(fetch)) => fetch.is_lasting(),
+            Self::Load { .. } | Self::Room { .. } | Self::Gone { .. } | Self::Registry(RegistryError::Unusable(_)) => {
+                true
+            }
+            Self::Leave(_) => false,
+        }
+    }
+}
+
+/// Follows the placement until the node stops.
+pub async fn run(node: HostingHandles) {
+    let (limits, device, executor) = (node.limits, node.device, ExecutorKind::default());
+    run_as(node, Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false }).await;
+}
+
+/// Like [`run`], for a node that may choose the limits that `request` leaves open.
+pub(crate) async fn run_as(node: HostingHandles, request: Request) {
+    let (limit, limits) = watch::channel(Limit::default());
+    tokio::select! {
+        // The limit comes first, so that the first pass sees it.
+        biased;
+        never = limit::follow(node.offer.allowance(), limit) => match never {},
+        () = run_passes(node, request, limits) => {}
+    }
+}
+
+async fn run_passes(node: HostingHandles, request: Request, limits: watch::Receiver<Limit>) {
+    let mut state = node.view.log().state();
+    let store_only = node.offer.get().store_only;
+    let mut hosting = Hosting {
+        node,
+        request,
+        failures: 0,
+        logged: None,
+        stuck: None,
+        start: Mutex::default(),
+        loads: Semaphore::new(LOADS_MAX),
+        exchange: Mutex::default(),
+        disk: Mutex::default(),
+        down_since: Mutex::default(),
+        limits,
+        limit: Limit::default(),
+        shed_at: None,
+    };
+    loop {
+        hosting.begin_pass();
+        let now = state.borrow_and_update().clone();
+        let epoch = now.epoch();
+        let arrived = tokio::select! {
+            arrived = hosting.pass(store_only, &now).instrument(info_span!("epoch", %epoch)) => arrived,
+            never = hosting.keep_count(&now), if !store_only => match never {},
+        };
+        hosting.note(&arrived);
+        // What is only gone from the disk is served all the same.
+        let pause = if matches!(arrived, Ok(()) | Err(HostingError::Gone { .. })) { RECHECK } else { RETRY };
+        tokio::select! {
+            changed = state.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(pause) => {}
+            () = hosting.gone_changed(), if !store_only => {}
+            () = hosting.outdated(&now), if !store_only => {}
+            never = hosting.watch_prefix_cache() => match never {},
+        }
+    }
+}
+
+impl Hosting {
+    fn note(&mut self, arrived: &Result<(), HostingError>) {
+        match arrived {
+            Ok(()) => {
+                (self.failures, self.stuck) = (0, None);
+                self.node.loaded.set_problem(None);
+                if self.logged.take().is_some() {
+                    info!("all weights assigned to this node are now loaded");
+                }
+            }
+            Err(error) => {
+                self.failures += 1;
+                let fault = error.to_string();
+                // Once, not with every try.
+                if self.logged.as_ref() != Some(&fault) {
+                    warn!(error = fault, "retrying until it succeeds");
+                    self.logged = Some(fault);
+                }
+                self.stuck = error.blob().map(|blob| (blob, self.arrived(&blob)));
+                if error.is_lasting() || self.failures >= PATIENCE {
+                    self.node.loaded.set_problem(Some(error.to_string()));
+                }
+            }
+        }
+    }
+
+    async fn pass(&self, store_only: bool, state: &State) -> Result<(), HostingError> {
+        if store_only { self.store(state).await } else { self.reconcile(state).await }
+    }
+
+    /// The model, without its tensors.
+    async fn obtain(&self, state: &State, id: ModelId, registered: &Model) -> Result<Arc<ModelMeta>, HostingError> {
+        let node = &self.node;
+        let sources = node.view.sources(state, id, None);
+        let meta = node.registry.obtain(id, registered, &sources).await?;
+        if let Some(location) = registered.source.as_ref().and_then(|source| source.parse().ok()) {
+            node.cloud.serve_from(location, &meta.manifest);
+        }
+        Ok(meta)
+    }
+
+    /// One pass towards the placement in `state`.
+    async fn reconcile(&self, state: &State) -> Result<(), HostingError> {
+        let node = &self.node;
+        let Some((id, registered)) = model_to_serve(state) else {
+            return Ok(());
+        };
+        let model = match node.loaded.model() {
+            Some(model) => model,
+            None => match self.start_engine(state, id, registered).await? {
+                Some(model) => model,
+                None => return Ok(()),
+            },
+        };
+        if model.meta.id != id {
+            let why = "this node has loaded another model; restart it";
+            return Err(HostingError::load(format!("the model {id}"), why));
+        }
+        self.obtain(state, id, registered).await?;
+        let Some(assigned) = steps::assigned(state, id, node.view.node()) else {
+            self.reconsider_trunk(state, &model, Ordering::Less).await;
+            return self.swap_trunk(state, model, &HeldExperts::new()).await.map(drop);
+        };
+        // Memory is freed before anything that may wait for a download.
+        self.drop_experts(&model, &steps::to_drop(&assigned, &node.loaded.held())).await?;
+        let Residency { mut on_disk, is_waiting } = self.fit_limit(state, &model, &assigned).await?;
+        self.reconsider_trunk(state, &model, Ordering::Less).await;
+        self.fit_kv_pool(&model, &assigned).await?;
+        let model = self.swap_trunk(state, model, &assigned).await?;
+        self.make_disk_room(&model.meta, 0).await;
+        self.count(&model.meta, &assigned);
+
+        if self.must_page(&model, &assigned) && !is_waiting {
+            on_disk = assigned.keys().copied().collect();
+            self.drop_missing(&model).await?;
+            self.begin_paging(state, &model, &assigned).await?;
+        } else if !on_disk.is_empty() {
+            self.drop_missing(&model).await?;
+        }
+        let (held, paged) = (node.loaded.held(), node.loaded.paged());
+        let mut load = steps::to_load(&assigned, &held, |expert| paged.contains(expert) == on_disk.contains(expert));
+        if is_waiting {
+            let [_smaller, larger] = &mut load;
+            larger.clear();
+        }
+        let mut pass = ReconcilePass { on_disk, error: None };
+        let loads = load.iter().any(|experts| !experts.is_empty());
+        if loads {
+            let (uses, popularity) = (node.traffic.uses(), Popularity::new(registered.popularity.clone()));
+            load.iter_mut().for_each(|experts| steps::likeliest_first(experts, &uses, &popularity));
+        }
+        for experts in load {
+            self.load_all(state, &model, &assigned, experts, &mut pass).await;
+        }
+        if loads {
+            run_blocking(trim_heap).await;
+        }
+        self.end_paging(&model).await?;
+        if pass.error.is_none() && !is_waiting && !self.is_outdated(state) {
+            pass.error = self.restore_files(state, &model, &assigned).await.err();
+        }
+        self.take_inventory(&model.meta).await;
+        pass.error.map_or(Ok(()), Err)?;
+        // A larger trunk and a larger KV pool are optional, so they come after the experts.
+        if !self.is_shedding() {
+            self.reconsider_trunk(state, &model, Ordering::Greater).await;
+        }
+        self.fit_kv_pool(&model, &assigned).await?;
+        self.swap_trunk(state, model, &assigned).await.map(drop)
+    }
+
+    /// Looks at the disk for what lies there of the model, and offers it to the mesh.
+    async fn take_inventory(&self, meta: &Arc<ModelMeta>) {
+        let (fetcher, seen) = (self.node.fetcher.clone(), meta.clone());
+        // The mesh has its model: nobody goes on with what was begun of it in the cloud.
+        let begun = self.node.blobs.clone();
+        let begun = Some(begun).filter(|_| !self.node.imports.is_running());
+        let (complete, holds) = run_blocking(move || {
+            if let Some(Err(error)) = begun.map(|blobs| blobs.discard_drafts()) {
+                warn!(%error, "cannot delete the files left by an interrupted pull");
+            }
+            fetcher.inventory(seen.id, &seen.manifest)
+        })
+        .await;
+        self.node.offer.set_inventory(meta.id, complete, holds);
+    }
+
+    /// Gets and loads experts.
+    async fn load_all(
+        &self,
+        state: &State,
+        model: &LoadedModel,
+        assigned: &HeldExperts,
+        experts: Vec<(ExpertId, Precision)>,
+        pass: &mut ReconcilePass,
+    ) {
+        let each = experts.into_iter().map(|(expert, precision)| {
+            self.get_expert(state, model, expert, precision, pass.on_disk.contains(&expert))
+        });
+        let mut loads = stream::iter(each).buffer_unordered(self.fetches_max()).ready_chunks(FETCHES_MAX);
+        while let Some(loaded) = loads.next().await {
+            let errors = loaded.into_iter().filter_map(Result::err).chain(pass.error.take());
+            // Of several always the same one, so that it is told once.
+            pass.error = errors.min_by_key(ToString::to_string);
+            self.count(&model.meta, assigned);
+        }
+    }
+
+    /// What the node may take on its device.
+    fn budget(&self) -> Budget {
+        self.node.loaded.budget().unwrap_or(self.node.limits.into())
+    }
+
+    /// The limits that the ledger must keep to, without memory pressure.
+    fn net_limits(&self) -> Limits {
+        self.budget().net()
+    }
+}
+
+fn is_gpu(device: Device) -> bool {
+    matches!(device, Device::Cuda(_) | Device::Vulkan(_))
+}
+
+/// How far a pass has come.
+struct ReconcilePass {
+    /// The experts that are to be paged.
+    on_disk: BTreeSet<ExpertId>,
+    error: Option<HostingError>,
+}

@@ -1,0 +1,97 @@
+//! A node that only stores weights: it keeps the model exactly, as much of it as its disk budget holds, and computes nothing.
+//!
+//! Exact weights come first, because any slice can be made of them. Where no peer has them any more, slices are kept. Invariant: what is
+//! rarest among the other members is fetched first, so that a small disk is of the greatest use.
+
+use std::cmp::Reverse;
+
+use coel_store::{BlobEntry, Precision, Slice, State};
+use futures::{StreamExt, stream};
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::blobs::WantedPart;
+use super::{COUNT_PERIOD, Hosting, HostingError};
+use crate::catalog::registry::ModelMeta;
+use crate::config::Size;
+use crate::placement::model_to_serve;
+use crate::weights::fetch::FetchError;
+use crate::weights::sources::{Likelihood, Priority};
+
+impl Hosting {
+    /// One pass towards a copy of everything.
+    pub(super) async fn store(&self, state: &State) -> Result<(), HostingError> {
+        let Some((id, registered)) = model_to_serve(state) else { return Ok(()) };
+        let meta = self.obtain(state, id, registered).await?;
+        self.take_inventory(&meta).await;
+        let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, Precision::Exact)));
+        let experts = meta.manifest.experts.keys().map(|&expert| WantedPart::expert(&meta, expert, Precision::Exact));
+        let mut missing = Vec::new();
+        let (mut all, mut here) = (0, 0);
+        for part in trunk.chain(experts) {
+            let part = part?;
+            let exact = part.blobs()?.into_iter().map(|(_, entry)| entry).next();
+            let Some(exact) = exact else { continue };
+            all += exact.bytes;
+            if self.node.parts.has(exact).await {
+                here += exact.bytes;
+            } else {
+                missing.push((self.others_with(state, &meta, &part), part, exact));
+            }
+        }
+        self.node.loaded.set_bytes(all, here);
+        missing.sort_by_key(|(others, _, exact)| (*others, Reverse(exact.bytes)));
+        let mut room = self.node.blobs.usage().room_bytes().unwrap_or(u64::MAX);
+        missing.retain(|(_, _, exact)| {
+            let fits = exact.bytes <= room;
+            room -= if fits { exact.bytes } else { 0 };
+            fits
+        });
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let bytes = missing.iter().map(|(_, _, exact)| exact.bytes).sum();
+        debug!(parts = missing.len(), bytes = %Size(bytes), "storing weights for the other nodes");
+        let coming: Vec<_> = missing.iter().map(|(_, _, exact)| exact.id).collect();
+        let fetches: Vec<_> =
+            missing.into_iter().map(|(_, part, exact)| self.copy(state, &meta, part, exact)).collect();
+        let count = async {
+            loop {
+                sleep(COUNT_PERIOD).await;
+                self.node.loaded.set_bytes(all, here + coming.iter().map(|blob| self.arrived(blob)).sum::<u64>());
+            }
+        };
+        // A part that nobody has any more keeps no other one waiting.
+        let copied: Vec<_> = tokio::select! {
+            copied = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => copied,
+            () = count => unreachable!("it counts until the rest is done"),
+        };
+        self.take_inventory(&meta).await;
+        copied.into_iter().collect()
+    }
+
+    /// How many other members are known to have the part exactly.
+    fn others_with(&self, state: &State, meta: &ModelMeta, part: &WantedPart<'_>) -> usize {
+        let sources = self.node.view.sources(state, meta.id, part.expert.map(|expert| (expert, Slice::Exact)));
+        sources.iter().filter(|source| source.likelihood <= Likelihood::Complete).count()
+    }
+
+    /// Gets a part's exact weights here, or its slices where nobody has more.
+    async fn copy(
+        &self,
+        state: &State,
+        meta: &ModelMeta,
+        part: WantedPart<'_>,
+        exact: &BlobEntry,
+    ) -> Result<(), HostingError> {
+        let sources = |slice| self.node.view.sources(state, meta.id, part.expert.map(|expert| (expert, slice)));
+        match self.node.parts.bring(&part, &[(Slice::Exact, exact)], &sources, Priority::Finer).await {
+            Err(error @ (FetchError::NoSource { .. } | FetchError::Lost { .. })) => {
+                let sliced = part.at(Precision::Q8);
+                let Ok(slices) = sliced.blobs() else { return Err(error.into()) };
+                Ok(self.node.parts.bring(&sliced, &slices, &sources, Priority::Finer).await?)
+            }
+            copied => Ok(copied?),
+        }
+    }
+}

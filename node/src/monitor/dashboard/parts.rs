@@ -1,0 +1,338 @@
+//! The overview that the page shows, put together from what is known. Pure.
+//!
+//! | part | what it says |
+//! |---|---|
+//! | `health` | which node speaks, who leads, whether requests are served, the replica and precision settings |
+//! | `words` | the names of model and machines, warnings, what is waited for, `moves` with names; for key holders only |
+//! | `node/N` | a machine: presence, outside load, memory by kind, tokens a second, round trips |
+//! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
+//! | `use/N` | how often each expert is chosen, in tenths of the layer's average |
+//! | `event/N` | what happened |
+//! | `moves` | the latest placement changes with their causes, with node ids instead of names |
+//!
+//! The invariant: only `words` holds text that people or machines chose.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coel_gossip::PeerView;
+use coel_store::{Extensions, Member, NodeId, Placement, Precision, Replica, State};
+use serde::Serialize;
+use serde_json::json;
+
+use super::history::History;
+use super::stats::{ExpertStats, NodeStats, Tier};
+use crate::budget::Offer;
+use crate::monitor::status::{MoveStatus, NodeAllowance, PlacementDetails};
+use crate::placement::model_to_serve;
+use crate::service::{Audience, Overview, Readiness};
+
+/// Once homes have chosen so many experts for each that a layer has, their choices count, and before that those of the import's text.
+const CHOICES_PER_EXPERT: u64 = 4;
+
+/// Whether a machine is there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Presence {
+    /// It is the node that speaks.
+    Own,
+    Up,
+    /// It is slow to answer.
+    Suspect,
+    Down,
+    /// Nothing has been heard of it yet.
+    Unheard,
+}
+
+impl Presence {
+    /// That of another machine.
+    pub fn of(peer: Option<&PeerView>) -> Self {
+        match peer.map(|peer| peer.liveness) {
+            Some(coel_gossip::Liveness::Up) => Self::Up,
+            Some(coel_gossip::Liveness::Suspect) => Self::Suspect,
+            Some(coel_gossip::Liveness::Down) => Self::Down,
+            None => Self::Unheard,
+        }
+    }
+}
+
+/// What is known of a machine.
+#[derive(Debug, Clone)]
+pub struct Machine {
+    pub presence: Presence,
+    pub offer: Option<Arc<Offer>>,
+    pub stats: Option<NodeStats>,
+    pub tokens_s: Option<f64>,
+}
+
+/// What is known of the mesh.
+pub struct Facts {
+    /// The node that speaks.
+    pub node: NodeId,
+    pub state: Arc<State>,
+    pub leader: Option<NodeId>,
+    pub readiness: Readiness,
+    pub warnings: Vec<String>,
+    pub machines: BTreeMap<NodeId, Machine>,
+    pub details: PlacementDetails,
+    pub extensions: Arc<Extensions>,
+}
+
+/// Puts the overview together. `experts` are the parts that [`experts`] gives.
+pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview {
+    let Facts { node, state, leader, readiness, warnings, machines, details, extensions } = facts;
+    let mut overview = experts;
+    let health = json!({
+        "self": node,
+        "leader": leader,
+        "ready": readiness.ready,
+        "replicas_wanted": details.replicas_wanted,
+        "precision_frozen": details.precision_frozen,
+    });
+    overview.put("moves", Audience::Anyone, &moves(extensions, &BTreeMap::new()));
+    overview.put("health", Audience::Anyone, &health);
+    let words = json!({
+        "model": model_to_serve(state).map(|(_, model)| &model.name),
+        "names": history.names(),
+        "warnings": warnings,
+        "moves": moves(extensions, history.names()),
+        "waiting_for": (!readiness.ready).then(|| readiness.to_string()),
+    });
+    overview.put("words", Audience::KeyHolders, &words);
+    for (node, machine) in machines {
+        let leaving = state.members.get(node).is_some_and(|member| member.leaving);
+        overview.put(format!("node/{node}"), Audience::Anyone, &describe(machine, leaving, details.allowance(*node)));
+    }
+    for (number, entry) in history.events() {
+        overview.put(format!("event/{number}"), Audience::Anyone, entry);
+    }
+    overview
+}
+
+/// The parts about experts. They are long, and follow from the log and from what the nodes said of experts alone.
+pub fn experts(state: &State, said: &BTreeMap<NodeId, ExpertStats>) -> Overview {
+    let (mut overview, model) = (Overview::default(), model_to_serve(state));
+    for (layer, rows) in state.placement.iter().flat_map(|placement| layers(placement, &state.members, said)) {
+        let count = rows.values().next().map_or(0, String::len);
+        let counted = model.and_then(|(_, model)| model.popularity.get(usize::from(layer)));
+        overview.put(format!("layer/{layer}"), Audience::Anyone, &rows);
+        overview.put(format!("use/{layer}"), Audience::Anyone, &uses(layer, count, counted, said));
+    }
+    overview
+}
+
+fn moves(extensions: &Extensions, names: &BTreeMap<NodeId, String>) -> Vec<serde_json::Value> {
+    let each = extensions.moves.iter().map(|one| MoveStatus::new(one, |node| names.get(&node).map(String::as_str)));
+    each.map(|one| json!({ "at_ms": one.at_ms, "cause": one.cause, "text": one.text })).collect()
+}
+
+fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>) -> serde_json::Value {
+    let Machine { presence, offer, stats, tokens_s } = machine;
+    let stats = stats.as_ref().filter(|_| *presence != Presence::Down);
+    let memory = stats.map(|stats| {
+        let ledger = stats.ledger.unwrap_or_default();
+        json!({
+            "trunk": ledger.trunk_bytes,
+            "experts": ledger.expert_bytes,
+            "cache": ledger.disk_cache_bytes_reserved.saturating_add(ledger.disk_cache_bytes_promoted),
+            "kv": ledger.kv_bytes_reserved,
+            "buffers": ledger.buffer_bytes,
+            "loading": stats.loading_bytes,
+        })
+    });
+    let ms = |us: u32| (f64::from(us) / 100.0).round() / 10.0;
+    json!({
+        "presence": presence,
+        "leaving": leaving,
+        "load": allowance.and_then(NodeAllowance::describe),
+        "stores_only": offer.as_ref().is_some_and(|offer| offer.store_only),
+        "memory_budget": offer.as_ref().map(|offer| offer.memory_bytes),
+        "memory": memory,
+        "tokens_s": stats.and(*tokens_s).map(|speed| (speed * 10.0).round() / 10.0),
+        "round_trip_ms": stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms(us))).collect::<BTreeMap<_, _>>()),
+    })
+}
+
+/// For each layer, and each machine, a letter for each expert.
+fn layers(
+    placement: &Placement,
+    members: &BTreeMap<NodeId, Member>,
+    said: &BTreeMap<NodeId, ExpertStats>,
+) -> BTreeMap<u16, BTreeMap<NodeId, String>> {
+    let mut layers = BTreeMap::<u16, BTreeMap<NodeId, String>>::new();
+    let none = || members.keys().map(|&node| (node, String::new())).collect();
+    for (&expert, replicas) in &placement.replicas {
+        let rows = layers.entry(expert.layer).or_insert_with(none);
+        rows.values_mut().for_each(|row| row.push('.'));
+        for (node, replica) in replicas {
+            if let Some(row) = rows.get_mut(node) {
+                row.pop();
+                row.push(mark(replica, || said.get(node).map_or(Tier::Memory, |stats| stats.tier(expert))));
+            }
+        }
+    }
+    layers
+}
+
+/// `a`, `b` or `c` for a replica at q4, at q8 or exact in memory, `A`, `B` or `C` on disk, `x`, `y` or `z` on a GPU; `-` for one that is
+/// not loaded yet.
+fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
+    let Some(precision) = replica.ready else { return '-' };
+    let marks = match tier() {
+        Tier::Memory => ['a', 'b', 'c'],
+        Tier::Disk => ['A', 'B', 'C'],
+        Tier::Gpu => ['x', 'y', 'z'],
+    };
+    marks[match precision {
+        Precision::Q4 => 0,
+        Precision::Q8 => 1,
+        Precision::Exact => 2,
+    }]
+}
+
+/// How often each of a layer's experts is chosen, in tenths of their average: by the latest tokens of all homes, or, while these are few,
+/// by the text on which the import `counted`.
+fn uses(layer: u16, count: usize, counted: Option<&Vec<u32>>, said: &BTreeMap<NodeId, ExpertStats>) -> Vec<u64> {
+    let mut chosen = vec![0; count];
+    for uses in said.values().filter_map(|stats| stats.uses.get(&layer)) {
+        chosen.iter_mut().zip(uses.iter()).for_each(|(sum, uses)| *sum += u64::from(*uses));
+    }
+    if let Some(counted) = counted.filter(|_| chosen.iter().sum::<u64>() < CHOICES_PER_EXPERT * count as u64) {
+        chosen = counted.iter().map(|uses| u64::from(*uses)).collect();
+    }
+    let total = chosen.iter().sum::<u64>().max(1);
+    chosen.iter().map(|uses| (10 * uses * count as u64 + total / 2) / total).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use coel_model::serve::ledger::Ledger;
+    use coel_store::{Cause, Epoch, ExpertId, Model, ModelId, Move, Peer};
+    use serde_bytes::ByteBuf;
+    use serde_json::Value;
+
+    use super::super::history::Seen;
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    fn machine(presence: Presence, stats: Option<NodeStats>) -> Machine {
+        let offer = Offer { memory_bytes: 1000, ..Offer::default() };
+        Machine { presence, offer: Some(Arc::new(offer)), stats, tokens_s: Some(7.04) }
+    }
+
+    /// Two machines, of which one is down, and a model of one layer of two experts.
+    fn facts() -> Facts {
+        let member = |name: &str| Member {
+            peer: Peer(vec![]),
+            name: name.into(),
+            addresses: vec!["/ip4/10.0.0.7".into()],
+            ..Member::default()
+        };
+        let replica = |precision, ready| Replica { precision, ready };
+        let replicas = [
+            (ExpertId::new(3, 0), [(A, replica(Precision::Exact, Some(Precision::Exact)))].into()),
+            (
+                ExpertId::new(3, 1),
+                [(A, replica(Precision::Q4, Some(Precision::Q4))), (B, replica(Precision::Q8, None))].into(),
+            ),
+        ];
+        let model = ModelId([7; 32]);
+        let placement = Placement { epoch: Epoch(4), model, replicas: replicas.into(), trunk_ready: BTreeSet::new() };
+        let popularity = vec![vec![], vec![], vec![], vec![30, 10]];
+        let state = State {
+            members: [(A, member("desk")), (B, member("attic"))].into(),
+            models: [(model, Model { name: "tiny".into(), popularity, ..Model::default() })].into(),
+            placement: Some(placement),
+            ..State::default()
+        };
+        let ledger = Ledger { trunk_bytes: 300, expert_bytes: 200, ..Ledger::default() };
+        let stats = NodeStats { ledger: Some(ledger), round_trip_us: [(B, 1234)].into(), ..NodeStats::default() };
+        let waiting = "the disk of /home/anna is full";
+        let (mut extensions, mut shed) = (Extensions::default(), Move::new(B, Cause::MemoryPressure));
+        shed.handed.insert(A, 212);
+        extensions.moves.push_back(shed);
+        let busy = NodeAllowance {
+            node: A,
+            name: "desk".into(),
+            memory_budget_bytes: 1000,
+            memory_bytes: 1000,
+            memory_pressure: false,
+            busy: true,
+            critical: false,
+        };
+        Facts {
+            details: PlacementDetails { allowances: vec![busy], ..PlacementDetails::default() },
+            extensions: Arc::new(extensions),
+            node: A,
+            state: Arc::new(state),
+            leader: Some(A),
+            readiness: Readiness {
+                ready: false,
+                waiting_for: Some(waiting.into()),
+                problem: None,
+                coverage: 1.0,
+                bytes_assigned: 0,
+                bytes_held: 0,
+            },
+            warnings: vec!["attic is down".into()],
+            machines: [(A, machine(Presence::Own, Some(stats.clone()))), (B, machine(Presence::Down, Some(stats)))]
+                .into(),
+        }
+    }
+
+    fn told(facts: &Facts, experts: &BTreeMap<NodeId, ExpertStats>, audience: Audience) -> Value {
+        let mut history = History::default();
+        history.note(Seen::new(facts.state.clone(), None, &facts.machines), 0);
+        history.note(Seen::new(facts.state.clone(), facts.leader, &facts.machines), 5);
+        let experts = super::experts(&facts.state, experts);
+        let news = overview(facts, experts, &history).news(&Overview::default(), audience);
+        serde_json::from_str(&news.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_parts_say_what_is_known() {
+        let told = told(&facts(), &BTreeMap::new(), Audience::KeyHolders);
+        let health = json!({ "self": 1, "leader": 1, "ready": false, "replicas_wanted": 2, "precision_frozen": false });
+        assert_eq!(told["health"], health);
+        assert_eq!(told["words"]["moves"][0]["text"], "attic: memory pressure, handed 212 experts to desk");
+        assert_eq!(told["moves"][0]["text"], "node 2: memory pressure, handed 212 experts to node 1");
+        assert_eq!((&told["node/1"]["load"], &told["node/2"]["load"]), (&json!("busy"), &Value::Null));
+        assert_eq!(told["words"]["names"], json!({ "1": "desk", "2": "attic" }));
+        assert_eq!(told["words"]["model"], "tiny");
+        let desk = &told["node/1"];
+        assert_eq!(
+            (&desk["memory"]["trunk"], &desk["tokens_s"], &desk["round_trip_ms"]),
+            (&json!(300), &json!(7.0), &json!({ "2": 1.2 }))
+        );
+        let attic = &told["node/2"];
+        assert_eq!(
+            (&attic["presence"], &attic["memory"], &attic["tokens_s"]),
+            (&json!("down"), &Value::Null, &Value::Null)
+        );
+        assert_eq!(told["layer/3"], json!({ "1": "ca", "2": ".-" }));
+        assert_eq!(told["use/3"], json!([15, 5]), "by the import's text");
+        assert_eq!(told["event/0"], json!({ "at_ms": 5, "kind": "leads", "node": 1 }));
+    }
+
+    #[test]
+    fn homes_tell_what_they_use_and_where_it_lies() {
+        let row = |bytes: &[u8]| BTreeMap::from([(3, ByteBuf::from(bytes))]);
+        // A peer may say too much.
+        let experts = ExpertStats { uses: row(&[2, 8, 255]), tiers: row(&[2, 1, 1]) };
+        let told = told(&facts(), &[(A, experts)].into(), Audience::Anyone);
+        assert_eq!((&told["layer/3"]["1"], &told["use/3"]), (&json!("zA"), &json!([4, 16])));
+    }
+
+    #[test]
+    fn without_the_key_there_are_figures_only() {
+        let told = told(&facts(), &BTreeMap::new(), Audience::Anyone).to_string();
+        for private in ["desk", "attic", "tiny", "10.0.0.7", "anna"] {
+            assert!(!told.contains(private), "{private} in {told}");
+        }
+        assert!(told.contains("round_trip_ms"));
+    }
+}

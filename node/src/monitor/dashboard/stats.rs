@@ -1,0 +1,198 @@
+//! What only a node itself can say of its work, told to members that ask for a dashboard.
+//!
+//! Owns [`NodeStats`] and its protocol. What a peer says is only shown, never acted on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coel_gossip::{Incoming, Protocol};
+use coel_model::serve::ledger::Ledger;
+use coel_store::{ExpertId, NodeId, cbor};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use tokio::time::timeout;
+
+use crate::base::ids;
+use crate::base::metrics::Metrics;
+use crate::deployment::hosting::Loaded;
+use crate::mesh::reports::OwnTraffic;
+use crate::mesh::{MeshView, now_ms, questions};
+
+/// Longest answer: two bytes for each of 500 experts in a thousand layers.
+const BYTES_MAX: usize = 1 << 20;
+/// The protocol of this module. A question that is not empty asks for [`ExpertStats`] too.
+pub const PROTOCOL: Protocol = Protocol::new("/coel/stats/1", BYTES_MAX as u32 + 64);
+/// Who takes longer is shown with what it said before.
+const DEADLINE: Duration = Duration::from_secs(1);
+/// How long this node's own engine may take.
+const ENGINE_DEADLINE: Duration = Duration::from_millis(500);
+
+/// What a node has counted and measured.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStats {
+    /// Tokens that it has written since its start.
+    pub tokens: u64,
+    /// Bytes of weights that it has fetched since its start.
+    pub fetched_bytes: u64,
+    /// What its model takes, once there is one.
+    pub ledger: Option<Ledger>,
+    /// Memory of weights that are being loaded.
+    pub loading_bytes: u64,
+    /// Microseconds of a round trip to other members.
+    pub round_trip_us: BTreeMap<NodeId, u32>,
+    /// What its clock says, in milliseconds since the Unix epoch.
+    #[serde(default)]
+    pub clock_ms: Option<u64>,
+    /// On request.
+    pub experts: Option<ExpertStats>,
+}
+
+/// A byte for each expert, by layer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpertStats {
+    /// How many of this home's latest tokens chose it.
+    pub uses: BTreeMap<u16, ByteBuf>,
+    /// Its [`Tier`].
+    pub tiers: BTreeMap<u16, ByteBuf>,
+}
+
+/// Where a node holds an expert.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tier {
+    /// In the machine's memory.
+    Memory = 0,
+    Disk = 1,
+    /// In the memory of a GPU.
+    Gpu = 2,
+}
+
+impl ExpertStats {
+    fn new(uses: &BTreeMap<ExpertId, u32>, tiers: impl Iterator<Item = (ExpertId, Tier)>) -> Self {
+        let mut stats = Self::default();
+        let put = |table: &mut BTreeMap<u16, ByteBuf>, expert: ExpertId, value| {
+            let (row, index) = (table.entry(expert.layer).or_default(), usize::from(expert.index));
+            let count = row.len().max(index + 1);
+            row.resize(count, 0);
+            row[index] = value;
+        };
+        uses.iter().for_each(|(&expert, &uses)| put(&mut stats.uses, expert, u8::try_from(uses).unwrap_or(u8::MAX)));
+        tiers.for_each(|(expert, tier)| put(&mut stats.tiers, expert, tier as u8));
+        stats
+    }
+
+    /// Where the node holds the expert, if it does.
+    pub fn tier(&self, expert: ExpertId) -> Tier {
+        match self.tiers.get(&expert.layer).and_then(|row| row.get(usize::from(expert.index))) {
+            Some(1) => Tier::Disk,
+            Some(2) => Tier::Gpu,
+            _ => Tier::Memory,
+        }
+    }
+}
+
+/// Where a node's own stats come from.
+#[derive(Clone)]
+pub struct OwnStats {
+    /// The mesh.
+    pub view: MeshView,
+    /// What is loaded here.
+    pub loaded: Loaded,
+    /// What this home's tokens need.
+    pub traffic: OwnTraffic,
+    /// What this node counts.
+    pub metrics: Arc<Metrics>,
+}
+
+impl OwnStats {
+    /// The stats now.
+    pub async fn now(&self, with_experts: bool) -> NodeStats {
+        let ledger = self.loaded.model().map(|model| model.engine.memory());
+        let experts = if with_experts { Some(self.experts().await) } else { None };
+        NodeStats {
+            tokens: self.metrics.tokens.get(),
+            fetched_bytes: self.metrics.bytes_fetched.get(),
+            ledger,
+            loading_bytes: self.loaded.ledger_bytes().saturating_sub(ledger.map_or(0, |ledger| ledger.total())),
+            round_trip_us: self.view.round_trips_us(),
+            clock_ms: Some(now_ms()),
+            experts,
+        }
+    }
+
+    async fn experts(&self) -> ExpertStats {
+        let on_gpu = match self.loaded.model() {
+            // Where the engine has ended, nothing is. Where it is busy for long, people see the rest.
+            Some(model) => {
+                timeout(ENGINE_DEADLINE, model.engine.on_gpu()).await.map(Result::unwrap_or_default).unwrap_or_default()
+            }
+            None => BTreeSet::new(),
+        };
+        let paged = self.loaded.paged();
+        let tiers = paged.iter().map(|&expert| (expert, Tier::Disk));
+        // One on disk may have a copy on the GPU.
+        let tiers = tiers.chain(on_gpu.into_iter().map(|expert| (ids::to_store(expert), Tier::Gpu)));
+        ExpertStats::new(&self.traffic.uses(), tiers)
+    }
+}
+
+/// Tells members this node's stats, until the swarm stops.
+pub async fn serve(incoming: Incoming, own: OwnStats) {
+    let answer = move |question: Bytes| {
+        let own = own.clone();
+        async move { cbor::to_vec(&own.now(!question.is_empty()).await).expect("numbers are plain data") }
+    };
+    questions::serve(incoming, answer).await;
+}
+
+/// The stats of this node, and of each member that answers in time.
+pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
+    let question = Bytes::from_static(if with_experts { &[1] } else { &[] });
+    let answers = questions::ask(&own.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
+    let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));
+    answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()
+}
+
+/// By how many milliseconds the clock of each member that answers is ahead of this node's, at least; negative where it is behind.
+pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
+    let asked = now_ms();
+    let answers = questions::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;
+    let answered = now_ms();
+    let offset = |(node, answer): (NodeId, Bytes)| {
+        let stats: NodeStats = cbor::from_slice(&answer, BYTES_MAX).ok()?;
+        Some((node, beyond(stats.clock_ms?, asked, answered)))
+    };
+    answers.into_iter().filter_map(offset).collect()
+}
+
+/// How far a clock is from the time between a question and its answer.
+fn beyond(clock_ms: u64, asked: u64, answered: u64) -> i64 {
+    let nearest = clock_ms.clamp(asked, answered.max(asked));
+    i64::try_from(i128::from(clock_ms) - i128::from(nearest)).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_is_off_by_what_the_way_does_not_explain() {
+        let offsets = [1_000, 1_700, 2_000, 500, 9_000, u64::MAX].map(|clock| beyond(clock, 1_000, 2_000));
+        assert_eq!(offsets, [0, 0, 0, -500, 7_000, i64::MAX]);
+        assert_eq!(beyond(7, 9, 8), -2, "this node's own clock was set back meanwhile");
+    }
+
+    #[test]
+    fn every_expert_has_its_byte() {
+        let uses = BTreeMap::from([(ExpertId::new(1, 2), 7), (ExpertId::new(1, 0), 256)]);
+        let tiers = [(0, Tier::Disk), (1, Tier::Disk), (1, Tier::Gpu)];
+        let tiers = tiers.map(|(index, tier)| (ExpertId::new(0, index), tier));
+        let stats = ExpertStats::new(&uses, tiers.into_iter());
+        assert_eq!(stats.uses, [(1, ByteBuf::from([255, 0, 7]))].into());
+        let tiers = [(0, 0), (0, 1), (0, 2), (1, 1)].map(|(layer, index)| stats.tier(ExpertId::new(layer, index)));
+        assert_eq!(tiers, [Tier::Disk, Tier::Gpu, Tier::Memory, Tier::Memory]);
+        let told = NodeStats { tokens: 5, experts: Some(stats), ..NodeStats::default() };
+        assert_eq!(cbor::from_slice::<NodeStats>(&cbor::to_vec(&told).unwrap(), BYTES_MAX).unwrap(), told);
+    }
+}

@@ -1,0 +1,4 @@
+//! Status and dashboard. They read the rest of the node, and the serving path never imports them.
+
+pub mod dashboard;
+pub mod status;

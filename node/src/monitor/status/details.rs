@@ -1,0 +1,197 @@
+//! Why the placement is what it is: mesh settings, outside load on each node, and recent moves.
+//!
+//! `coel status`, `coel plan`, the metrics and the dashboard all report these.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use coel_store::{Cause, Extensions, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::MoveStatus;
+use crate::base::ids;
+use crate::base::metrics::{LoadMetrics, Metrics};
+use crate::config::Size;
+use crate::deployment::hosting::Loaded;
+use crate::mesh::MeshView;
+use crate::placement::model_to_serve;
+
+/// The settings, load and history behind the placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct PlacementDetails {
+    /// The setting of `coel model replicas`.
+    pub replicas_wanted: usize,
+    /// Whether the precision of each expert is frozen.
+    pub precision_frozen: bool,
+    /// What other programs leave to each member that is not down.
+    pub allowances: Vec<NodeAllowance>,
+    /// The latest moves, oldest first.
+    pub moves: Vec<MoveStatus>,
+    /// Replicas changed since the mesh was created, by cause.
+    pub move_totals: BTreeMap<String, u64>,
+}
+
+impl Default for PlacementDetails {
+    fn default() -> Self {
+        Self {
+            replicas_wanted: Extensions::default().replicas(),
+            precision_frozen: false,
+            allowances: Vec::new(),
+            moves: Vec::new(),
+            move_totals: BTreeMap::new(),
+        }
+    }
+}
+
+/// How much of its machine a node currently offers to the planner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeAllowance {
+    /// Its id.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Its `--memory`.
+    pub memory_budget_bytes: u64,
+    /// The part of that budget that it may use now.
+    pub memory_bytes: u64,
+    /// That limit has made it shed experts. A limit above what the node holds is no pressure.
+    pub memory_pressure: bool,
+    /// Other programs keep its CPUs busy.
+    pub busy: bool,
+    /// Its machine is about to run out of memory.
+    pub critical: bool,
+}
+
+impl NodeAllowance {
+    /// The load in words, or `None` if there is none.
+    pub(crate) fn describe(&self) -> Option<String> {
+        let limit = format!("{} of {}", Size(self.memory_bytes), Size(self.memory_budget_bytes));
+        let memory = match (self.critical, self.memory_bytes < self.memory_budget_bytes) {
+            (true, true) => Some(format!("almost out of memory: using at most {limit}")),
+            (true, false) => Some("almost out of memory".to_owned()),
+            (false, true) if self.memory_pressure => Some(format!("under memory pressure: using at most {limit}")),
+            (false, true) => Some(format!("limited to {limit} by other programs")),
+            (false, false) => None,
+        };
+        match (self.busy, memory) {
+            (true, Some(memory)) => Some(format!("busy and {memory}")),
+            (true, None) => Some("busy".to_owned()),
+            (false, memory) => memory,
+        }
+    }
+}
+
+impl PlacementDetails {
+    /// The details as this node sees them now.
+    pub(crate) fn of(view: &MeshView) -> Self {
+        let (state, context, peers, down) = (view.state(), view.context(), view.peers(), view.down());
+        let extensions = &context.extensions;
+        let members = state.members.iter().filter(|(node, _)| !down.contains(node));
+        let allowances = members.filter_map(|(&node, member)| {
+            let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+            let budget = view.offer_of(node, peer)?.memory_bytes;
+            let allowance = context.allowances.get(&node).copied().unwrap_or_default();
+            let memory_bytes = allowance.memory_bytes.map_or(budget, |bytes| bytes.min(budget));
+            Some(NodeAllowance {
+                node,
+                name: member.name.clone(),
+                memory_budget_bytes: budget,
+                memory_bytes,
+                memory_pressure: memory_bytes < budget && has_shed_memory(extensions, node),
+                busy: allowance.busy,
+                critical: allowance.critical,
+            })
+        });
+        let name_of = |node| state.members.get(&node).map(|member| member.name.as_str());
+        let served = model_to_serve(&state).map(|(id, _)| id);
+        Self {
+            replicas_wanted: extensions.replicas(),
+            precision_frozen: served.is_some_and(|model| extensions.frozen_for(model).is_some()),
+            allowances: allowances.collect(),
+            moves: extensions.moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
+            move_totals: extensions
+                .move_totals
+                .iter()
+                .map(|(cause, total)| (cause.name().to_owned(), *total))
+                .collect(),
+        }
+    }
+
+    pub(crate) fn allowance(&self, node: NodeId) -> Option<&NodeAllowance> {
+        self.allowances.iter().find(|allowance| allowance.node == node)
+    }
+}
+
+/// Whether a node has shed experts for memory pressure and not taken them back.
+fn has_shed_memory(extensions: &Extensions, node: NodeId) -> bool {
+    let mut causes = extensions.moves.iter().filter(|one| one.node == node).map(|one| one.cause);
+    causes.rfind(|cause| matches!(cause, Cause::MemoryPressure | Cause::LoadEnded)) == Some(Cause::MemoryPressure)
+}
+
+/// Updates the metrics on outside load, mesh settings and moves.
+pub(crate) fn update_metrics(view: &MeshView, loaded: &Loaded, metrics: &Metrics) {
+    let details = PlacementDetails::of(view);
+    let LoadMetrics {
+        memory_headroom, compute_headroom, allowance_bytes, busy, critical, replicas_wanted, frozen, ..
+    } = &metrics.load;
+    if let Some(status) = view.gossip().status() {
+        memory_headroom.set(f64::from(status.memory) / 255.0);
+        compute_headroom.set(f64::from(status.compute) / 255.0);
+    }
+    if let Some(own) = details.allowance(view.node()) {
+        allowance_bytes.set(own.memory_bytes as i64);
+        busy.set(own.busy.into());
+        critical.set(own.critical.into());
+    }
+    replicas_wanted.set(details.replicas_wanted as i64);
+    frozen.set(details.precision_frozen.into());
+    let released = loaded.released();
+    metrics.load.paged_bytes.inner().store(released.paged_bytes, Ordering::Relaxed);
+    metrics.load.prefix_cache_bytes.inner().store(released.prefix_cache_bytes, Ordering::Relaxed);
+    metrics.note_moves(&view.extensions().move_totals);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn load_is_described_only_where_there_is_some() {
+        const GIB: u64 = 1 << 30;
+        let describe = |memory_bytes, memory_pressure, busy, critical| {
+            let (node, name) = (NodeId(1), "laptop".to_owned());
+            NodeAllowance { node, name, memory_budget_bytes: 2 * GIB, memory_bytes, memory_pressure, busy, critical }
+                .describe()
+        };
+        let limit = format!("{} of {}", Size(GIB), Size(2 * GIB));
+        assert_eq!(describe(2 * GIB, false, false, false), None);
+        assert_eq!(describe(2 * GIB, false, true, false).unwrap(), "busy");
+        assert_eq!(describe(GIB, false, false, false).unwrap(), format!("limited to {limit} by other programs"));
+        assert_eq!(describe(GIB, true, false, false).unwrap(), format!("under memory pressure: using at most {limit}"));
+        assert_eq!(
+            describe(GIB, true, true, true).unwrap(),
+            format!("busy and almost out of memory: using at most {limit}")
+        );
+    }
+
+    #[test]
+    fn memory_pressure_lasts_until_the_node_takes_experts_back() {
+        let mut extensions = Extensions::default();
+        let moves =
+            [(2, Cause::MemoryPressure), (1, Cause::MemoryPressure), (1, Cause::Traffic), (1, Cause::LoadEnded)];
+        let after_each = moves.map(|(node, cause)| {
+            extensions.moves.push_back(coel_store::Move::new(NodeId(node), cause));
+            has_shed_memory(&extensions, NodeId(1))
+        });
+        assert_eq!(after_each, [false, true, true, false]);
+    }
+
+    #[test]
+    fn a_document_of_an_earlier_release_has_the_default_settings() {
+        let details: PlacementDetails = serde_json::from_str("{}").unwrap();
+        assert_eq!((details.replicas_wanted, details.precision_frozen, details.moves.len()), (2, false, 0));
+    }
+}

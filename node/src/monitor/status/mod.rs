@@ -1,0 +1,310 @@
+//! What a node says of itself and the mesh: one document, for `coel status`, the testnet and the tests.
+//!
+//! Owns the document ([`Status`]), how it is put together ([`StatusView`]), and whether a request would be served ([`ReadinessView`]).
+//! Fields of the document are only ever added, with a default. New ones go into [`StatusDetails`].
+
+mod details;
+mod extended;
+mod lag;
+mod moves;
+mod readiness;
+mod report;
+mod warnings;
+
+use std::collections::BTreeMap;
+
+use coel_model::nn::rounding::WireMode;
+use coel_model::serve::ledger::Ledger;
+use coel_store::{Bounds, ExpertId, NodeId, Precision, Preference};
+use serde::{Deserialize, Serialize};
+
+pub use crate::compat::in_status::*;
+pub(crate) use details::update_metrics;
+pub use details::{NodeAllowance, PlacementDetails};
+pub use extended::Extended;
+pub use moves::{Handover, MoveStatus};
+pub use readiness::ReadinessView;
+pub use report::StatusView;
+
+use crate::base::system::Allowance;
+use crate::import::ImportProgress;
+use crate::placement::Proposal;
+use crate::service::{ModelInfo, Readiness};
+
+/// The document of `coel status --json`.
+pub type FullStatus = Extended<Status, StatusDetails>;
+/// The document of `coel plan --json` for a running mesh.
+pub type FullPlan = Extended<Proposal, PlacementDetails>;
+
+/// The fields of [`FullStatus`] that [`Status`] does not have.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StatusDetails {
+    /// Merged with [`Status::own`].
+    pub own: OwnDetails,
+    /// Settings, load and moves.
+    #[serde(flatten)]
+    pub placement: PlacementDetails,
+}
+
+/// A node's own figures that [`OwnStatus`] does not have.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OwnDetails {
+    /// Tokens that the KV pool holds, once the trunk is loaded.
+    pub kv_tokens: Option<usize>,
+    /// How this node rounds its expert calls, and what that costs.
+    pub wire: WireStatus,
+    /// Experts that this node has moved to disk on its own under memory pressure, since it started.
+    pub pressure_paged_experts: u64,
+}
+
+/// A node's view of itself and the mesh.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Status {
+    /// The mesh, in hex.
+    pub mesh: String,
+    /// This node's id in the log.
+    pub node_id: NodeId,
+    /// This node's name.
+    pub name: String,
+    /// This node's libp2p identity.
+    pub peer_id: String,
+    /// Where its HTTP listens: `http://127.0.0.1:PORT`.
+    pub api: String,
+    /// `cpu`, `cuda:N` or `vulkan:N`, with the kernel class, e.g. `cpu/avx512`.
+    pub device: Option<String>,
+    /// The leader, as far as this node knows.
+    pub leader: Option<NodeId>,
+    /// Raft term.
+    pub term: u64,
+    /// Index of the last applied log entry.
+    pub applied: u64,
+    /// BLAKE3 of the replicated state's encoding: equal wherever `applied` is.
+    pub state_hash: String,
+    /// Version of the placement; 0 before the first.
+    pub epoch: u64,
+    /// Experts that came back within an hour to a node that had given them up, in the last hour, as far as this node has seen.
+    #[serde(default)]
+    pub flips_last_hour: u64,
+    /// Models that are registered.
+    pub models: Vec<ModelInfo>,
+    /// The model that is placed.
+    pub model: Option<ModelInfo>,
+    /// At which precisions the mesh is to hold its experts.
+    pub precisions: Bounds,
+    /// What counts more within these.
+    #[serde(default)]
+    pub preference: Preference,
+    /// Share of its experts with a ready replica on a live node, as this node sees it. For a dense model, 1 once this node has loaded it.
+    pub coverage: f64,
+    /// Fewest such replicas of any expert. For a dense model, the live nodes that have loaded it.
+    pub replicas_min: usize,
+    /// Why there is no placement, or only a partial one; from the leader only.
+    pub planner: Option<String>,
+    /// Members that are down and expected back, so that their experts stay placed on them; from the leader only.
+    #[serde(default)]
+    pub awaited: Vec<NodeId>,
+    /// What could go wrong next with the quorum, and what a person can do about it.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// The import that runs on this node.
+    #[serde(default)]
+    pub importing: Option<ImportProgress>,
+    /// Whether a request would be served now, and what it waits for.
+    pub readiness: Readiness,
+    /// All members, this node included.
+    pub nodes: Vec<NodeStatus>,
+    /// This node's own figures.
+    pub own: OwnStatus,
+    /// Every expert's replicas.
+    pub placement: BTreeMap<String, Vec<ReplicaStatus>>,
+}
+
+impl Status {
+    /// Whether the placed model has no experts.
+    pub(crate) fn is_dense(&self) -> bool {
+        self.model.is_some() && self.placement.is_empty()
+    }
+}
+
+/// A member, as another one sees it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// Id in the log.
+    pub node_id: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Its libp2p identity.
+    pub peer_id: String,
+    /// `up`, `suspect`, `down`, or `incompatible` if it runs another release; `self` for the node asked.
+    pub liveness: String,
+    /// On its way out.
+    pub leaving: bool,
+    /// Has a vote in the log, as of the last completed change of voters.
+    pub voter: bool,
+    /// The addresses at which it may be found, the most recently proven first.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// Seconds since anything came from it directly.
+    #[serde(default)]
+    pub heard_s: Option<f64>,
+    /// Smoothed round trip.
+    pub rtt_ms: Option<f64>,
+    /// The member through which the node asked reaches it, as long as there is no direct path.
+    #[serde(default)]
+    pub relay: Option<String>,
+    /// Share of its memory budget that it can use now, 0 to 1: what it holds plus what it could still allocate.
+    pub memory_headroom: Option<f64>,
+    /// Share of its threads' CPU time that other programs leave it, 0 to 1.
+    pub compute_headroom: Option<f64>,
+    /// The most memory that it may use for models.
+    pub memory_budget_bytes: Option<u64>,
+    /// It keeps weights for the others and computes nothing.
+    #[serde(default)]
+    pub store_only: bool,
+    /// Disk it may use for weights, where that has a bound.
+    pub disk_budget_bytes: Option<u64>,
+    /// By how many bytes the experts placed on it exceed its memory allowance, so that it pages them; as far as the node asked knows the model.
+    pub paged_bytes: Option<u64>,
+    /// Experts placed on it.
+    pub experts: usize,
+    /// Of them, those it has reported ready as wanted.
+    pub experts_ready: usize,
+    /// Experts it has reported ready, by the precision at which they are.
+    pub precisions: Counts,
+    /// Their bytes, as far as the node asked knows the model.
+    pub expert_bytes: Option<u64>,
+    /// At which precision it holds the trunk.
+    pub trunk: Option<Precision>,
+    /// The release of coel that it runs.
+    pub version: Option<String>,
+    /// How much of its memory budget is a GPU's.
+    pub vram_budget_bytes: Option<u64>,
+    /// Bytes of experts that its device reads in a second, as measured at its start.
+    pub read_bytes_s: Option<u64>,
+    /// Operations that it computes in a second for a prompt, likewise; as far as the node asked knows the model.
+    pub flop_s: Option<f64>,
+    /// Rate at which large frames arrive from it.
+    pub throughput_bytes_s: Option<f64>,
+    /// How old these facts are.
+    #[serde(default)]
+    pub ages: Ages,
+}
+
+/// Seconds since a member's facts were said or measured. Budgets and load are said again when they change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Ages {
+    pub budgets_s: Option<f64>,
+    pub load_s: Option<f64>,
+    pub speed_s: Option<f64>,
+    pub rtt_s: Option<f64>,
+    pub throughput_s: Option<f64>,
+}
+
+/// Experts by precision.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    pub q4: usize,
+    pub q8: usize,
+    pub exact: usize,
+}
+
+/// `12 q4, 30 exact`, or `-` for none.
+impl std::fmt::Display for Counts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let each = [(self.q4, Precision::Q4), (self.q8, Precision::Q8), (self.exact, Precision::Exact)];
+        let each = each.iter().filter(|(count, _)| *count > 0).map(|(count, precision)| format!("{count} {precision}"));
+        let text = each.collect::<Vec<_>>().join(", ");
+        f.write_str(if text.is_empty() { "-" } else { &text })
+    }
+}
+
+impl Counts {
+    /// Counts these.
+    pub fn of(precisions: impl Iterator<Item = Precision>) -> Self {
+        precisions.fold(Self::default(), |mut counts, precision| {
+            *match precision {
+                Precision::Q4 => &mut counts.q4,
+                Precision::Q8 => &mut counts.q8,
+                Precision::Exact => &mut counts.exact,
+            } += 1;
+            counts
+        })
+    }
+}
+
+/// What a node knows of itself only.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnStatus {
+    /// Experts held.
+    pub experts: usize,
+    /// Of them, by precision.
+    pub precisions: Counts,
+    /// Of them, those held on disk and paged.
+    #[serde(default)]
+    pub paged: usize,
+    /// Bytes of weights in this node's own files.
+    #[serde(default)]
+    pub disk_bytes: u64,
+    /// Bytes received over the weight stream since the node started.
+    pub bytes_fetched: u64,
+    /// Damaged blobs that were replaced since the node started.
+    #[serde(default)]
+    pub blobs_repaired: u64,
+    /// The ledger: trunk, experts, KV cache and buffers, as reserved.
+    pub memory_bytes: u64,
+    /// What it consists of, once the trunk is loaded.
+    #[serde(default)]
+    pub ledger: Option<Ledger>,
+    /// Resident memory of the process after its start, before it knew a model.
+    pub rss_before_bytes: u64,
+    /// What the ledger may reach.
+    pub memory_budget_bytes: u64,
+    /// Of these, those of the machine itself, without a GPU's.
+    #[serde(default)]
+    pub host_budget_bytes: u64,
+    /// What the process may take of its machine.
+    #[serde(default)]
+    pub allowance: Allowance,
+    /// (row, expert) pairs this home computed itself.
+    pub rows_local: u64,
+    /// (row, expert) pairs this home had computed by peers.
+    pub rows_remote: u64,
+    /// (row, expert) pairs computed here for other homes.
+    pub rows_served: u64,
+    /// Answers of this home that wait for experts whose hosts are away.
+    #[serde(default)]
+    pub answers_waiting: u64,
+}
+
+/// The wire precision of a node's expert calls.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WireStatus {
+    /// The mode in use. A KL budget appears as the precision that it allows this model.
+    pub mode: WireMode,
+    /// Its KL divergence on this model where every expert is remote; `None` if the model was not calibrated.
+    pub kl_nats: Option<f32>,
+    /// The same for every precision, by name.
+    pub costs: BTreeMap<String, f32>,
+}
+
+/// One replica of an expert.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaStatus {
+    /// The node that holds it.
+    pub node: NodeId,
+    /// At which precision it is wanted.
+    pub precision: Precision,
+    /// At which precision it is served now: verified, loaded and reported.
+    pub serves: Option<Precision>,
+    /// Whether that is as wanted.
+    pub ready: bool,
+}
+
+/// The key of [`Status::placement`].
+pub fn expert_key(expert: ExpertId) -> String {
+    expert.to_string()
+}

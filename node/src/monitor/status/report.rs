@@ -1,0 +1,286 @@
+//! Puts the status document together from what the node's parts say.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use coel_gossip::{Liveness, Path, PeerView};
+use coel_store::{Blobs, Member, NodeId, Placement, State, cbor};
+
+use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
+use super::{
+    Ages, Counts, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnStatus, PlacementDetails, ReadinessView,
+    ReplicaStatus, Status, StatusDetails, WireStatus, expert_key,
+};
+use crate::base::ids;
+use crate::base::metrics::Metrics;
+use crate::base::system::Allowance;
+use crate::budget::{Limits, Offer};
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
+use crate::deployment::hosting::Loaded;
+use crate::mesh::readmission::lost_decisions;
+use crate::mesh::standing::explain;
+use crate::mesh::{MeshView, Quorum};
+use crate::placement::Proposal;
+use crate::service::ModelInfo;
+use crate::weights::fetch::Fetcher;
+
+/// What the status document is made from.
+#[derive(Clone)]
+pub struct StatusView {
+    /// This node's name.
+    pub name: String,
+    /// Its data folder.
+    pub data: PathBuf,
+    /// Where its HTTP listens.
+    pub api: String,
+    /// The mesh.
+    pub view: MeshView,
+    /// Models without tensors.
+    pub registry: ModelRegistry,
+    /// What is loaded here.
+    pub loaded: Loaded,
+    /// Weights on disk.
+    pub blobs: Arc<Blobs>,
+    /// Whether a request would be served.
+    pub readiness: ReadinessView,
+    /// What is fetched, and from whom.
+    pub fetcher: Fetcher,
+    /// What this node counts.
+    pub metrics: Arc<Metrics>,
+    /// What a person lets this node take.
+    pub limits: Limits,
+    /// Resident memory after the start, in bytes.
+    pub rss_before_bytes: u64,
+}
+
+impl StatusView {
+    /// The whole status document, now.
+    pub(crate) fn full(&self) -> FullStatus {
+        let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
+        let own = OwnDetails {
+            pressure_paged_experts: self.loaded.released().paged_experts,
+            kv_tokens: self.loaded.model().map(|model| model.engine.kv_tokens()),
+            wire: WireStatus {
+                mode,
+                kl_nats: costs.map(|costs| costs.nats(mode)),
+                costs: costs.map(|costs| costs.to_map()).unwrap_or_default(),
+            },
+        };
+        Extended { base: self.now(), extra: StatusDetails { own, placement: PlacementDetails::of(&self.view) } }
+    }
+
+    /// A proposal together with the settings, load and moves behind the current placement.
+    pub(crate) fn plan(&self, proposal: Proposal) -> FullPlan {
+        Extended { base: proposal, extra: PlacementDetails::of(&self.view) }
+    }
+
+    /// The node's view, now.
+    pub fn now(&self) -> Status {
+        let (log, state) = (self.view.log(), self.view.state());
+        let readiness = self.readiness.now();
+        let placement = state.placement.as_ref();
+        let leader_report = self.readiness.leader_report();
+        let held = self.loaded.held();
+        let live = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
+        let whole_replicas = |placement: &Placement| placement.trunk_ready.difference(&self.view.down()).count();
+        let info = |id: &coel_store::ModelId| {
+            state.models.get(id).map(|model| ModelInfo { id: id.to_string(), name: model.name.clone() })
+        };
+        let table = placement.into_iter().flat_map(|placement| &placement.replicas).map(|(&expert, nodes)| {
+            let replicas = nodes.iter().map(|(&node, replica)| ReplicaStatus {
+                node,
+                precision: replica.precision,
+                serves: replica.ready,
+                ready: replica.is_settled(),
+            });
+            (expert_key(expert), replicas.collect())
+        });
+        Status {
+            mesh: log.mesh_id().to_string(),
+            node_id: self.view.node(),
+            name: self.name.clone(),
+            peer_id: self.view.gossip().local_peer_id().to_string(),
+            api: self.api.clone(),
+            device: self.loaded.model().map(|model| model.engine.class().to_string()),
+            leader: self.view.leader(),
+            term: log.term(),
+            // Of the same moment as the hash.
+            applied: state.applied.index,
+            state_hash: state_hash(&state),
+            epoch: state.epoch().0,
+            flips_last_hour: self.metrics.flips.get().cast_unsigned(),
+            models: state.models.keys().filter_map(info).collect(),
+            model: placement.and_then(|placement| info(&placement.model)),
+            precisions: state.precisions,
+            preference: state.preference,
+            coverage: readiness.coverage,
+            replicas_min: live.into_values().min().unwrap_or_else(|| placement.map_or(0, whole_replicas)),
+            planner: leader_report.problem,
+            awaited: leader_report.awaited.into_iter().collect(),
+            warnings: self.warnings(&state),
+            importing: self.readiness.imports.progress(),
+            readiness,
+            nodes: self.members(&state),
+            own: self.own(),
+            placement: table.collect::<BTreeMap<_, _>>(),
+        }
+    }
+
+    /// What is wrong or could go wrong next, and what a person can do about it.
+    pub fn warnings(&self, state: &State) -> Vec<String> {
+        let log = self.view.log();
+        let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|said| !said.is_empty());
+        let fault = log.fault().map(|why| {
+            format!("the placement log has failed: {why}. This node keeps serving the last placement; restart it")
+        });
+        let parted = log.parted().borrow().keys().copied().collect();
+        let exclusion = self.view.exclusion();
+        // What its voters do is no matter to a node that is not let in.
+        // The advice about lost voters does not apply to those that await an upgrade.
+        let other_releases = self.view.other_releases();
+        let is_upgrading = self.view.is_upgrading();
+        let quorum = if exclusion.is_none() && !is_upgrading { self.view.weakest_quorum() } else { Quorum::default() };
+        let others = warnings(state, &quorum, self.view.copied(), parted);
+        let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
+        let full = full_disk(log.full_disk(), self.blobs.full_disk());
+        let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("nothing can be agreed: {why}"));
+        let releases =
+            other_releases.iter().filter_map(|(node, other)| Some(other.warning(&state.members.get(node)?.name)));
+        fault
+            .into_iter()
+            .chain(blocked)
+            .chain(releases)
+            .chain(full)
+            .chain(standing.filter(|_| exclusion.is_none()))
+            .chain(exclusion)
+            .chain(others)
+            .chain(super::lag::lagging(&self.view, state))
+            .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))
+            .chain(distrusted)
+            .collect()
+    }
+
+    fn members(&self, state: &State) -> Vec<NodeStatus> {
+        let (peers, voters) = (self.view.peers(), self.view.log().settled_voters());
+        let placement = state.placement.as_ref();
+        let meta = placement.and_then(|placement| self.registry.get(placement.model));
+        let (other_releases, allowances) = (self.view.other_releases(), self.view.context().allowances);
+        let each = state.members.iter().map(|(&node_id, member)| {
+            let view = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+            let allowed_bytes = allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
+            let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
+            if let Some(other) = other_releases.get(&node_id) {
+                (status.liveness, status.version) = ("incompatible".into(), Some(other.release.clone()));
+            }
+            NodeStatus { voter: voters.contains(&node_id), ..status }
+        });
+        each.collect()
+    }
+
+    fn member(
+        &self,
+        node_id: NodeId,
+        member: &Member,
+        view: Option<&PeerView>,
+        allowed_bytes: Option<u64>,
+        placement: Option<&Placement>,
+        meta: Option<&ModelMeta>,
+    ) -> NodeStatus {
+        let offer = self.view.offer_of(node_id, view);
+        let (about, speed) = (self.view.about(node_id, view), offer.as_ref().and_then(|offer| offer.speed));
+        let is_own = node_id == self.view.node();
+        let headroom = if is_own { self.view.gossip().status() } else { view.and_then(|view| view.status) };
+        let age = |of: fn(&PeerView) -> Option<Instant>| view.and_then(of).map(|at| at.elapsed().as_secs_f64());
+        let placed = || placement.into_iter().flat_map(|placement| placement.of(node_id));
+        let served = || placed().filter_map(|(expert, replica)| Some((expert, replica.ready?)));
+        NodeStatus {
+            node_id,
+            name: member.name.clone(),
+            peer_id: ids::peer_id(&member.peer).map(|peer| peer.to_string()).unwrap_or_default(),
+            liveness: match view.map(|view| view.liveness) {
+                _ if is_own => "self",
+                Some(Liveness::Up) => "up",
+                Some(Liveness::Suspect) => "suspect",
+                Some(Liveness::Down) | None => "down",
+            }
+            .into(),
+            leaving: member.leaving,
+            voter: false,
+            addresses: match view.map(|view| &view.addresses).filter(|addresses| !addresses.is_empty()) {
+                Some(addresses) => addresses.iter().map(ToString::to_string).collect(),
+                None => member.addresses.clone(),
+            },
+            heard_s: age(|view| view.last_heard),
+            rtt_ms: view.and_then(|view| view.rtt).map(|rtt| rtt.smoothed.as_secs_f64() * 1e3),
+            relay: view.filter(|view| view.connected).and_then(|view| self.relay(view.path)),
+            memory_headroom: headroom.map(|status| f64::from(status.memory) / 255.0),
+            compute_headroom: headroom.map(|status| f64::from(status.compute) / 255.0),
+            memory_budget_bytes: offer.as_ref().map(|offer| offer.memory_bytes),
+            store_only: offer.as_ref().is_some_and(|offer| offer.store_only),
+            disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes),
+            paged_bytes: meta.zip(offer.as_ref()).and_then(|(meta, offer)| {
+                let bytes = placed().map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
+                let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));
+                let allowed = Offer { memory_bytes, ..Offer::clone(offer) };
+                Some(bytes.sum::<u64>().saturating_sub(meta.sizes.offered_memory(&allowed)?))
+            }),
+            experts: placed().count(),
+            experts_ready: placed().filter(|(_, replica)| replica.is_settled()).count(),
+            precisions: Counts::of(served().map(|(_, precision)| precision)),
+            expert_bytes: meta
+                .map(|meta| served().map(|(expert, precision)| meta.sizes.expert_bytes(expert, precision)).sum()),
+            trunk: offer.and_then(|offer| offer.trunk),
+            vram_budget_bytes: about.as_ref().and_then(|about| about.vram_bytes),
+            read_bytes_s: speed.map(|speed| speed.bytes_s),
+            // A row is multiplied with each weight of three matrices, and added.
+            flop_s: speed.zip(meta).map(|(speed, meta)| speed.rows_s as f64 * (2 * meta.sizes.block_weights()) as f64),
+            throughput_bytes_s: view.and_then(|view| view.throughput_bytes_s),
+            ages: Ages {
+                budgets_s: age(|view| view.facts_said),
+                load_s: age(|view| view.status_said),
+                speed_s: about.as_ref().and_then(|about| about.speed_age_s).map(|seconds| seconds as f64),
+                rtt_s: age(|view| view.rtt_measured),
+                throughput_s: age(|view| view.throughput_measured),
+            },
+            version: about.map(|about| about.release),
+        }
+    }
+
+    fn relay(&self, path: Path) -> Option<String> {
+        let Path::Relayed(relay) = path else { return None };
+        let state = self.view.state();
+        let member = relay.and_then(|relay| state.members.get(&state.node_of(&ids::peer_key(relay))?));
+        Some(member.map_or("another member".into(), |member| member.name.clone()))
+    }
+
+    fn own(&self) -> OwnStatus {
+        let (metrics, held) = (&self.metrics, self.loaded.held());
+        let limits = self.loaded.granted().unwrap_or(self.limits);
+        OwnStatus {
+            experts: held.len(),
+            precisions: Counts::of(held.values().copied()),
+            paged: self.loaded.paged().len(),
+            disk_bytes: self.blobs.usage().used_bytes,
+            bytes_fetched: metrics.bytes_fetched.get(),
+            blobs_repaired: metrics.blobs_repaired.get(),
+            memory_bytes: self.loaded.ledger_bytes(),
+            ledger: self.loaded.model().map(|model| model.engine.memory()),
+            rss_before_bytes: self.rss_before_bytes,
+            memory_budget_bytes: limits.memory_bytes,
+            host_budget_bytes: limits.host_bytes(),
+            allowance: Allowance::now(),
+            rows_local: metrics.rows_local.get(),
+            rows_remote: metrics.rows_remote.get(),
+            rows_served: metrics.rows_served.get(),
+            answers_waiting: metrics.answers_waiting.get().cast_unsigned(),
+        }
+    }
+}
+
+/// Equal states encode to equal bytes.
+fn state_hash(state: &State) -> String {
+    let encoded = cbor::to_vec(state).expect("the state is plain data");
+    blake3::hash(&encoded).to_hex().to_string()
+}
