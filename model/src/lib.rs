@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`weights`] (a crate) | what a model is on disk and in memory: configuration, tensors, precision slices |
 //! | [`kernels`] (a crate) | the arithmetic of a layer on the CPU, and the boundary that every device implements |
+//! | `coel-common` (a crate) | memory accounting, routes and wire formats, shared with the planner and re-exported in the modules below |
 //! | [`gpu`] (a crate) | the same arithmetic in CubeCL, for CUDA and Vulkan |
 //! | [`nn`] | the network: trunk, router, and the way of a batch through the layers |
 //! | [`offload`] | experts that do not fit where they are computed: on the CPU beside a GPU, and on disk |

@@ -4,6 +4,6 @@
 //! and a budget. The invariant: nothing is counted as less than an engine allocates for it.
 
 pub mod fit;
-pub mod footprint;
 pub mod gpu;
-pub mod inventory;
+
+pub use coel_common::{footprint, inventory};

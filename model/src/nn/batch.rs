@@ -10,8 +10,7 @@ use coel_weights::{config::ModelConfig, memory::ReadError};
 
 use super::{kv_cache::WindowPages, router::Route, sums::SumStep};
 
-/// Most rows computed at once; a longer input is split, which bounds buffers and frames.
-pub const CHUNK_ROWS: usize = 256;
+pub use coel_common::CHUNK_ROWS;
 
 /// Which rows of an input logits are wanted of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,6 @@
 
 pub mod batch;
 pub(crate) mod blocks;
-pub mod codec;
 pub mod embedding;
 pub mod expert_call;
 pub mod forward;
@@ -26,10 +25,9 @@ pub(crate) mod kv_cache;
 mod on_device;
 pub mod outputs;
 pub mod rope;
-pub mod rounding;
-pub mod router;
 mod scaling;
-pub mod sums;
 pub mod trunk;
-pub(crate) mod window;
 pub mod wire_costs;
+
+pub(crate) use coel_common::window;
+pub use coel_common::{codec, rounding, router, sums};

@@ -30,14 +30,12 @@ mod executor;
 pub mod expert_source;
 mod inputs;
 mod jobs;
-pub mod ledger;
 mod options;
 mod pace;
 pub mod pages;
 mod pools;
 pub mod recent;
 mod remote_calls;
-pub mod routed;
 pub mod scheduler;
 pub mod scratch;
 pub mod session;
@@ -46,5 +44,7 @@ pub mod stage;
 mod state;
 mod watchdog;
 mod worker;
+
+pub use coel_common::{ledger, routed};
 
 pub use self::jobs::{Advanced, Origin, Routes};

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-pub use crate::nn::window::PAGE_TOKENS;
+pub use coel_common::PAGE_TOKENS;
 
 /// The pages of one session: the positions `i * page_tokens..` lie on the `i`-th. It cannot be copied, and its pages
 /// come back only by [`Pages::cut`].

@@ -1,16 +1,6 @@
-//! Which experts a text needs, token by token: what placements are planned from and judged by without a mesh.
-//!
-//! Owns [`RouteTrace`] and its file, safetensors that any tool can read: `experts`, U16, and `weights`, F32, both
-//! `[tokens, sparse layers, num_experts_per_tok]`, the experts of a token ascending; the metadata names the layers. The
-//! invariant: every token has its routes in every layer that has experts. It does not know what is planned from it.
+//! Records which experts a text needs, token by token. Placements are planned and evaluated from such a [`RouteTrace`].
 
-use std::{
-    collections::HashMap,
-    fs, io,
-    path::{Path, PathBuf},
-};
-
-use safetensors::{Dtype, SafeTensors, tensor::TensorView};
+pub use coel_common::trace::{RouteRecorder, RouteTrace, TraceError};
 
 use super::popularity::WINDOW_TOKENS;
 use crate::{
@@ -18,42 +8,14 @@ use crate::{
     serve::engine::{Engine, EngineError},
 };
 
-/// Experts that a layer has at most: their indices have 16 bits.
-const EXPERTS_MAX: usize = 1 << 16;
+impl RouteRecorder for Engine {
+    type Error = EngineError;
 
-/// Routes of the tokens of a text.
-#[derive(Clone, Debug, PartialEq)]
-pub struct RouteTrace {
-    /// The layers that have experts, ascending.
-    pub layers: Vec<u16>,
-    pub num_experts: usize,
-    pub num_experts_per_tok: usize,
-    /// `[tokens, layers, num_experts_per_tok]`.
-    pub experts: Vec<u16>,
-    /// What each expert's output is multiplied by; as `experts`.
-    pub weights: Vec<f32>,
-}
-
-/// Why a trace cannot be written or read.
-#[derive(Debug, thiserror::Error)]
-pub enum TraceError {
-    #[error("{}: {why}", file.display())]
-    Read { file: PathBuf, why: Box<TraceError> },
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("not a trace of routes: {0}; make one with `coel model trace`")]
-    Format(String),
-}
-
-impl RouteTrace {
-    /// Takes `tokens` through an engine that holds every expert, in windows of [`WINDOW_TOKENS`].
-    ///
-    /// # Errors
-    /// The engine's.
-    pub async fn record(engine: &Engine, tokens: &[u32]) -> Result<Self, EngineError> {
-        let config = engine.config();
+    /// Runs `tokens` in windows of [`WINDOW_TOKENS`].
+    async fn record_routes(&self, tokens: &[u32]) -> Result<RouteTrace, EngineError> {
+        let config = self.config();
         let layers: Vec<u16> = config.sparse_layers().map(|layer| layer as u16).collect();
-        let mut trace = Self {
+        let mut trace = RouteTrace {
             layers,
             num_experts: config.num_experts,
             num_experts_per_tok: config.num_experts_per_tok,
@@ -61,7 +23,7 @@ impl RouteTrace {
             weights: Vec::new(),
         };
         let window = WINDOW_TOKENS.min(config.max_position_embeddings);
-        let mut session = engine.open_session(window.min(tokens.len()))?;
+        let mut session = self.open_session(window.min(tokens.len()))?;
         for tokens in tokens.chunks(window) {
             session.truncate(0)?;
             let (_, routes) = session.advance_watched(tokens, Want::Nothing).await?;
@@ -73,91 +35,5 @@ impl RouteTrace {
             }
         }
         Ok(trace)
-    }
-
-    /// How many tokens were traced.
-    pub fn tokens(&self) -> usize {
-        self.experts.len() / (self.layers.len() * self.num_experts_per_tok).max(1)
-    }
-
-    /// How often each expert was chosen, `[layers, num_experts]`.
-    pub fn counts(&self) -> Vec<Vec<u32>> {
-        let mut counts = vec![vec![0; self.num_experts]; self.layers.len()];
-        for (slot, chosen) in self.experts.chunks_exact(self.num_experts_per_tok.max(1)).enumerate() {
-            let layer = &mut counts[slot % self.layers.len()];
-            chosen.iter().for_each(|&expert| layer[usize::from(expert)] += 1);
-        }
-        counts
-    }
-
-    /// Writes the trace to a file.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn write(&self, path: &Path) -> Result<(), TraceError> {
-        let shape = vec![self.tokens(), self.layers.len(), self.num_experts_per_tok];
-        let experts: Vec<u8> = self.experts.iter().flat_map(|expert| expert.to_le_bytes()).collect();
-        let weights: Vec<u8> = self.weights.iter().flat_map(|weight| weight.to_le_bytes()).collect();
-        let format = |error: safetensors::SafeTensorError| TraceError::Format(error.to_string());
-        let tensors = [
-            ("experts", TensorView::new(Dtype::U16, shape.clone(), &experts).map_err(format)?),
-            ("weights", TensorView::new(Dtype::F32, shape, &weights).map_err(format)?),
-        ];
-        let layers: Vec<_> = self.layers.iter().map(u16::to_string).collect();
-        let metadata = HashMap::from([
-            ("layers".to_owned(), layers.join(",")),
-            ("num_experts".to_owned(), self.num_experts.to_string()),
-        ]);
-        fs::write(path, safetensors::serialize(tensors, Some(metadata)).map_err(format)?)?;
-        Ok(())
-    }
-
-    /// Reads a trace that was [written](Self::write).
-    ///
-    /// # Errors
-    /// [`TraceError`], which names the file; one whose parts do not fit one another.
-    pub fn read(path: &Path) -> Result<Self, TraceError> {
-        let read = || Self::decode(&fs::read(path)?).map_err(TraceError::Format);
-        read().map_err(|why| TraceError::Read { file: path.to_owned(), why: Box::new(why) })
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let words = |error: safetensors::SafeTensorError| error.to_string();
-        let (_, header) = SafeTensors::read_metadata(bytes).map_err(words)?;
-        let said = |key: &str| header.metadata().as_ref()?.get(key).cloned();
-        let layers = said("layers").ok_or("its metadata names no layers")?;
-        let layers: Result<Vec<u16>, _> = layers.split(',').map(str::parse).collect();
-        let layers = layers.map_err(|_| "its layers are not numbers")?;
-        let num_experts = said("num_experts").and_then(|number| number.parse().ok());
-        let num_experts = num_experts.filter(|count| (1..=EXPERTS_MAX).contains(count));
-        let num_experts = num_experts.ok_or("its metadata names no number of experts")?;
-        let tensors = SafeTensors::deserialize(bytes).map_err(words)?;
-        let tensor = |name, dtype| {
-            let found = tensors.tensor(name).map_err(words)?;
-            if found.dtype() == dtype {
-                Ok(found)
-            } else {
-                Err(format!("{name} is {:?}, not {dtype:?}", found.dtype()))
-            }
-        };
-        let (experts, weights) = (tensor("experts", Dtype::U16)?, tensor("weights", Dtype::F32)?);
-        let &[_, layers_there, num_experts_per_tok] = experts.shape() else {
-            return Err("experts has no three dimensions".into());
-        };
-        if weights.shape() != experts.shape() || layers_there != layers.len() || num_experts_per_tok == 0 {
-            return Err("its shapes differ".into());
-        }
-        let trace = Self {
-            layers,
-            num_experts,
-            num_experts_per_tok,
-            experts: experts.data().as_chunks().0.iter().map(|bytes| u16::from_le_bytes(*bytes)).collect(),
-            weights: weights.data().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
-        };
-        match trace.experts.iter().find(|expert| usize::from(**expert) >= num_experts) {
-            Some(expert) => Err(format!("expert {expert} of {num_experts}")),
-            None if trace.experts.is_empty() => Err("it has no tokens".into()),
-            None => Ok(trace),
-        }
     }
 }

@@ -2,7 +2,7 @@
 
 use coel_weights::config::ModelConfig;
 
-use crate::nn::router::Route;
+use crate::router::Route;
 
 /// Routing counts. Both tables are `[num_hidden_layers][num_experts]`, and empty for a layer without experts.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -15,7 +15,8 @@ pub struct RoutedRows {
 }
 
 impl RoutedRows {
-    pub(crate) fn new(config: &ModelConfig) -> Self {
+    /// All counts zero.
+    pub fn new(config: &ModelConfig) -> Self {
         let width = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
         let widths = (0..config.num_hidden_layers).map(width);
         Self {
@@ -24,7 +25,8 @@ impl RoutedRows {
         }
     }
 
-    pub(crate) fn add(&mut self, layer: u16, routes: &[Vec<Route>]) {
+    /// Counts the routes of a batch's rows in one layer.
+    pub fn add(&mut self, layer: u16, routes: &[Vec<Route>]) {
         let (rows, energy) = (&mut self.rows[usize::from(layer)], &mut self.gate_energy[usize::from(layer)]);
         for route in routes.iter().flatten() {
             let expert = usize::from(route.expert);

@@ -12,7 +12,7 @@ use coel_weights::{
     matrix::DType,
 };
 
-use crate::nn::window::{PAGE_TOKENS, Window};
+use crate::{PAGE_TOKENS, window::Window};
 
 /// Byte counts of one model at one element type.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct Footprint {
     pub expert_bytes: u64,
     /// Key and value heads of one token, summed over the layers of each cache kind and head length.
     kv_heads: BTreeMap<(CacheKind, usize), u64>,
+    /// The output row that is saved with each token's keys and values; 0 if the range ends the model.
+    saved_row_bytes: u64,
     /// f32 values held per row while a chunk is computed.
     row_values: u64,
     /// f32 values held once: one widened block of weight rows and one row of logits.
@@ -39,18 +41,22 @@ impl Footprint {
         Self::of_range(spec, 0..spec.layers().len())
     }
 
-    /// What an engine that runs only these layers takes.
+    /// What an engine that runs only these layers takes. With an empty range it has no trunk and no KV cache, only the buffers
+    /// for serving expert calls of any layer.
     ///
     /// # Panics
     /// If the range reaches beyond the model's layers.
     pub fn of_range(spec: &ModelSpec, range: Range<usize>) -> Self {
         let (config, layers) = (spec.config(), &spec.layers()[range.clone()]);
         let elements = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>();
-        let trunk: u64 = layout::range_tensors(spec, range).iter().map(|tensor| elements(&tensor.shape)).sum();
+        let saves_rows = !range.is_empty() && range.end < spec.layers().len();
+        let tensors = if range.is_empty() { Vec::new() } else { layout::range_tensors(spec, range) };
+        let trunk: u64 = tensors.iter().map(|tensor| elements(&tensor.shape)).sum();
         let mut kv_heads = BTreeMap::new();
         for (layer, attention) in layers.iter().filter_map(|layer| Some((layer, layer.attention()?))) {
             *kv_heads.entry((layer.cache, attention.head_dim)).or_default() += 2 * attention.kv_heads as u64;
         }
+        let layers = if layers.is_empty() { spec.layers() } else { layers };
         // All layers use the same buffers, so each is sized for the layer that needs the most.
         let most = |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
         let d = config.hidden_size as u64;
@@ -67,6 +73,7 @@ impl Footprint {
             trunk_bytes: trunk * element_bytes,
             expert_bytes: 3 * d * expert_width * element_bytes,
             kv_heads,
+            saved_row_bytes: if saves_rows { 4 * d } else { 0 },
             row_values: 2 * d + attention.max(feed_forward),
             fixed_values: 8 * d.max(widest).max(queries)
                 + 2 * config.vocab_size as u64
@@ -74,18 +81,26 @@ impl Footprint {
         }
     }
 
-    /// Keys and values of one token over all layers. With sliding windows, a pool takes less than this per token: see
-    /// [`kv_bytes`](Self::kv_bytes).
+    /// Keys and values of one token over all layers, and its [saved row](Self::saved_row_bytes). With sliding windows, a pool
+    /// takes less than this per token: see [`kv_bytes`](Self::kv_bytes).
     pub fn kv_bytes_per_token(&self, precision: KvPrecision) -> u64 {
-        self.kv_sum(precision, |_| 1)
+        self.kv_sum(precision, |_| 1) + self.saved_row_bytes
     }
 
-    /// The KV cache of an engine that holds `tokens`, in whole pages. Layers with a sliding window have a smaller pool.
+    /// A range that does not end the model saves each token's f32 output row with its keys and values, so that the next
+    /// stage can be rebuilt without recomputing this one. 0 for any other range.
+    pub fn saved_row_bytes(&self) -> u64 {
+        self.saved_row_bytes
+    }
+
+    /// The KV cache of an engine that holds `tokens`, in whole pages, with its [saved rows](Self::saved_row_bytes). Layers with a
+    /// sliding window have a smaller pool.
     pub fn kv_bytes(&self, precision: KvPrecision, tokens: usize) -> u64 {
         let pages = tokens.div_ceil(PAGE_TOKENS);
         let pool_pages =
             |kind: CacheKind| kind.window().map_or(pages, |window| Window::new(window, PAGE_TOKENS).pool_pages(pages));
-        self.kv_sum(precision, |kind| pool_pages(kind).saturating_mul(PAGE_TOKENS))
+        let saved = self.saved_row_bytes.saturating_mul(pages.saturating_mul(PAGE_TOKENS) as u64);
+        self.kv_sum(precision, |kind| pool_pages(kind).saturating_mul(PAGE_TOKENS)).saturating_add(saved)
     }
 
     /// The most tokens, in whole pages, whose [KV cache](Self::kv_bytes) fits `bytes`.
@@ -184,9 +199,22 @@ mod tests {
             let spec = spec(2, tied);
             let [whole, first, last] = [0..4, 0..1, 1..4].map(|range| Footprint::of_range(&spec, range));
             assert_eq!(first.trunk_bytes + last.trunk_bytes, whole.trunk_bytes + counted_twice);
-            assert_eq!(first.kv_bytes(F16, 4096), 4096 * LAYER_BYTES);
-            assert_eq!(first.kv_bytes(F16, 4096) + last.kv_bytes(F16, 4096), whole.kv_bytes(F16, 4096));
+            let saved = 4096 * 64 * 4;
+            assert_eq!(first.kv_bytes(F16, 4096), 4096 * LAYER_BYTES + saved);
+            assert_eq!(first.kv_bytes(F16, 4096) + last.kv_bytes(F16, 4096), whole.kv_bytes(F16, 4096) + saved);
+            assert_eq!(first.kv_bytes_per_token(F16) * 4096, first.kv_bytes(F16, 4096));
+            assert_eq!(first.kv_bytes_read(F16, 10), 10 * LAYER_BYTES, "attention does not read saved rows");
             assert_eq!(whole.expert_bytes, 0);
+        }
+    }
+
+    #[test]
+    fn an_empty_range_has_only_buffers() {
+        let spec = spec(2, true);
+        for range in [0..0, 2..2, 4..4] {
+            let empty = Footprint::of_range(&spec, range);
+            assert_eq!((empty.trunk_bytes, empty.kv_bytes(F16, 4096), empty.kv_bytes_per_token(F16)), (0, 0, 0));
+            assert_eq!(empty.buffer_bytes(8), Footprint::of_spec(&spec).buffer_bytes(8));
         }
     }
 

@@ -32,7 +32,7 @@ pub enum WirePrecision {
 
 /// How a home chooses the precision of its calls.
 ///
-/// Parsing resolves a KL budget with [`DIVERGENCES`]. [`WireSetting`](super::wire_costs::WireSetting) keeps the budget instead, to
+/// Parsing resolves a KL budget with [`DIVERGENCES`]. `coel-model`'s `WireSetting` keeps the budget instead, to
 /// resolve it for a given model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -44,7 +44,7 @@ pub enum WireMode {
 }
 
 /// Every precision, the finest first, with about twice the bundled model's KL divergence where all experts are remote, in nats.
-/// [`WireCosts`](super::wire_costs::WireCosts) has those of the model that is served.
+/// `coel-model`'s `WireCosts` has those of the model that is served.
 pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
     (WirePrecision::Exact, 0.0),
     (WirePrecision::Bf16, 5e-5),
@@ -55,7 +55,7 @@ pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
     (WirePrecision::Bits(4), 6e-3),
 ];
 /// The budget of plain `auto`, in nats.
-pub(super) const AUTO_BUDGET: f64 = 1e-3;
+pub const AUTO_BUDGET: f64 = 1e-3;
 
 /// Outputs are rounded to so many bits fewer below the residual's magnitude than they are said to take, ...
 const SUM_BITS: i32 = 1;
@@ -203,7 +203,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::nn::expert_call::ExpertCall;
 
     #[test]
     fn names_are_read_as_they_are_written() {
@@ -234,22 +233,21 @@ mod tests {
             bits in 4u8..=8,
         ) {
             let rows: Vec<f32> = seed.iter().map(|value| value * 2f32.powi(exponent)).collect();
-            let routes = (0..).zip(weights).map(|(expert, weight)| Route { expert, weight }).collect();
-            let steps = vec![SumStep::below(&[1.0])];
-            let mut call = ExpertCall { layer: 0, hidden: 512, rows: rows.clone(), routes: vec![routes], steps };
-            WirePrecision::Exact.round(&mut call.rows, &call.routes[0], &mut call.steps[0]);
-            prop_assert_eq!(&call.rows, &rows);
-            WirePrecision::Bits(bits).round(&mut call.rows, &call.routes[0], &mut call.steps[0]);
-            let format = RowFormat::for_rounded(&call.rows);
+            let routes: Vec<_> = (0..).zip(weights).map(|(expert, weight)| Route { expert, weight }).collect();
+            let (mut sent, mut step) = (rows.clone(), SumStep::below(&[1.0]));
+            WirePrecision::Exact.round(&mut sent, &routes, &mut step);
+            prop_assert_eq!(&sent, &rows);
+            WirePrecision::Bits(bits).round(&mut sent, &routes, &mut step);
+            let format = RowFormat::for_rounded(&sent);
             let mut bytes = bytes::BytesMut::new();
-            format.encode(&call.rows, 512, &mut bytes);
+            format.encode(&sent, 512, &mut bytes);
             prop_assert_eq!(format.width(&bytes, 1), Some(512));
-            prop_assert_eq!(format.decode(&bytes, 1, 512), Some(call.rows.clone()));
+            prop_assert_eq!(format.decode(&bytes, 1, 512), Some(sent.clone()));
             // An expert that counts little needs few bits.
             prop_assert!(bytes.len() * 8 <= 512 * (usize::from(bits) + 3), "{} bytes", bytes.len());
             let most = 2f32.powi(exponent + 4 - i32::from(bits));
-            let error = rows.iter().zip(&call.rows).map(|(value, rounded)| (value - rounded).abs()).fold(0.0, f32::max);
-            prop_assert!(weight(&call.routes[0]) < -1 || error <= most, "{error} of {most}");
+            let error = rows.iter().zip(&sent).map(|(value, rounded)| (value - rounded).abs()).fold(0.0, f32::max);
+            prop_assert!(weight(&routes) < -1 || error <= most, "{error} of {most}");
         }
     }
 }

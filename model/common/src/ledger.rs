@@ -12,7 +12,7 @@ pub struct Ledger {
     pub disk_cache_bytes_reserved: u64,
     /// Of experts on disk, the copies that are on a GPU.
     pub disk_cache_bytes_promoted: u64,
-    /// The KV pools of the engine's layers, in use or not, and the input rows that an engine without the first layer keeps.
+    /// The KV pools of the engine's layers, in use or not, and the output rows that an engine without the last layer saves.
     pub kv_bytes_reserved: u64,
     pub buffer_bytes: u64,
     /// Of all these, what is in host memory while the device is a GPU; 0 where everything is in one memory.

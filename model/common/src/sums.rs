@@ -11,7 +11,7 @@ use coel_kernels::cpu::{isa::Isa, primitives::add_whole};
 use super::codec::vectorized;
 
 /// How much finer the step is than the row's values, in bits.
-pub(crate) const FINER_BITS: i32 = 22;
+pub const FINER_BITS: i32 = 22;
 /// The exponent's bias in an f32.
 const BIAS: i32 = 127;
 

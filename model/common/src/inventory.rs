@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use serde::Serialize;
 
-use crate::{budget::footprint::Footprint, nn::batch::CHUNK_ROWS};
+use crate::{CHUNK_ROWS, footprint::Footprint};
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
     config::{ModelConfig, ModelSpec},
@@ -57,7 +57,7 @@ pub struct Inventory {
     pub experts_total: usize,
     /// The largest routed expert.
     pub expert: FormBytes,
-    /// Keys and values of a token, as they are stored by default.
+    /// Keys and values of a token, as they are stored by default, and its saved output row if the range needs one.
     pub kv_bytes_per_token: u64,
     /// Scratch memory of an engine.
     pub buffer_bytes: u64,
@@ -147,6 +147,7 @@ impl Inventory {
 pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> bool {
     let is_last = layers.end == spec.layers().len();
     match part {
+        _ if layers.is_empty() => false,
         PartKind::Expert(expert) => layers.contains(&usize::from(expert.layer)),
         PartKind::Trunk { name } => match name.strip_prefix("layer.").and_then(|layer| layer.parse().ok()) {
             Some(layer) => layers.contains(&layer),

@@ -2,11 +2,7 @@
 //!
 //! Such layers keep their keys and values in a pool of their own, and a session gives back the pages that its window has left.
 
-use super::batch::CHUNK_ROWS;
-
-/// Tokens of a page unless another size is asked for: a table stays short, and a session wastes at most one page less
-/// a token.
-pub const PAGE_TOKENS: usize = 32;
+use crate::CHUNK_ROWS;
 
 /// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages serve
 /// concurrent sessions and the prefix cache.
@@ -14,7 +10,7 @@ const EXTRA_SHARE: usize = 4;
 
 /// A sliding window, measured in pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Window {
+pub struct Window {
     /// How many pages before its own a row can see.
     behind: usize,
     page_tokens: usize,
@@ -22,23 +18,23 @@ pub(crate) struct Window {
 
 impl Window {
     /// A window in which a row sees `tokens` positions, its own included.
-    pub(crate) fn new(tokens: usize, page_tokens: usize) -> Self {
+    pub fn new(tokens: usize, page_tokens: usize) -> Self {
         Self { behind: tokens.saturating_sub(1).div_ceil(page_tokens), page_tokens }
     }
 
     /// The first page that any row on the page of `position` can see.
-    pub(crate) fn first_page(self, position: usize) -> usize {
+    pub fn first_page(self, position: usize) -> usize {
         (position / self.page_tokens).saturating_sub(self.behind)
     }
 
     /// The most pages that a session holds at once: its window and one batch of rows, which may start anywhere on a page.
-    pub(crate) fn session_pages(self) -> usize {
+    pub fn session_pages(self) -> usize {
         self.behind.saturating_add(1 + (CHUNK_ROWS - 1).div_ceil(self.page_tokens))
     }
 
     /// The size of this window's pool, where layers with full attention have `pages`. It is never larger than theirs, and any
     /// session that fits theirs fits this one.
-    pub(crate) fn pool_pages(self, pages: usize) -> usize {
+    pub fn pool_pages(self, pages: usize) -> usize {
         let session = self.session_pages().min(pages);
         session + (pages - session) / EXTRA_SHARE
     }
