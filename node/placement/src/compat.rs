@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use coel_store::Placement;
 
-pub use crate::obtainable::{explain_unobtainable as out_of_reach, obtainable as had};
-use crate::{Since, Unavailable};
+pub use crate::experts::obtainable::{explain_unobtainable as out_of_reach, obtainable as had};
+use crate::leader::unavailable::{Since, Unavailable};
 
 #[doc(hidden)]
 impl Since {

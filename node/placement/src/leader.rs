@@ -4,8 +4,11 @@
 //! a driver gathers facts, proposes, and decides nothing. Invariants: the same facts at the same times give the same effects; a plan is
 //! proposed with the epoch that it saw; nothing is proposed while what it would be made from is incomplete.
 
+pub(crate) mod causes;
+pub(crate) mod flips;
 mod placing;
 mod target;
+pub(crate) mod unavailable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +18,10 @@ use coel_store::{Assignment, Command, Move, NodeId, Presence};
 
 use self::placing::PlanInputs;
 use self::target::Target;
-use super::{HomeReport, MeshContext, MeshFacts, Since};
+use self::unavailable::Since;
+use crate::cost::report::HomeReport;
+use crate::facts::context::MeshContext;
+use crate::facts::inputs::MeshFacts;
 
 /// A voter that is down this long gives its vote to a learner, if there is one.
 const UNSEAT_AFTER: Duration = Duration::from_secs(30);

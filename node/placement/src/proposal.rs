@@ -2,17 +2,24 @@
 //!
 //! Owns [`Proposal`]. It plans as the leader does, from the same facts, and changes nothing.
 
+pub(crate) mod alternatives;
+pub(crate) mod machines;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_model::tools::trace::RouteTrace;
 use coel_store::{Assignment, ExpertId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
-use super::inputs::{evidence, why_unobtainable};
-use super::predict::Prediction;
-use super::shed::Loads;
-use super::{Alternative, Current, MeshContext, MeshFacts, Outlook, PlannerInput, Traffic};
-use crate::budget::{ExpertSizes, ModelSizes};
+use self::alternatives::Alternative;
+use crate::budget::ModelSizes;
+use crate::cost::predict::Prediction;
+use crate::facts::context::MeshContext;
+use crate::facts::inputs::{MeshFacts, evidence, why_unobtainable};
+use crate::plan::{Current, fetch_bytes};
+use crate::search::outlook::{Outlook, PlannerInput};
+use crate::search::shed::Loads;
+use crate::usage::traffic::Traffic;
 
 /// How much longer than the others a node takes to answer that is called slow.
 const SLOW: f64 = 1.5;
@@ -251,18 +258,4 @@ pub(super) fn traffic_of(trace: &RouteTrace, sizes: &ModelSizes) -> Result<Traff
     Err("the trace is for another model: its layers or experts differ; record one for this model with `coel model \
          trace`"
         .into())
-}
-
-/// Bytes that a node gets on the way from one assignment to the other. From Q4 to Q8 that is the difference; exact weights come whole.
-pub(super) fn fetch_bytes(experts: &ExpertSizes, node: NodeId, now: &Assignment, planned: &Assignment) -> u64 {
-    let each = planned.iter().filter_map(|(expert, nodes)| {
-        let (to, from) = (*nodes.get(&node)?, now.get(expert).and_then(|nodes| nodes.get(&node)).copied());
-        let bytes = |precision| experts.get(expert).and_then(|sizes| sizes.bytes(precision)).unwrap_or(0);
-        Some(match from {
-            Some(from) if from >= to => 0,
-            Some(from) if to == Precision::Q8 => bytes(to) - bytes(from),
-            _ => bytes(to),
-        })
-    });
-    each.sum()
 }

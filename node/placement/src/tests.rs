@@ -8,7 +8,10 @@ use coel_store::{
 use proptest::prelude::*;
 
 use super::*;
+use crate::budget::ExpertSizes;
 use crate::budget::SizeByPrecision;
+use crate::experts::{planner, table, upgrade};
+use crate::search::outlook::PlannerInput;
 
 mod best;
 pub(crate) mod replicas;

@@ -7,9 +7,9 @@
 //! know which node holds what, nor what is free at the moment.
 
 mod checks;
-mod holdings;
 mod limits;
 mod offer;
+pub(crate) mod speed_report;
 mod stage_offer;
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ use serde::Serialize;
 use crate::ids;
 
 pub use checks::TooSmall;
-pub use holdings::Holdings;
+pub use coel_store::Holdings;
 pub use limits::Limits;
 pub use offer::Offer;
 pub use stage_offer::{DeviceOffer, StageOffer};

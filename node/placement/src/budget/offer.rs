@@ -5,7 +5,7 @@ use coel_store::{Bounds, ModelId, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::Holdings;
-use crate::SpeedReport;
+use super::speed_report::SpeedReport;
 
 /// What one node offers the mesh. It is gossiped as it is here, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use coel_store::Bounds;
 use serde::{Deserialize, Serialize};
 
-use crate::SpeedReport;
+use super::speed_report::SpeedReport;
 
 /// A node's devices. It is gossiped as it is here, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

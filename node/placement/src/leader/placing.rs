@@ -6,17 +6,19 @@ use std::time::Instant;
 
 use coel_store::{Assignment, Cause, Command, Move, NodeId, Placement, Replica};
 
+use super::causes::Reason;
 use super::target::{Change, Goal, Settings, Target, first_reason};
+use super::unavailable::{Unavailable, restore_coverage};
 use super::{Effect, Leader, LeaderReport};
-use crate::causes::Reason;
-use crate::inputs::{evidence, why_unobtainable};
-use crate::planner::{held_as, plan_replicated};
-use crate::safe_step::is_assigned;
-use crate::shed::Loads;
-use crate::{
-    Current, HomeReport, MeshContext, MeshFacts, ModelFacts, Plan, PlannerInput, Popularity, Unavailable,
-    model_to_serve, next_safe_step, restore_coverage,
-};
+use crate::cost::report::HomeReport;
+use crate::experts::planner::{held_as, plan_replicated};
+use crate::experts::safe_step::{is_assigned, next_safe_step};
+use crate::facts::context::MeshContext;
+use crate::facts::inputs::{MeshFacts, ModelFacts, evidence, model_to_serve, why_unobtainable};
+use crate::plan::{Current, Plan};
+use crate::search::outlook::PlannerInput;
+use crate::search::shed::Loads;
+use crate::usage::popularity::Popularity;
 
 /// What a step is made from.
 #[derive(Debug, PartialEq)]

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference, State};
 
+use super::causes::{Reason, holders};
 use crate::budget::ExpertSizes;
-use crate::causes::{Reason, holders};
-use crate::shed::Loads;
-use crate::{Candidate, HomeReport, Plan};
+use crate::cost::report::HomeReport;
+use crate::plan::{Candidate, Plan};
+use crate::search::shed::Loads;
 
 /// What the plan for the full budgets is made from, besides the homes' reports.
 #[derive(Debug, Clone, PartialEq)]

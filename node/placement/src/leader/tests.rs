@@ -11,10 +11,10 @@ use coel_store::{
     Precision, Replica, Slices, State,
 };
 
-use super::super::{Liveness, MemberFacts, ModelFacts, Unplaceable, can_hold, can_spare};
 use super::*;
 use crate::Traffic;
 use crate::budget::{ModelSizes, Offer};
+use crate::{Liveness, MemberFacts, ModelFacts, Unplaceable, can_hold, can_spare};
 
 const MODEL: ModelId = ModelId([7; 32]);
 const EXPERTS: u16 = 4;

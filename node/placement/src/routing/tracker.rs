@@ -10,9 +10,12 @@ use coel_store::{Bounds, Epoch, ExpertId, Extensions, Model, NodeId, Placement, 
 
 use super::{RoutingBase, RoutingWindow, hash};
 use crate::budget::ExpertSizes;
-use crate::table::Table;
-use crate::upgrade::upgrade;
-use crate::{Candidate, Current, ExpectedLoss, MeshFacts, Plan, Popularity};
+use crate::experts::loss::ExpectedLoss;
+use crate::experts::table::Table;
+use crate::experts::upgrade::upgrade;
+use crate::facts::inputs::MeshFacts;
+use crate::plan::{Candidate, Current, Plan};
+use crate::usage::popularity::Popularity;
 
 /// The share of the expected loss that new precisions must save. Sampling noise stays below it (docs/design/quantization.md).
 const GAIN_MIN: f64 = 0.03;

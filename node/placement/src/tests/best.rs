@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::predict::predict;
+use crate::cost::predict::predict;
 
 const CHOSEN: usize = 2;
 const BYTES: u64 = 100;

@@ -170,7 +170,7 @@ proptest! {
         let placed = std::mem::replace(&mut world.current, replicas_of(&plan, true));
         let again = world.arranged();
         // The exception: a placement that can only be reached by way of the first.
-        prop_assert!(again == plan || !arrange::is_reachable(&again, &placed, &world.nodes, &world.experts), "{plan:?} {again:?}");
+        prop_assert!(again == plan || !search::arrange::is_reachable(&again, &placed, &world.nodes, &world.experts), "{plan:?} {again:?}");
     }
 
     #[test]

@@ -1,0 +1,518 @@
+//! How long a token takes for a placement: the planner's objective.
+//!
+//! Owns [`Speeds`], what is counted on of nodes and links, and [`decode`]. In each layer a home computes the experts that it has while
+//! others compute the rest, so the layer takes as long as the slower of both. The shared expert is among the home's. A row travels to each
+//! host once, and one sum comes back, however many experts it needs there. It does not know what a placement costs to get to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_model::nn::rounding::WirePrecision;
+use coel_store::{NodeId, Precision};
+
+use super::queueing::Queues;
+use super::report::HomeReport;
+use crate::budget::ModelSizes;
+use crate::budget::speed_report::SpeedReport;
+use crate::plan::Kept;
+
+/// Where nothing was measured: an ordinary LAN, and the memory of an ordinary machine.
+const ROUND_TRIP_S: f64 = 1e-3;
+const BYTES_S: f64 = 17e9;
+/// What a gigabit carries.
+const LINK_BYTES_S: f64 = 117e6;
+/// What an ordinary solid-state disk gives.
+const DISK_BYTES_S: f64 = 2e9;
+/// What a call takes however near the host is: packing, waking threads, unpacking. This where it was not measured, and at least so much.
+const CALL_S: f64 = 0.2e-3;
+const CALL_S_MIN: f64 = 0.05e-3;
+/// Figures of machines that are busy differ by as much from one moment to the next. What differs less counts as equal.
+const ALIKE: f64 = 2.0;
+
+/// How fast nodes read experts and reach one another.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Speeds {
+    /// Bytes of experts a second, while it decodes.
+    pub bytes_s: BTreeMap<NodeId, f64>,
+    /// The same where experts are held at Q4, and at Q8; as fast as others where nothing is said.
+    pub sliced_bytes_s: BTreeMap<NodeId, [f64; 2]>,
+    /// Seconds of an expert as each node holds them, where that was looked at.
+    pub held_expert_s: BTreeMap<NodeId, f64>,
+    /// Rows of a prompt through an expert a second.
+    pub rows_s: BTreeMap<NodeId, f64>,
+    /// Seconds of a round trip, the lower id first.
+    pub round_trip_s: BTreeMap<(NodeId, NodeId), f64>,
+    /// Bytes that a link carries in a second, the lower id first.
+    pub link_bytes_s: BTreeMap<(NodeId, NodeId), f64>,
+    /// Bytes of a token's row on its way to a host, and of its sum on the way back.
+    pub row_bytes: f64,
+    /// The same where the host has sliced experts only.
+    pub sliced_row_bytes: f64,
+    /// Hosts that have sliced experts only, where that was looked at.
+    pub sliced_hosts: BTreeSet<NodeId>,
+    /// How exactly the calls of homes travel where the link matters; exactly where nothing is said.
+    pub wire: BTreeMap<NodeId, WirePrecision>,
+    /// What a row passes at its home in each layer with those that it chose, in experts: the shared one.
+    pub shared_experts: f64,
+    /// What a row of a prompt passes in all layers besides these, in experts.
+    pub trunk_experts: f64,
+}
+
+/// Experts that a node holds.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Held {
+    /// How many.
+    pub experts: f64,
+    /// Their bytes by precision.
+    pub bytes: [f64; 3],
+    /// Of these, so many come from the disk whenever all are read once.
+    pub missed_bytes: f64,
+}
+
+impl Speeds {
+    /// What nodes have offered when they started, and what homes have reported since.
+    pub fn measured(
+        offered: impl IntoIterator<Item = (NodeId, SpeedReport)>,
+        reports: &BTreeMap<NodeId, HomeReport>,
+    ) -> Self {
+        let (mut round_trips, mut calls, mut links) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        for (&home, report) in reports {
+            let pair = |node: NodeId| (home.min(node), home.max(node));
+            report
+                .round_trip_us
+                .iter()
+                .for_each(|(&node, &us)| keep(&mut round_trips, pair(node), round_trip_s(us), f64::min));
+            for (&node, way) in &report.ways {
+                keep(&mut calls, pair(node), call_s(way.call_us), f64::min);
+                if let Some(bytes_s) = way.bytes_s {
+                    keep(&mut links, pair(node), bytes_s.max(1) as f64, f64::max);
+                }
+            }
+        }
+        for (pair, round_trip_s) in &mut round_trips {
+            *round_trip_s += calls.get(pair).map_or(0.0, |call_s| call_s - CALL_S);
+        }
+        let worked = reports.iter().filter_map(|(&home, report)| Some((home, report.speed?)));
+        let nodes = offered.into_iter().chain(worked).filter(|(_, speed)| speed.is_plausible());
+        let nodes: BTreeMap<NodeId, SpeedReport> = nodes.collect();
+        let wire = reports.iter().map(|(&home, report)| (home, report.wire.coarsest()));
+        Self {
+            bytes_s: nodes.iter().map(|(&node, speed)| (node, speed.bytes_s as f64)).collect(),
+            sliced_bytes_s: nodes
+                .iter()
+                .filter_map(|(&node, speed)| Some((node, speed.sliced_bytes_s?.map(|bytes_s| bytes_s as f64))))
+                .collect(),
+            rows_s: nodes.iter().map(|(&node, speed)| (node, speed.rows_s as f64)).collect(),
+            round_trip_s: round_trips,
+            link_bytes_s: links,
+            wire: wire.filter(|(_, precision)| *precision != WirePrecision::Exact).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// The same for a model with these sizes.
+    pub(crate) fn of_model(self, sizes: &ModelSizes) -> Self {
+        Self {
+            row_bytes: sizes.row_bytes(Precision::Exact) as f64,
+            sliced_row_bytes: sizes.row_bytes(Precision::Q8) as f64,
+            shared_experts: sizes.shared_experts(),
+            trunk_experts: sizes.trunk_experts(),
+            ..self
+        }
+    }
+
+    /// The same for a dense model, which each node reads at the precision of its trunk.
+    pub(crate) fn of_dense(mut self, trunk: impl Fn(NodeId) -> Option<Precision>) -> Self {
+        for (&node, &[q4, q8]) in &self.sliced_bytes_s {
+            match trunk(node) {
+                Some(Precision::Q4) => self.bytes_s.insert(node, q4),
+                Some(Precision::Q8) => self.bytes_s.insert(node, q8),
+                Some(Precision::Exact) | None => None,
+            };
+        }
+        self
+    }
+
+    /// The same where nodes hold these experts.
+    pub(crate) fn of_held(&self, held: &BTreeMap<NodeId, Held>) -> Self {
+        let seconds = |(&node, held): (&NodeId, &Held)| {
+            let exact = self.bytes_s(node);
+            let [q4, q8] = self.sliced_bytes_s.get(&node).copied().unwrap_or([exact; 2]);
+            let read_s: f64 = held.bytes.iter().zip([q4, q8, exact]).map(|(bytes, bytes_s)| bytes / bytes_s).sum();
+            (node, (read_s + held.missed_bytes / DISK_BYTES_S) / held.experts)
+        };
+        let is_sliced = |held: &Held| held.bytes[Precision::Exact as usize] == 0.0;
+        let sliced_hosts = held.iter().filter(|(_, held)| is_sliced(held)).map(|(&node, _)| node).collect();
+        Self { held_expert_s: held.iter().map(seconds).collect(), sliced_hosts, ..self.clone() }
+    }
+
+    /// Adds a node that is as fast as another one, and as far from everybody.
+    pub(crate) fn add_like(&mut self, node: NodeId, like: NodeId) {
+        for speeds in [&mut self.bytes_s, &mut self.rows_s] {
+            if let Some(&speed) = speeds.get(&like) {
+                speeds.insert(node, speed);
+            }
+        }
+        if let Some(&speed) = self.sliced_bytes_s.get(&like) {
+            self.sliced_bytes_s.insert(node, speed);
+        }
+        add_like(&mut self.round_trip_s, node, like, f64::min);
+        add_like(&mut self.link_bytes_s, node, like, f64::max);
+    }
+
+    /// The same for decisions that shall last. Equal machines do not measure the same, nor does one machine twice: figures that are alike
+    /// count as equal.
+    pub(crate) fn levelled(&self) -> Self {
+        Self {
+            bytes_s: level(self.bytes_s.clone()),
+            sliced_bytes_s: level_each(&self.sliced_bytes_s),
+            held_expert_s: level(self.held_expert_s.clone()),
+            round_trip_s: level(self.round_trip_s.clone()),
+            link_bytes_s: level(self.link_bytes_s.clone()),
+            ..self.clone()
+        }
+    }
+
+    /// Seconds that one row through an expert takes on a node: as it holds them, or of so many bytes where that is not known.
+    pub fn expert_s(&self, node: NodeId, bytes: f64) -> f64 {
+        self.held_expert_s.get(&node).copied().unwrap_or_else(|| self.trunk_s(node, bytes))
+    }
+
+    /// Seconds in which a node reads so many bytes of trunk.
+    pub(crate) fn trunk_s(&self, node: NodeId, bytes: f64) -> f64 {
+        bytes / self.bytes_s(node)
+    }
+
+    /// Seconds that the shared expert of a layer takes at its home, where an expert has so many bytes. It is a part of the trunk.
+    pub(crate) fn shared_s(&self, node: NodeId, bytes: f64) -> f64 {
+        self.shared_experts * self.trunk_s(node, bytes)
+    }
+
+    fn bytes_s(&self, node: NodeId) -> f64 {
+        self.bytes_s.get(&node).copied().unwrap_or(BYTES_S)
+    }
+
+    /// Seconds in which a row gets to a host, and its sum back.
+    fn way_s(&self, home: NodeId, host: NodeId) -> f64 {
+        self.round_trip_s(home, host) + self.row_s(home, host)
+    }
+
+    /// Seconds of a call without rows.
+    pub(crate) fn round_trip_s(&self, a: NodeId, b: NodeId) -> f64 {
+        self.round_trip_s.get(&(a.min(b), a.max(b))).copied().unwrap_or(ROUND_TRIP_S)
+    }
+
+    /// Seconds that a row and its sum take on the link, however long that is.
+    pub(crate) fn row_s(&self, home: NodeId, host: NodeId) -> f64 {
+        let is_sliced = self.sliced_hosts.contains(&host);
+        let share = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
+        let exact = if is_sliced { self.sliced_row_bytes } else { self.row_bytes };
+        let bytes = exact * self.wire.get(&home).map_or(1.0, share);
+        bytes / self.link_bytes_s.get(&(home.min(host), home.max(host))).copied().unwrap_or(LINK_BYTES_S)
+    }
+
+    /// Bytes a second that a node gets from the others, by its best link.
+    pub(crate) fn fetch_bytes_s(&self, node: NodeId, nodes: &[NodeId]) -> f64 {
+        let links = nodes.iter().filter(|other| **other != node);
+        let links = links.map(|&other| self.link_bytes_s.get(&(node.min(other), node.max(other))).copied());
+        links.map(|bytes_s| bytes_s.unwrap_or(LINK_BYTES_S)).reduce(f64::max).unwrap_or(LINK_BYTES_S)
+    }
+
+    /// Seconds after which a node answers one of the `nodes` that asks for an expert of so many bytes, on average.
+    pub fn answer_s(&self, node: NodeId, nodes: &[NodeId], bytes: f64) -> f64 {
+        let others = nodes.iter().filter(|other| **other != node);
+        let ways_s = others.clone().map(|&other| self.way_s(other, node)).sum::<f64>();
+        self.expert_s(node, bytes) + ways_s / others.count().max(1) as f64
+    }
+
+    /// Seconds that a layer takes at `home` by how many of a token's `chosen` experts are elsewhere, `[chosen + 1]`: as if each of the
+    /// `others` had them all.
+    pub fn layer_s(&self, home: NodeId, others: &[NodeId], chosen: usize, bytes: f64) -> Vec<f64> {
+        let mean = |of: &dyn Fn(NodeId) -> f64| {
+            others.iter().map(|&other| of(other)).sum::<f64>() / others.len().max(1) as f64
+        };
+        let way_s = mean(&|other| self.way_s(home, other));
+        let (here_s, there_s) = (self.expert_s(home, bytes), mean(&|other| self.expert_s(other, bytes)));
+        let shared_s = self.shared_s(home, bytes);
+        let layer = |elsewhere: usize| {
+            let here = shared_s + (chosen - elsewhere) as f64 * here_s;
+            let there = way_s + elsewhere.div_ceil(others.len().max(1)) as f64 * there_s;
+            if elsewhere == 0 { here } else { here.max(there) }
+        };
+        (0..=chosen).map(layer).collect()
+    }
+}
+
+/// Seconds that a call takes where a ping takes so many microseconds.
+pub(crate) fn round_trip_s(ping_us: u32) -> f64 {
+    CALL_S + f64::from(ping_us) * 1e-6
+}
+
+/// Seconds that calls took beyond a ping. None takes no time, whatever a peer says.
+pub(crate) fn call_s(call_us: u32) -> f64 {
+    (f64::from(call_us) * 1e-6).max(CALL_S_MIN)
+}
+
+/// Of what two nodes say of the link between them, the better.
+fn keep(
+    figures: &mut BTreeMap<(NodeId, NodeId), f64>,
+    pair: (NodeId, NodeId),
+    found: f64,
+    better: fn(f64, f64) -> f64,
+) {
+    figures.entry(pair).and_modify(|known| *known = better(*known, found)).or_insert(found);
+}
+
+/// Adds a node's links: those of one that is like it, and between the two the best of these.
+fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: NodeId, better: fn(f64, f64) -> f64) {
+    let of_like = links.iter().filter(|((a, b), _)| *a == like || *b == like);
+    let of_like: Vec<_> = of_like.map(|(&(a, b), &found)| (if a == like { b } else { a }, found)).collect();
+    if let Some(best) = of_like.iter().map(|(_, found)| *found).reduce(better) {
+        links.insert((like.min(node), like.max(node)), best);
+    }
+    links.extend(of_like.into_iter().map(|(other, found)| ((other.min(node), other.max(node)), found)));
+}
+
+/// Whether two figures could be of equal machines, measured at different moments.
+pub(crate) fn are_alike(a: f64, b: f64) -> bool {
+    a <= b * ALIKE && b <= a * ALIKE
+}
+
+/// The figures, with one in place of those that are alike.
+fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
+    let mut sorted: Vec<_> = figures.into_iter().collect();
+    sorted.sort_by(|(_, a), (_, b)| a.total_cmp(b));
+    level_sorted(&mut sorted);
+    sorted.into_iter().collect()
+}
+
+/// The same for Q4, and for Q8.
+fn level_each(figures: &BTreeMap<NodeId, [f64; 2]>) -> BTreeMap<NodeId, [f64; 2]> {
+    let [q4, q8] = [0, 1].map(|at| level(figures.iter().map(|(&node, figures)| (node, figures[at])).collect()));
+    q4.into_iter().zip(q8.into_values()).map(|((node, q4), q8)| (node, [q4, q8])).collect()
+}
+
+/// Puts the median in place of all that are like it, and goes on with those below and above.
+fn level_sorted<K>(figures: &mut [(K, f64)]) {
+    let Some(&(_, median)) = figures.get(figures.len() / 2) else { return };
+    let below = figures.partition_point(|(_, figure)| *figure < median && !are_alike(*figure, median));
+    let (low, rest) = figures.split_at_mut(below);
+    let alike = rest.partition_point(|(_, figure)| are_alike(*figure, median));
+    let (alike, high) = rest.split_at_mut(alike);
+    alike.iter_mut().for_each(|(_, figure)| *figure = median);
+    level_sorted(low);
+    level_sorted(high);
+}
+
+/// What tokens are decoded with.
+#[derive(Clone, Copy)]
+pub(crate) struct Decoding<'a> {
+    pub speeds: &'a Speeds,
+    pub nodes: &'a [NodeId],
+    /// What each node keeps.
+    pub kept: &'a Kept,
+    /// Of each node, `[layers]` of `[tokens, chosen]`.
+    pub routes: &'a [&'a [Vec<u16>]],
+    /// Experts that a token chooses.
+    pub chosen: usize,
+    /// Of an expert.
+    pub bytes: f64,
+}
+
+impl Decoding<'_> {
+    /// Layers with experts.
+    pub fn layers(&self) -> usize {
+        self.kept.first().map_or(0, Vec::len)
+    }
+}
+
+/// What a token asks for in a layer.
+pub(crate) struct Asked<'a> {
+    pub home: usize,
+    /// How many experts of each node.
+    pub experts: &'a [f64],
+    /// The host for which it waits longest, and how long beyond the home's own work.
+    pub waits_for: Option<(usize, f64)>,
+    /// Of all tokens of this home.
+    pub share: f64,
+}
+
+/// Seconds that the experts of a token, the shared ones included, take on average at each of the nodes. Infinite where a needed expert is nowhere. `tell` hears of each
+/// token in each layer.
+pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl FnMut(&Asked<'_>)) -> Vec<f64> {
+    let &Decoding { speeds, nodes, kept, routes, chosen, bytes } = decoding;
+    let remote_expert_s: Vec<f64> = nodes.iter().map(|&node| speeds.expert_s(node, bytes)).collect();
+    let mut expert_s = remote_expert_s.clone();
+    let mut shared_s: Vec<f64> = nodes.iter().map(|&node| speeds.shared_s(node, bytes)).collect();
+    for seconds in [&mut expert_s, &mut shared_s] {
+        seconds.iter_mut().zip(&queues.own).for_each(|(seconds, longer)| *seconds *= longer);
+    }
+    let ways_s = |&home: &NodeId| nodes.iter().map(|&host| speeds.way_s(home, host)).collect();
+    let mut way_s: Vec<Vec<f64>> = nodes.iter().map(ways_s).collect();
+    let waits_s = queues.call_s.iter().flatten();
+    way_s.iter_mut().flatten().zip(waits_s).for_each(|(way_s, wait_s)| *way_s += wait_s);
+    let mut total_s = vec![0.0; nodes.len()];
+    let mut asked = vec![0.0; nodes.len()];
+    for layer in 0..decoding.layers() {
+        let hosts = hosts_of(kept, layer);
+        for (home, total_s) in total_s.iter_mut().enumerate() {
+            let routes = &routes[home][layer];
+            let (mut layer_s, tokens) = (0.0, (routes.len() / chosen).max(1) as f64);
+            for experts in routes.chunks_exact(chosen) {
+                asked.fill(0.0);
+                let (mut slowest, mut slowest_host) = (0.0, home);
+                for &expert in experts {
+                    if kept[home][layer][usize::from(expert)] {
+                        asked[home] += 1.0;
+                        continue;
+                    }
+                    let (mut soonest, mut asks) = (f64::INFINITY, home);
+                    for &host in &hosts[usize::from(expert)] {
+                        let answer_s = way_s[home][host] + (asked[host] + 1.0) * remote_expert_s[host];
+                        if answer_s < soonest {
+                            (soonest, asks) = (answer_s, host);
+                        }
+                    }
+                    asked[asks] += 1.0;
+                    if soonest > slowest {
+                        (slowest, slowest_host) = (soonest, asks);
+                    }
+                }
+                let own_s = shared_s[home] + asked[home] * expert_s[home];
+                let waits_for = (slowest > 0.0).then(|| (slowest_host, (slowest - own_s).max(0.0)));
+                tell(&Asked { home, experts: &asked, waits_for, share: 1.0 / tokens });
+                layer_s += slowest.max(own_s);
+            }
+            *total_s += layer_s / tokens;
+        }
+    }
+    total_s
+}
+
+/// The nodes that keep each expert of a layer.
+fn hosts_of(kept: &Kept, layer: usize) -> Vec<Vec<usize>> {
+    let experts = kept.first().map_or(0, |home| home[layer].len());
+    let hosts = |expert: usize| (0..kept.len()).filter(|&host| kept[host][layer][expert]).collect();
+    (0..experts).map(hosts).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::WayReport;
+
+    #[test]
+    fn a_layer_takes_as_long_as_the_slower_of_home_and_hosts() {
+        let [a, b] = [NodeId(1), NodeId(2)];
+        let speeds = Speeds {
+            bytes_s: [(a, 10.0), (b, 20.0)].into(),
+            round_trip_s: [((a, b), 0.25)].into(),
+            ..Speeds::default()
+        };
+        assert_eq!(speeds.layer_s(a, &[b], 2, 10.0), [2.0, 1.0, 1.25]);
+        let (whole, half) = (vec![vec![true; 2]], vec![vec![true, false]]);
+        let routes = [vec![0, 1]];
+        let took = |kept: [&Vec<Vec<bool>>; 2]| {
+            let mut waited = 0.0;
+            let kept = kept.map(Clone::clone).to_vec();
+            let routes = [&routes[..]; 2];
+            let decoding =
+                Decoding { speeds: &speeds, nodes: &[a, b], kept: &kept, routes: &routes, chosen: 2, bytes: 10.0 };
+            let waits = |asked: &Asked<'_>| waited += asked.waits_for.map_or(0.0, |(_, wait_s)| wait_s);
+            (decode(&decoding, &Queues::default(), waits), waited)
+        };
+        assert_eq!(took([&whole, &whole]), (vec![2.0, 1.0], 0.0));
+        assert_eq!(took([&half, &whole]), (vec![1.0, 1.0], 0.0), "b answers in 0.75 s, while a computes");
+        assert_eq!(took([&half, &half]), (vec![f64::INFINITY; 2], f64::INFINITY));
+        let speeds = Speeds { shared_experts: 2.0, ..speeds };
+        assert_eq!(speeds.layer_s(a, &[b], 2, 10.0), [4.0, 3.0, 2.0], "the home is busy meanwhile");
+    }
+
+    #[test]
+    fn experts_take_as_long_as_each_node_holds_them_and_the_trunk_as_ever() {
+        let [a, b, c] = [NodeId(1), NodeId(2), NodeId(3)];
+        let speeds = Speeds {
+            bytes_s: [(a, 100.0), (b, 100.0)].into(),
+            sliced_bytes_s: [(a, [50.0, 80.0])].into(),
+            ..Speeds::default()
+        };
+        let held = |bytes, missed_bytes| Held { experts: 2.0, bytes, missed_bytes };
+        let of = [(a, held([100.0, 0.0, 200.0], 0.0)), (b, held([0.0, 0.0, 400.0], 2.0 * DISK_BYTES_S))];
+        let speeds = speeds.of_held(&of.into());
+        assert_eq!([a, b, c].map(|node| speeds.expert_s(node, BYTES_S)), [2.0, 3.0, 1.0]);
+        assert_eq!([a, b].map(|node| speeds.trunk_s(node, 100.0)), [1.0, 1.0]);
+    }
+
+    #[test]
+    fn a_row_travels_to_a_host_once_and_shorter_where_experts_are_sliced() {
+        let [a, b] = [NodeId(1), NodeId(2)];
+        let speeds = Speeds {
+            bytes_s: [(a, 10.0), (b, 10.0)].into(),
+            round_trip_s: [((a, b), 1.0)].into(),
+            link_bytes_s: [((a, b), 4.0)].into(),
+            row_bytes: 8.0,
+            sliced_row_bytes: 4.0,
+            ..Speeds::default()
+        };
+        assert_eq!(speeds.layer_s(a, &[b], 3, 10.0), [3.0, 4.0, 5.0, 6.0]);
+        assert_eq!(speeds.answer_s(b, &[a, b], 10.0), 4.0);
+        let held = |bytes| [(b, Held { experts: 1.0, bytes, missed_bytes: 0.0 })].into();
+        assert_eq!(speeds.of_held(&held([5.0, 0.0, 5.0])).layer_s(a, &[b], 1, 10.0), [1.0, 4.0]);
+        assert_eq!(speeds.of_held(&held([5.0, 5.0, 0.0])).layer_s(a, &[b], 1, 10.0), [1.0, 3.0]);
+    }
+
+    #[test]
+    fn speeds_that_no_machine_has_are_not_believed() {
+        let speed = SpeedReport { bytes_s: 9_000_000_000, sliced_bytes_s: Some([5_000_000_000; 2]), rows_s: 3 };
+        let said = [
+            speed,
+            SpeedReport { bytes_s: 1, ..speed },
+            SpeedReport { bytes_s: u64::MAX, ..speed },
+            SpeedReport { sliced_bytes_s: Some([0, 5_000_000_000]), ..speed },
+            SpeedReport { rows_s: 0, ..speed },
+        ];
+        let speeds = Speeds::measured((1..).map(NodeId).zip(said), &BTreeMap::new());
+        assert_eq!(speeds.bytes_s, [(NodeId(1), 9e9)].into());
+        assert_eq!(speeds.sliced_bytes_s, [(NodeId(1), [5e9; 2])].into());
+    }
+
+    #[test]
+    fn what_equal_machines_measure_counts_as_equal() {
+        let nodes = |values: [f64; 4]| (1..).map(NodeId).zip(values).collect::<BTreeMap<_, _>>();
+        let us = |values: [u32; 3]| (2..).map(NodeId).zip(values).collect::<BTreeMap<_, _>>();
+        let report = |round_trip_us| HomeReport { round_trip_us, ..HomeReport::default() };
+        let mut reports = BTreeMap::from([(NodeId(1), report(us([100, 300, 20_000])))]);
+        let offered = nodes([9e9, 15e9, 12e9, 1e9]).into_iter();
+        let offered = offered
+            .map(|(node, bytes_s)| (node, SpeedReport { bytes_s: bytes_s as u64, sliced_bytes_s: None, rows_s: 7 }));
+        let speeds = Speeds::measured(offered, &reports);
+        assert_eq!(speeds.bytes_s, nodes([9e9, 15e9, 12e9, 1e9]));
+        let speeds = speeds.levelled();
+        assert_eq!(speeds.bytes_s, nodes([12e9, 12e9, 12e9, 1e9]));
+        assert_eq!(level(nodes([12e9, 900e9, 19e9, 700e9])), nodes([19e9, 700e9, 19e9, 700e9]), "two kinds of machine");
+        let round_trip = |speeds: &Speeds, node| speeds.way_s(NodeId(node), NodeId(1));
+        assert_eq!(round_trip(&speeds, 2), round_trip(&speeds, 3));
+        assert!(round_trip(&speeds, 4) > 0.02);
+        let before = reports[&NodeId(1)].clone();
+        assert!(!report(us([200, 200, 30_000])).is_news_after(&before));
+        assert!(report(us([200, 2000, 30_000])).is_news_after(&before));
+        reports.insert(NodeId(4), report([(NodeId(1), 100)].into()));
+        assert_eq!(round_trip(&Speeds::measured([], &reports), 4), round_trip_s(100), "both ends measure");
+        let way = WayReport { call_us: 900, bytes_s: Some(5000) };
+        reports.insert(NodeId(4), HomeReport { ways: [(NodeId(1), way)].into(), ..reports[&NodeId(4)].clone() });
+        let speeds = Speeds::measured([], &reports);
+        assert!((round_trip(&speeds, 4) - 1e-3).abs() < 1e-9, "a ping and what calls take besides");
+        assert_eq!(speeds.link_bytes_s, [((NodeId(1), NodeId(4)), 5e3)].into());
+    }
+
+    #[test]
+    fn rows_of_a_home_that_rounds_take_less_of_a_link() {
+        let [a, b] = [NodeId(1), NodeId(2)];
+        for (wire, seconds) in [("bf16", 4.0), ("high", 1.75), ("auto:high", 1.75)] {
+            let report = HomeReport { wire: wire.parse().unwrap(), ..HomeReport::default() };
+            assert!(report.is_news_after(&HomeReport::default()));
+            let measured = Speeds::measured([], &[(a, report), (b, HomeReport::default())].into());
+            let speeds = Speeds { row_bytes: 7.0, link_bytes_s: [((a, b), 1.0)].into(), ..measured }.levelled();
+            assert_eq!([speeds.row_s(a, b), speeds.row_s(b, a)], [seconds, 7.0], "{wire}");
+        }
+    }
+}

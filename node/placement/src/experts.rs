@@ -1,0 +1,11 @@
+//! Covers every expert within the budgets, and chooses precisions, paging and safe steps. It knows nothing of speed.
+
+pub(crate) mod assign;
+pub(crate) mod frozen;
+pub(crate) mod loss;
+pub(crate) mod obtainable;
+pub(crate) mod paging;
+pub(crate) mod planner;
+pub(crate) mod safe_step;
+pub(crate) mod table;
+pub(crate) mod upgrade;

@@ -1,0 +1,185 @@
+//! From the present placement towards the planned one, without taking a live expert away.
+//!
+//! Owns [`next_safe_step`]: as much of a plan as can be done at once. Invariants: every expert that some node serves now stays served
+//! until another replica is ready, and no node is asked for more than its budget on the way. When a replica becomes ready, planning
+//! again opens the next step.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Replica};
+
+use crate::budget::ExpertSizes;
+use crate::plan::{Candidate, Plan};
+
+/// Of the replicas that wait for room on full nodes, one in so many takes the place of another one at once.
+const SHARES: usize = 4;
+
+/// The part of `plan` that may be proposed now.
+///
+/// An expert that none of its planned nodes serves yet also stays where it is served now, at the precision it has there. It also stays
+/// with nodes in `leaving`, ready or not, so that an expert whose last holder died is still known by that holder's name. Where that
+/// is more than a node has room for, the node's growth waits: upgrades first, then new replicas. Where full nodes then wait for one
+/// another, some give up replicas for a while that others serve too.
+pub fn next_safe_step(
+    mut plan: Plan,
+    placed: &Placement,
+    candidates: &[Candidate],
+    leaving: &BTreeSet<NodeId>,
+    experts: &ExpertSizes,
+) -> Plan {
+    let aim = plan.clone();
+    let budgets: BTreeMap<_, _> = candidates.iter().map(|c| (c.node, Budget::of(c, &plan, experts))).collect();
+    let mut kept = BTreeMap::<NodeId, BTreeSet<ExpertId>>::new();
+    for (expert, held) in &placed.replicas {
+        let wanted = plan.replicas.entry(*expert).or_default();
+        let ready = |node: &NodeId| held.get(node).and_then(serves);
+        if wanted.keys().any(|node| ready(node).is_some()) {
+            continue;
+        }
+        let going = held.iter().filter(|(node, _)| leaving.contains(node));
+        wanted.extend(going.map(|(&node, replica)| (node, replica.ready.unwrap_or(replica.precision))));
+        let serving = held.keys().filter(|node| budgets.contains_key(node));
+        let serving = serving.filter_map(|node| Some((ready(node)?, std::cmp::Reverse(*node))));
+        if let Some((precision, node)) = serving.max() {
+            wanted.insert(node.0, precision);
+            kept.entry(node.0).or_default().insert(*expert);
+        }
+    }
+    let mut waiting = BTreeMap::<NodeId, Vec<Growth>>::new();
+    for (node, kept) in kept {
+        let (mut used, budget) = (plan.bytes_on(experts, node), &budgets[&node]);
+        for growth in Growth::of(&plan, placed, experts, node, &kept) {
+            let limit = if growth.now.is_some() { budget.upgrades_bytes_max } else { budget.bytes_max };
+            if used <= limit {
+                continue;
+            }
+            used = used.saturating_sub(growth.bytes);
+            let replicas = plan.replicas.entry(growth.expert).or_default();
+            match growth.now {
+                Some(now) => replicas.insert(node, now),
+                None => {
+                    waiting.entry(node).or_default().push(growth);
+                    replicas.remove(&node)
+                }
+            };
+        }
+    }
+    // While something is on its way, it may open the next step by itself.
+    let mut held = placed.replicas.values().flatten().filter(|(node, _)| budgets.contains_key(node));
+    let is_at_rest = held.all(|(_, replica)| replica.is_settled());
+    // Where precisions differ, the next plan would be made for what was given up.
+    let may_give_way = is_at_rest && aim.uniform_precision().is_some();
+    if may_give_way && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
+        for (node, waiting) in waiting {
+            give_way(&mut plan, &aim, placed, experts, node, &waiting);
+        }
+    }
+    plan
+}
+
+/// Lets some of the replicas that wait for room on a node take the place of others that are served elsewhere too, and stay there.
+fn give_way(plan: &mut Plan, aim: &Plan, placed: &Placement, experts: &ExpertSizes, node: NodeId, waiting: &[Growth]) {
+    let bytes = |expert: &ExpertId, precision| experts.get(expert).and_then(|sizes| sizes.bytes(precision));
+    let is_ready = |expert: &ExpertId, node: &NodeId| {
+        placed.replicas.get(expert).and_then(|held| held.get(node)).is_some_and(|replica| replica.ready.is_some())
+    };
+    let is_spare = |expert: &ExpertId, nodes: &BTreeMap<NodeId, Precision>| {
+        let others = nodes.keys().filter(|other| **other != node && is_ready(expert, other));
+        is_ready(expert, &node) && others.count() > 0 && aim.replicas.get(expert) == Some(nodes)
+    };
+    let spares = plan.replicas.iter().filter(|(expert, nodes)| nodes.contains_key(&node) && is_spare(expert, nodes));
+    let mut spares = spares.map(|(expert, _)| *expert).collect::<Vec<_>>().into_iter();
+    for growth in waiting.iter().rev().take(waiting.len().div_ceil(SHARES)) {
+        let fits = |spare: &ExpertId| bytes(spare, plan.replicas[spare][&node]) >= Some(growth.bytes);
+        let Some(spare) = spares.find(fits) else { return };
+        plan.replicas.entry(spare).or_default().remove(&node);
+        plan.replicas.entry(growth.expert).or_default().insert(node, growth.wanted);
+    }
+}
+
+/// Whether the placement has exactly these replicas at these precisions.
+pub(crate) fn is_assigned(placed: &Placement, replicas: &Assignment) -> bool {
+    replicas.iter().all(|(expert, nodes)| {
+        let now = placed.replicas.get(expert).into_iter().flatten().map(|(node, r)| (*node, r.precision));
+        now.eq(nodes.iter().map(|(node, precision)| (*node, *precision)))
+    })
+}
+
+/// At which precision a replica is counted on. One that becomes smaller does not grow again on the way: its room may be given away.
+fn serves(replica: &Replica) -> Option<Precision> {
+    replica.ready.map(|ready| ready.min(replica.precision))
+}
+
+/// How many bytes a node may be asked for on the way.
+struct Budget {
+    /// In all: what its disk or its memory holds, whichever is more.
+    bytes_max: u64,
+    /// While replicas are upgraded. A node that is to stop paging upgrades nothing before it has stopped.
+    upgrades_bytes_max: u64,
+}
+
+impl Budget {
+    fn of(candidate: &Candidate, plan: &Plan, experts: &ExpertSizes) -> Self {
+        let memory = candidate.expert_bytes_max;
+        let bytes_max = memory.max(candidate.page_bytes_max);
+        let pages = plan.bytes_on(experts, candidate.node) > memory;
+        Self { bytes_max, upgrades_bytes_max: if pages { bytes_max } else { memory } }
+    }
+}
+
+/// What a node is to hold beyond what it serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Growth {
+    /// The order in which growth waits: upgrades first, then second replicas, then only replicas.
+    rank: u8,
+    /// The node was told to get it already.
+    is_coming: bool,
+    expert: ExpertId,
+    /// The precision at which the node serves it now.
+    now: Option<Precision>,
+    wanted: Precision,
+    bytes: u64,
+}
+
+impl Growth {
+    fn of(
+        plan: &Plan,
+        placed: &Placement,
+        experts: &ExpertSizes,
+        node: NodeId,
+        kept: &BTreeSet<ExpertId>,
+    ) -> BTreeSet<Self> {
+        let planned = plan.replicas.iter().filter(|(expert, _)| !kept.contains(expert));
+        let planned = planned.filter_map(|(&expert, nodes)| Some((expert, *nodes.get(&node)?, nodes.len())));
+        let growth = planned.filter_map(|(expert, wanted, replicas)| {
+            let now = placed.replicas.get(&expert).and_then(|held| serves(held.get(&node)?));
+            let size = |precision| experts.get(&expert).and_then(|choices| choices.bytes(precision)).unwrap_or(0);
+            let bytes = size(wanted).saturating_sub(now.map_or(0, size));
+            let rank = if now.is_some() { 0 } else { 1 + u8::from(replicas < 2) };
+            let is_coming = placed.replicas.get(&expert).is_some_and(|held| held.contains_key(&node));
+            (bytes > 0).then_some(Self { rank, is_coming, expert, now, wanted, bytes })
+        });
+        growth.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Bounds, Epoch, ModelId};
+
+    use super::*;
+    use crate::budget::SizeByPrecision;
+
+    #[test]
+    fn what_becomes_smaller_does_not_grow_again_on_the_way() {
+        let (expert, node) = (ExpertId::new(0, 0), NodeId(1));
+        let experts = [(expert, SizeByPrecision::new([5, 9, 16].map(Some)))].into();
+        let candidate = Candidate { node, expert_bytes_max: 9, page_bytes_max: 0, accepts: Bounds::AUTO };
+        let replica = Replica { precision: Precision::Q4, ready: Some(Precision::Q8) };
+        let replicas = [(expert, [(node, replica)].into())].into();
+        let placed = Placement { epoch: Epoch(1), model: ModelId([0; 32]), replicas, trunk_ready: BTreeSet::new() };
+        // The plan has no place for it, and nobody else serves it.
+        let step = next_safe_step(Plan::default(), &placed, &[candidate], &BTreeSet::new(), &experts);
+        assert_eq!(step.replicas[&expert], [(node, Precision::Q4)].into());
+    }
+}

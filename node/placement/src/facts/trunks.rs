@@ -1,0 +1,261 @@
+//! The precision of each node's trunk, chosen together with that of the experts.
+//!
+//! Every node holds a trunk, and what it takes is lost to the experts of the whole mesh. Trunks are as exact as they can be while
+//! every expert still fits once exactly. Otherwise a trunk is upgraded where that saves more expected loss than the expert upgrades
+//! that it displaces. The result depends on budgets and not on the placement, so nodes agree on it without a log entry.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coel_store::{Bounds, NodeId, Precision};
+
+use super::context::MeshContext;
+use super::inputs::{MeshFacts, ModelFacts};
+use crate::budget::{Limits, ModelSizes, Offer};
+use crate::experts::loss::ExpectedLoss;
+use crate::experts::planner::exchange_bytes;
+use crate::usage::popularity::Popularity;
+
+/// Loss of a quantized trunk over that of as many bytes of a token's experts. On Granite 3.1 1B, Q4 costs 0.09 nats for a trunk of
+/// 126 M weights and 0.05 for 302 M weights of experts.
+const TRUNK_SENSITIVITY: f64 = 4.0;
+
+/// What one node can do.
+#[derive(Debug, Clone)]
+pub(crate) struct Choices {
+    /// The trunks that it can hold, ascending, each with the bytes that are left for experts. Never empty.
+    trunks: Vec<(Precision, u64)>,
+    /// The precisions at which it may hold experts.
+    accepts: Option<Bounds>,
+    /// The largest expert at the lowest of them.
+    expert_bytes_min: u64,
+}
+
+impl Choices {
+    /// Of a node among `nodes`, while the mesh wants these precisions. `disk_bytes` is `None` where the disk has no bound or holds the
+    /// model already.
+    pub(crate) fn new(
+        sizes: &ModelSizes,
+        limits: &Limits,
+        disk_bytes: Option<u64>,
+        nodes: usize,
+        wanted: Bounds,
+    ) -> Self {
+        let share = sizes.experts_bytes(Precision::Q4) / nodes.max(1) as u64;
+        let fits = |trunk: &Precision| {
+            let on_disk = sizes.disk_fixed_bytes(*trunk) + sizes.largest_expert_bytes(Precision::Exact) + share;
+            sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1
+                && disk_bytes.is_none_or(|disk_bytes| on_disk <= disk_bytes)
+        };
+        let bounds = sizes.trunk_bounds(limits);
+        let mut accepted = Precision::ALL.into_iter().filter(|trunk| bounds.has(*trunk) && sizes.has_trunk_at(*trunk));
+        let lowest = accepted.next().unwrap_or(Precision::Exact);
+        let room = |trunk| {
+            let offer = Offer { disk_bytes, ..sizes.offer(limits, trunk) };
+            (trunk, sizes.offered_room(&offer, false, wanted).0)
+        };
+        let accepts = limits.experts.and(wanted);
+        Self {
+            trunks: [lowest].into_iter().chain(accepted.filter(fits)).map(room).collect(),
+            accepts,
+            expert_bytes_min: sizes.largest_expert_bytes(accepts.map_or(Precision::Exact, Bounds::lowest)).max(1),
+        }
+    }
+}
+
+/// The trunk of each of `nodes`.
+pub(crate) fn choose(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<Precision> {
+    let chosen = choose_indices(sizes, loss, nodes);
+    nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].0).collect()
+}
+
+fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<usize> {
+    let highest: Vec<usize> = nodes.iter().map(|node| node.trunks.len() - 1).collect();
+    if holds_exactly(sizes, nodes, &highest) {
+        return highest;
+    }
+    let upgrades = ExpertUpgrades::new(sizes, loss, nodes);
+    let read = sizes.trunk_bytes_read(Precision::Exact) as f64;
+    let active = (sizes.pairs_per_token() * sizes.largest_expert_bytes(Precision::Exact)).max(1) as f64;
+    // A trunk serves the requests of its own node only.
+    let weight = TRUNK_SENSITIVITY * read / active / nodes.len() as f64;
+    let trunk_loss = Precision::ALL
+        .map(|precision| weight * sizes.experts().keys().map(|expert| loss.of(*expert, precision)).sum::<f64>());
+    let mut chosen = vec![0; nodes.len()];
+    for to in [Precision::Q8, Precision::Exact] {
+        for (index, node) in nodes.iter().enumerate() {
+            let Some(next) =
+                node.trunks.iter().position(|(trunk, _)| *trunk == to).filter(|next| *next > chosen[index])
+            else {
+                continue;
+            };
+            let mut raised = chosen.clone();
+            raised[index] = next;
+            let (Some(before), Some(after)) = (upgrades.spare(nodes, &chosen), upgrades.spare(nodes, &raised)) else {
+                continue;
+            };
+            let saved = trunk_loss[node.trunks[chosen[index]].0 as usize] - trunk_loss[to as usize];
+            if saved >= upgrades.displaced(after, before.saturating_sub(after)) {
+                chosen = raised;
+            }
+        }
+    }
+    chosen
+}
+
+/// Whether every expert fits once exactly beside the `chosen` trunks.
+fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> bool {
+    let each = sizes.largest_expert_bytes(Precision::Exact).max(1);
+    let exact =
+        nodes.iter().zip(chosen).filter(|(node, _)| node.accepts.is_some_and(|accepts| accepts.has(Precision::Exact)));
+    exact.map(|(node, index)| node.trunks[*index].1 / each * each).fold(0, u64::saturating_add)
+        >= sizes.experts_bytes(Precision::Exact)
+}
+
+/// What the planner does with memory beyond one replica of each expert at the fewest bits.
+struct ExpertUpgrades {
+    floor_bytes: u64,
+    largest_bytes: u64,
+    exchange_bytes: u64,
+    /// Second replicas of hot experts, which come before any upgrade.
+    replica_bytes: u64,
+    /// Bytes and loss saved per byte, the best first.
+    steps: Vec<(u64, f64)>,
+}
+
+impl ExpertUpgrades {
+    fn new(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Self {
+        let accepted = || nodes.iter().filter_map(|node| node.accepts);
+        let floor = accepted().map(Bounds::lowest).min().unwrap_or(Precision::Q4);
+        let ceiling = accepted().map(Bounds::highest).max().unwrap_or(Precision::Exact);
+        let mut hot = loss.popularity().hot(sizes.experts().keys().copied());
+        hot.retain(|_| nodes.len() > 1);
+        let mut steps = Vec::new();
+        for (&expert, bytes) in sizes.experts() {
+            let forms: Vec<_> = bytes.sensible().filter(|form| (floor..=ceiling).contains(form)).collect();
+            for (&from, &to) in forms.iter().zip(forms.iter().skip(1)) {
+                let more = (bytes.nearest(to) - bytes.nearest(from)) * (1 + u64::from(hot.contains(&expert)));
+                steps.push((more, (loss.of(expert, from) - loss.of(expert, to)) / more as f64));
+            }
+        }
+        steps.sort_by(|a, b| b.1.total_cmp(&a.1));
+        Self {
+            floor_bytes: sizes.experts_bytes(floor),
+            largest_bytes: sizes.largest_expert_bytes(floor).max(1),
+            exchange_bytes: exchange_bytes(sizes.experts()),
+            replica_bytes: hot.iter().map(|expert| sizes.experts()[expert].nearest(floor)).sum(),
+            steps,
+        }
+    }
+
+    /// Bytes left once every expert is held beside the `chosen` trunks; `None` if they do not all fit.
+    fn spare(&self, nodes: &[Choices], chosen: &[usize]) -> Option<u64> {
+        let whole_experts = nodes.iter().zip(chosen).map(|(node, index)| {
+            let room = node.trunks[*index].1.saturating_sub(self.exchange_bytes);
+            // A node that accepts only higher precisions holds fewer experts in the same room.
+            room / node.expert_bytes_min * self.largest_bytes
+        });
+        whole_experts.fold(0, u64::saturating_add).checked_sub(self.floor_bytes)
+    }
+
+    /// The loss that `bytes` more would save where `spare` bytes are spent already.
+    fn displaced(&self, spare: u64, bytes: u64) -> f64 {
+        let start = spare.saturating_sub(self.replica_bytes);
+        let (end, mut at) = (start.saturating_add(bytes), 0);
+        let each = self.steps.iter().map(|(step, density)| {
+            at += step;
+            at.min(end).saturating_sub((at - step).max(start)) as f64 * density
+        });
+        each.sum()
+    }
+}
+
+impl ModelSizes {
+    /// The precision at which a node holds the trunk in a mesh of `nodes` like itself, where nothing was measured of the experts.
+    /// `disk_bytes` is `None` where the disk has no bound or holds the model already.
+    pub fn trunk_precision(&self, limits: &Limits, disk_bytes: Option<u64>, nodes: usize) -> Precision {
+        let alike = vec![Choices::new(self, limits, disk_bytes, nodes, Bounds::AUTO); nodes.max(1)];
+        choose(self, &ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()), &alike)[0]
+    }
+}
+
+impl MeshFacts {
+    /// Whether every member but those that are `gone` has said what it offers.
+    pub fn knows_offers(&self, gone: &BTreeSet<NodeId>) -> bool {
+        self.members_with_trunks(gone).into_iter().all(|node| self.offer(node).is_some())
+    }
+
+    /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
+    /// node that is leaving. Members that are `gone` count only if nothing can be served without them. A member whose offer is not
+    /// known counts as this node does.
+    pub fn trunk_precision_in(
+        &self,
+        context: &MeshContext,
+        limits: &Limits,
+        gone: &BTreeSet<NodeId>,
+    ) -> Option<Precision> {
+        let (registered, ModelFacts { id, sizes, .. }) = self.served()?;
+        let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
+        let choices = |members: &[NodeId]| {
+            let each = members.iter().map(|&node| {
+                let limits = self
+                    .offer(node)
+                    .filter(|_| node != self.node)
+                    .map_or(*limits, |offer| limits_of(offer, context.trunk_accepts.get(&node).copied()));
+                let disk_bytes =
+                    limits.disk_bytes.filter(|_| self.offer(node).is_none_or(|offer| !offer.has_all_of(*id)));
+                Choices::new(sizes, &limits, disk_bytes, members.len(), self.state.precisions)
+            });
+            each.collect::<Vec<_>>()
+        };
+        let mut members = self.members_with_trunks(gone);
+        let nodes = choices(&members);
+        let pages = members.iter().any(|node| self.offer(*node).is_some_and(|offer| offer.disk_bytes.is_some()));
+        if !gone.is_empty()
+            && !pages
+            && ExpertUpgrades::new(sizes, &loss, &nodes).spare(&nodes, &vec![0; nodes.len()]).is_none()
+        {
+            members = self.members_with_trunks(&BTreeSet::new());
+        }
+        let own = members.iter().position(|node| *node == self.node)?;
+        Some(choose(sizes, &loss, &choices(&members))[own])
+    }
+
+    fn offer(&self, node: NodeId) -> Option<&Offer> {
+        self.members.get(&node)?.offer.as_deref()
+    }
+
+    fn members_with_trunks(&self, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let staying = self.state.members.iter().filter(|(node, member)| !member.leaving && !gone.contains(node));
+        staying.map(|(&node, _)| node).filter(|node| self.offer(*node).is_none_or(|offer| !offer.store_only)).collect()
+    }
+
+    /// The same facts once every node that can has shrunk its trunk to make room for experts, though not below `floor`.
+    pub(crate) fn with_trunks_down_to_in(&self, context: &MeshContext, floor: Precision) -> Self {
+        let mut facts = self.clone();
+        let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
+        for (node, offer) in facts.members.iter_mut().filter_map(|(node, member)| Some((node, member.offer.as_mut()?)))
+        {
+            let smallest = context.trunk_accepts.get(node).map(|accepts| accepts.lowest().max(floor)).filter(exists);
+            Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.map_or(now, |smallest| smallest.min(now)));
+        }
+        facts
+    }
+}
+
+/// The limits of another node, as far as its advert tells.
+fn limits_of(offer: &Offer, trunk_accepts: Option<Bounds>) -> Limits {
+    Limits {
+        memory_bytes: offer.memory_bytes,
+        vram_bytes: None,
+        offload_bytes: None,
+        disk_bytes: offer.disk_bytes,
+        kv_tokens: offer.kv_tokens as usize,
+        kv: offer.kv.unwrap_or_default(),
+        experts: offer.accepts,
+        trunk: trunk_accepts.or(offer.trunk.map(Bounds::only)).unwrap_or(Bounds::AUTO),
+    }
+}
+
+#[cfg(test)]
+mod tests;

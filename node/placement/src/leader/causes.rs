@@ -1,0 +1,94 @@
+//! Describes a placement change as [`Move`] records, which the log keeps for `status`, `plan`, metrics and the dashboard.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::{Assignment, Cause, Move, NodeId};
+
+use crate::plan::Plan;
+
+/// Why the placement changes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// Something happened to these nodes. Their records also count what that causes on other nodes.
+    Nodes(BTreeMap<NodeId, Cause>),
+    /// Something happened to the whole mesh. Each node that changes gets a record.
+    Mesh(Cause),
+}
+
+impl Reason {
+    /// The records of the change from `before` to `after`, without epoch and time.
+    pub fn moves(&self, before: &Plan, after: &Plan) -> Vec<Move> {
+        let mut moves = BTreeMap::<NodeId, Move>::new();
+        let nobody = BTreeMap::new();
+        for (expert, new) in &after.replicas {
+            let old = before.replicas.get(expert).unwrap_or(&nobody);
+            let subject = match self {
+                Self::Nodes(nodes) => {
+                    let involved = nodes.keys().find(|node| old.get(node) != new.get(node));
+                    involved.or(nodes.keys().find(|node| old.contains_key(node))).or(nodes.keys().next()).copied()
+                }
+                Self::Mesh(_) => None,
+            };
+            let mut note = |node: NodeId, change: &dyn Fn(&mut Move)| {
+                let node = subject.unwrap_or(node);
+                change(moves.entry(node).or_insert_with(|| Move::new(node, self.cause(node))));
+            };
+            let mut losers: Vec<_> = old.keys().copied().filter(|node| !new.contains_key(node)).collect();
+            losers.sort_by_key(|node| Some(*node) == subject);
+            // A busy or absent node keeps its replica while a peer takes over its calls.
+            let mut relieved = subject.filter(|node| {
+                old.contains_key(node)
+                    && new.contains_key(node)
+                    && matches!(self.cause(*node), Cause::Busy | Cause::Down)
+            });
+            for &gainer in new.keys().filter(|node| !old.contains_key(node)) {
+                match relieved.take().or_else(|| losers.pop()).filter(|from| subject.is_none_or(|node| node == *from)) {
+                    Some(from) => note(from, &|record| *record.handed.entry(gainer).or_default() += 1),
+                    None => note(gainer, &|record| record.added += 1),
+                }
+            }
+            for loser in losers {
+                note(loser, &|record| record.dropped += 1);
+            }
+            for (&node, precision) in new {
+                // A new replica is compared with the best that the expert had.
+                let was = old.get(&node).or_else(|| old.values().max().filter(|_| !is_kept(old, new)));
+                match was.map(|was| precision.cmp(was)) {
+                    Some(std::cmp::Ordering::Less) => note(node, &|record| record.lowered += 1),
+                    Some(std::cmp::Ordering::Greater) => note(node, &|record| record.raised += 1),
+                    _ => {}
+                }
+            }
+        }
+        for (&node, &bytes) in &after.paged_bytes {
+            if before.paged_bytes.get(&node).is_none_or(|was| *was < bytes) && self.concerns(node) {
+                moves.entry(node).or_insert_with(|| Move::new(node, self.cause(node))).paged_bytes = bytes;
+            }
+        }
+        moves.into_values().collect()
+    }
+
+    fn concerns(&self, node: NodeId) -> bool {
+        match self {
+            Self::Nodes(nodes) => nodes.contains_key(&node),
+            Self::Mesh(_) => true,
+        }
+    }
+
+    fn cause(&self, node: NodeId) -> Cause {
+        match self {
+            Self::Nodes(nodes) => nodes.get(&node).copied().unwrap_or(Cause::Budget),
+            Self::Mesh(cause) => *cause,
+        }
+    }
+}
+
+/// Whether some node holds the expert both before and after.
+fn is_kept<T>(old: &BTreeMap<NodeId, T>, new: &BTreeMap<NodeId, T>) -> bool {
+    old.keys().any(|node| new.contains_key(node))
+}
+
+/// The nodes that hold anything.
+pub(crate) fn holders(replicas: &Assignment) -> BTreeSet<NodeId> {
+    replicas.values().flat_map(BTreeMap::keys).copied().collect()
+}

@@ -1,0 +1,174 @@
+//! What one gigabyte or one node more would bring, or experts held less exactly.
+//!
+//! Owns [`Alternative`]. The planner plans with it as it would if it were so. It says nothing of what it costs to get there.
+
+use coel_store::{Bounds, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::plan::Candidate;
+use crate::search::outlook::{Outlook, PlannerInput, WORTH};
+
+/// Bytes of memory that are added.
+const MORE_BYTES: u64 = 1 << 30;
+/// Nodes on which more memory is tried: each takes a plan.
+const TRIED_MAX: usize = 4;
+
+/// What a person could change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    /// A gigabyte more memory on this node.
+    Memory(NodeId),
+    /// Another node like this one.
+    Node(NodeId),
+    /// Experts at these precisions: `coel model precision`.
+    Precision(Bounds),
+}
+
+/// A change, and what it would bring.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Alternative {
+    /// What is changed.
+    pub change: Change,
+    /// With it.
+    pub outlook: Outlook,
+}
+
+impl PlannerInput<'_> {
+    /// The gigabyte that brings most, another node like the one in the middle of those there are, and experts at fewer bits, where that makes
+    /// answers faster.
+    pub fn alternatives(&self, now: &Outlook) -> Vec<Alternative> {
+        if self.experts.is_empty() {
+            // Every alternative changes how experts are held.
+            return Vec::new();
+        }
+        let mut tightest: Vec<&Candidate> = self.candidates.iter().filter(|node| node.expert_bytes_max > 0).collect();
+        tightest.sort_by_key(|candidate| (candidate.expert_bytes_max, candidate.node));
+        // Where the disk has no more room, memory brings nothing. Of nodes that are alike, one is tried.
+        let has_disk = |node: &&&Candidate| node.page_bytes_max == 0 || node.expert_bytes_max < node.page_bytes_max;
+        let mut tried: Vec<_> = tightest.iter().filter(has_disk).collect();
+        tried.dedup_by_key(|candidate| candidate.expert_bytes_max);
+        let with_memory = tried.into_iter().take(TRIED_MAX).map(|grown| {
+            let mut candidates = self.candidates.to_vec();
+            let more = candidates.iter_mut().filter(|candidate| candidate.node == grown.node);
+            more.for_each(|candidate| {
+                let disk = if candidate.page_bytes_max > 0 { candidate.page_bytes_max } else { u64::MAX };
+                candidate.expert_bytes_max = disk.min(candidate.expert_bytes_max + MORE_BYTES);
+            });
+            let outlook = PlannerInput { candidates: &candidates, ..*self }.outlook();
+            Alternative { change: Change::Memory(grown.node), outlook }
+        });
+        let better = |a: &Alternative, b: &Alternative| {
+            let worth = |alternative: &Alternative| (alternative.outlook.exact, alternative.outlook.tokens_s);
+            worth(a).partial_cmp(&worth(b)).unwrap_or(std::cmp::Ordering::Equal)
+        };
+        let memory = with_memory.max_by(better);
+        let node = tightest.get(tightest.len() / 2).map(|like| self.with_another(like));
+        let faster = self.less_exact().max_by(|a, b| a.outlook.tokens_s.total_cmp(&b.outlook.tokens_s));
+        let faster = faster.filter(|faster| faster.outlook.tokens_s > WORTH * now.tokens_s);
+        memory.into_iter().chain(node).chain(faster).collect()
+    }
+
+    /// With experts at fewer bits than they may have now.
+    fn less_exact(&self) -> impl Iterator<Item = Alternative> {
+        self.at_fewer_bits().map(|(precisions, candidates)| {
+            let outlook = PlannerInput { candidates: &candidates, ..*self }.outlook();
+            Alternative { change: Change::Precision(precisions), outlook }
+        })
+    }
+
+    fn with_another(&self, like: &Candidate) -> Alternative {
+        let last = self.candidates.iter().map(|candidate| candidate.node.0).max().unwrap_or(0);
+        let another = NodeId(last.saturating_add(1));
+        let candidates = [self.candidates, &[Candidate { node: another, ..like.clone() }]].concat();
+        let mut evidence = self.evidence.clone();
+        evidence.speeds.add_like(another, like.node);
+        let outlook = PlannerInput { candidates: &candidates, evidence: &evidence, ..*self }.outlook();
+        Alternative { change: Change::Node(like.node), outlook }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use coel_store::{ExpertId, Preference};
+
+    use super::*;
+    use crate::budget::{ExpertSizes, SizeByPrecision};
+    use crate::{Current, Evidence, ExpectedLoss, Load, Popularity, Speeds, Traffic};
+
+    #[test]
+    fn what_memory_lacks_is_read_from_the_disk() {
+        let sizes = SizeByPrecision::new([None, None, Some(16 << 20)]);
+        let experts: ExpertSizes = (0..8).map(|index| (ExpertId::new(0, index), sizes)).collect();
+        let popularity = Popularity::new(vec![vec![99, 99, 99, 99, 0, 0, 0, 0]]);
+        let evidence = Evidence {
+            popularity: popularity.clone(),
+            traffic: BTreeMap::new(),
+            load: Load::default(),
+            assumed: Traffic::assumed(&popularity, experts.keys().copied(), 2),
+            speeds: Speeds::default(),
+        };
+        let node = NodeId(1);
+        let tokens_s = |experts_in_memory: u64| {
+            let room = Candidate {
+                node,
+                expert_bytes_max: experts_in_memory << 24,
+                page_bytes_max: 1 << 30,
+                accepts: Bounds::AUTO,
+            };
+            let input = PlannerInput {
+                experts: &experts,
+                candidates: &[room],
+                current: &Current::new(),
+                loss: &ExpectedLoss::new(popularity.clone(), Vec::new()),
+                evidence: &evidence,
+                homes: &BTreeMap::from([(node, 0)]),
+                preference: Preference::Exact,
+                replicas: 2,
+            };
+            input.outlook().tokens_s
+        };
+        let [all, hot, few] = [8, 4, 2].map(tokens_s);
+        assert!(hot < all && all < 1.2 * hot, "the disk has what is hardly used: {all} {hot}");
+        assert!(few < all / 3.0, "half of what is used: {all} {few}");
+    }
+
+    #[test]
+    fn fewer_bits_are_worth_a_word_where_they_save_the_way_to_other_nodes() {
+        let sizes = SizeByPrecision::new([5, 9, 16].map(|bytes| Some(bytes << 20)));
+        let experts: ExpertSizes = (0..32).map(|index| (ExpertId::new(index / 8, index % 8), sizes)).collect();
+        let [a, b] = [NodeId(1), NodeId(2)];
+        let popularity = Popularity::new(Vec::new());
+        let evidence = |round_trip_s| Evidence {
+            popularity: popularity.clone(),
+            traffic: BTreeMap::new(),
+            load: Load::default(),
+            assumed: Traffic::assumed(&popularity, experts.keys().copied(), 2),
+            speeds: Speeds { round_trip_s: [((a, b), round_trip_s)].into(), ..Speeds::default() },
+        };
+        // Each node has room for 20 of the 32 experts, and for all of them at Q8.
+        let room = |node| Candidate { node, expert_bytes_max: 320 << 20, page_bytes_max: 0, accepts: Bounds::AUTO };
+        let faster = |round_trip_s| {
+            let mut input = PlannerInput {
+                experts: &experts,
+                candidates: &[a, b].map(room),
+                current: &Current::new(),
+                loss: &ExpectedLoss::new(popularity.clone(), Vec::new()),
+                evidence: &evidence(round_trip_s),
+                homes: &BTreeMap::from([(a, 0), (b, 0)]),
+                preference: Preference::Exact,
+                replicas: 2,
+            };
+            let now = input.outlook();
+            let precision = input.alternatives(&now).pop().filter(|last| matches!(last.change, Change::Precision(_)));
+            let faster = precision.unwrap().outlook;
+            input.preference = Preference::Speed;
+            assert_eq!((input.outlook(), input.alternatives(&faster).len()), (faster, 2), "it has been done then");
+            faster.tokens_s / now.tokens_s
+        };
+        let [near, far] = [1e-6, 10e-3].map(faster);
+        assert!(far > 5.0 && near < 3.0, "{far} {near}");
+    }
+}

@@ -1,0 +1,448 @@
+//! Moves experts to where answers come sooner for it.
+//!
+//! Owns [`arrange`], which takes over where a plan holds everything as exactly as is accepted: then only speed is left to gain. Slow nodes
+//! may be left out: the others hold every expert among themselves, and what the slow ones keep is for their own answers, and for safety.
+//! Two searches supply candidates, [home coverage](super::homes) and [sub-models](super::submodels); the one predicted faster wins.
+//! Invariants: every expert stays as exact, and held as often as is safe; no node gets more than its budget leaves; nothing moves for less
+//! than [`GAIN_MIN`] of a home's time, nor unless [safe steps](next_safe_step) lead there.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::{Epoch, ExpertId, ModelId, NodeId, Placement, Precision, Replica};
+
+use super::homes::{Home, spread};
+use super::region::{HORIZON_S, REPAID, limits};
+use super::submodels::{Part, partition};
+use crate::budget::ExpertSizes;
+use crate::cost::evidence::Evidence;
+use crate::cost::queueing::token_s;
+use crate::cost::speed::{Decoding, Held, Speeds};
+use crate::experts::planner::{REPLICAS_DEFAULT, exchange_bytes};
+use crate::experts::safe_step::next_safe_step;
+use crate::plan::{Candidate, Current, Kept, Plan};
+use crate::usage::written::weights;
+
+/// Share of its time that some home must gain.
+const GAIN_MIN: f64 = 0.05;
+/// Steps in which a plan must be reached. Each frees room for the next.
+const STEPS_MAX: usize = 16;
+/// Most that slower homes may lose when a complete placement is replaced, as a share of what faster homes gain. Passing layers
+/// from one home to another hardly changes the total, so without this limit any new measurement could trigger it.
+const LOSS_MAX: f64 = 0.5;
+
+/// The plan, or one that holds the same experts as exactly on other nodes, where that makes some home faster and the mesh not slower.
+pub fn arrange(
+    plan: Plan,
+    experts: &ExpertSizes,
+    candidates: &[Candidate],
+    current: &Current,
+    evidence: &Evidence,
+) -> Plan {
+    arrange_replicated(plan, experts, candidates, current, evidence, REPLICAS_DEFAULT)
+}
+
+/// Like [`arrange`], for a mesh that wants this many `replicas`. With 1, no expert is held twice. With more, homes may keep
+/// additional copies in free memory.
+pub(crate) fn arrange_replicated(
+    plan: Plan,
+    experts: &ExpertSizes,
+    candidates: &[Candidate],
+    current: &Current,
+    evidence: &Evidence,
+    replicas: usize,
+) -> Plan {
+    let Some(board) = Board::of(&plan, experts, candidates, current, evidence, replicas) else { return plan };
+    let copies = board.copies();
+    let now = current.iter().flat_map(|(&expert, nodes)| nodes.iter().map(move |held| (expert, held)));
+    let now = now.filter(|(_, (_, replica))| replica.precision == board.precision);
+    let now = board.kept(now.map(|(expert, (&node, _))| (expert, node)));
+    let planned = plan.replicas.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
+    let planned = board.kept(planned);
+    // What is placed may stay if it is as safe as can be; the plan may hold less, since it has no copies for speed.
+    let stay = if board.fits(&now) && board.is_enough(&now, &copies) { now } else { planned };
+    let alternatives = board.alternatives(&copies);
+    if alternatives.is_empty() {
+        return plan;
+    }
+    // All are judged with their spare replicas: a home computes what it holds, also where another one would be sooner.
+    let stay = board.replicated(stay);
+    let mut moves = board.worth_moving_to(alternatives, &stay).map(|moved| board.plan(&moved));
+    moves.find(|moved| is_reachable(moved, current, candidates, experts)).unwrap_or_else(|| board.plan(&stay))
+}
+
+/// The sub-model candidate that [`arrange`] considers for `plan` on empty nodes, whether or not it is the fastest. For benchmarks.
+///
+/// `None` if `arrange` would leave `plan` as it is because of mixed precision or paging, if no home has sampled tokens, or if the
+/// partition cannot be completed with enough replicas.
+pub fn submodel_plan(
+    plan: &Plan,
+    experts: &ExpertSizes,
+    candidates: &[Candidate],
+    evidence: &Evidence,
+) -> Option<Plan> {
+    let board = Board::of(plan, experts, candidates, &Current::new(), evidence, REPLICAS_DEFAULT)?;
+    let kept = board.submodels(&board.copies(), &vec![true; board.nodes.len()])?;
+    Some(board.plan(&board.replicated(kept)))
+}
+
+/// Whether safe steps lead from the present replicas to the plan, if every node does what it is given.
+pub(crate) fn is_reachable(plan: &Plan, current: &Current, candidates: &[Candidate], experts: &ExpertSizes) -> bool {
+    let replicas = experts.keys().map(|expert| (*expert, current.get(expert).cloned().unwrap_or_default())).collect();
+    let mut placed = Placement { epoch: Epoch(0), model: ModelId([0; 32]), replicas, trunk_ready: BTreeSet::new() };
+    for _ in 0..STEPS_MAX {
+        let next = next_safe_step(plan.clone(), &placed, candidates, &BTreeSet::new(), experts);
+        if next.replicas == plan.replicas {
+            return true;
+        }
+        let ready = |(&node, &precision): (&NodeId, &Precision)| (node, Replica { precision, ready: Some(precision) });
+        placed.replicas =
+            next.replicas.iter().map(|(&expert, nodes)| (expert, nodes.iter().map(ready).collect())).collect();
+    }
+    false
+}
+
+/// Experts and nodes by number, as searching needs them.
+struct Board<'a> {
+    /// At which every replica is held.
+    precision: Precision,
+    /// The replication setting, from 1 to the number of nodes.
+    replicas: usize,
+    nodes: Vec<NodeId>,
+    room_bytes: Vec<u64>,
+    /// `[layers][experts]`.
+    experts: Vec<Vec<ExpertId>>,
+    bytes: Vec<Vec<u64>>,
+    has: Kept,
+    /// `[nodes][layers]` of `[tokens, experts per token]`.
+    routes: Vec<Vec<Vec<u16>>>,
+    /// How much each node's own answers count.
+    weights: Vec<f64>,
+    evidence: &'a Evidence,
+    speeds: Speeds,
+}
+
+impl<'a> Board<'a> {
+    /// `None` where the experts of this plan cannot be moved for speed.
+    fn of(
+        plan: &Plan,
+        sizes: &ExpertSizes,
+        candidates: &[Candidate],
+        current: &Current,
+        evidence: &'a Evidence,
+        replicas: usize,
+    ) -> Option<Self> {
+        let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
+        // Where bits are scarce, who holds an expert decides how exactly it can be held, and plans that move both do not come to rest.
+        let precision = plan.uniform_precision()?;
+        if hosts.len() < 2
+            || !plan.paged_bytes.is_empty()
+            || hosts.iter().any(|host| host.accepts.highest() != precision)
+        {
+            return None;
+        }
+        let board = Self::new(sizes, precision, replicas.clamp(1, hosts.len()), &hosts, current, evidence);
+        let mut places = board.experts.iter().flat_map(|layer| layer.iter().enumerate());
+        places.all(|(place, expert)| place == usize::from(expert.index)).then_some(board)
+    }
+
+    fn new(
+        sizes: &ExpertSizes,
+        precision: Precision,
+        replicas: usize,
+        hosts: &[&Candidate],
+        current: &Current,
+        evidence: &'a Evidence,
+    ) -> Self {
+        let mut layers = BTreeMap::<u16, Vec<ExpertId>>::new();
+        for &expert in sizes.keys() {
+            layers.entry(expert.layer).or_default().push(expert);
+        }
+        let experts: Vec<_> = layers.into_values().collect();
+        let bytes = |expert: &ExpertId| sizes[expert].bytes(precision).unwrap_or(0);
+        // Replicas that come at fewer bits may replace others, and both are in memory then.
+        let exchange_bytes = if precision == Precision::Exact { 0 } else { exchange_bytes(sizes) };
+        let mut board = Self {
+            precision,
+            replicas,
+            nodes: hosts.iter().map(|candidate| candidate.node).collect(),
+            room_bytes: hosts.iter().map(|host| host.expert_bytes_max.saturating_sub(exchange_bytes)).collect(),
+            bytes: experts.iter().map(|layer| layer.iter().map(bytes).collect()).collect(),
+            experts,
+            has: Kept::new(),
+            routes: hosts.iter().map(|candidate| evidence.routes_of(candidate.node)).collect(),
+            weights: weights(&hosts.iter().map(|candidate| candidate.node).collect::<Vec<_>>(), &evidence.load.written),
+            evidence,
+            speeds: Speeds::default(),
+        };
+        let has = current.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
+        board.has = board.kept(has);
+        let mut one = Held { experts: 1.0, ..Held::default() };
+        one.bytes[precision as usize] = board.mean_bytes();
+        let held = board.nodes.iter().map(|&node| (node, one)).collect();
+        board.speeds = evidence.speeds.of_held(&held).levelled();
+        board
+    }
+
+    fn kept(&self, replicas: impl Iterator<Item = (ExpertId, NodeId)>) -> Kept {
+        let nothing: Vec<_> = self.experts.iter().map(|layer| vec![false; layer.len()]).collect();
+        let mut kept = vec![nothing; self.nodes.len()];
+        let homes: BTreeMap<NodeId, usize> = self.nodes.iter().copied().zip(0..).collect();
+        let layers: BTreeMap<u16, usize> = self.experts.iter().map(|layer| layer[0].layer).zip(0..).collect();
+        for (expert, node) in replicas {
+            let layer = homes.get(&node).zip(layers.get(&expert.layer)).map(|(&home, &layer)| &mut kept[home][layer]);
+            if let Some(place) = layer.and_then(|layer| layer.get_mut(usize::from(expert.index))) {
+                *place = true;
+            }
+        }
+        kept
+    }
+
+    fn used_bytes(&self, home: &[Vec<bool>]) -> u64 {
+        let each = home.iter().flatten().zip(self.bytes.iter().flatten());
+        each.filter(|(kept, _)| **kept).map(|(_, bytes)| bytes).sum()
+    }
+
+    fn fits(&self, kept: &Kept) -> bool {
+        kept.iter().zip(&self.room_bytes).all(|(home, room)| self.used_bytes(home) <= *room)
+    }
+
+    /// Whether each expert is held at least `copies` times, and no more than once if the mesh wants no spare replicas.
+    fn is_enough(&self, kept: &Kept, copies: &[Vec<usize>]) -> bool {
+        let most = if self.replicas == 1 { 1 } else { usize::MAX };
+        let held = |layer: usize, expert: usize| kept.iter().filter(|home| home[layer][expert]).count();
+        let mut layers = copies.iter().enumerate();
+        layers.all(|(layer, copies)| {
+            copies.iter().enumerate().all(|(expert, &least)| (least..=most).contains(&held(layer, expert)))
+        })
+    }
+
+    /// The result of each search in its fastest region, with spare replicas.
+    fn alternatives(&self, copies: &[Vec<usize>]) -> Vec<Kept> {
+        let regions = self.regions();
+        let fastest = |search: &dyn Fn(&[bool]) -> Option<Kept>| {
+            let found = regions.iter().filter_map(|region| search(region));
+            let found = found.map(|kept| (self.total_s(&self.token_s(&kept)), kept));
+            found.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, kept)| self.replicated(kept))
+        };
+        let by_homes = fastest(&|region| self.spread(copies, region, None));
+        by_homes.into_iter().chain(fastest(&|region| self.submodels(copies, region))).collect()
+    }
+
+    /// The `alternatives` whose gain over `stay` justifies the move, the fastest first.
+    fn worth_moving_to(&self, alternatives: Vec<Kept>, stay: &Kept) -> impl Iterator<Item = Kept> + use<> {
+        let stay_s = self.token_s(stay);
+        let (stay_total_s, stay_fetch_s) = (self.total_s(&stay_s), self.fetch_s(stay));
+        let worthwhile = alternatives.into_iter().filter_map(|moved| {
+            let moved_s = self.token_s(&moved);
+            let total_s = self.total_s(&moved_s);
+            let gains = stay_s.iter().zip(&moved_s).any(|(stay, moved)| *moved < stay * (1.0 - GAIN_MIN));
+            let saved_s = HORIZON_S * (1.0 - total_s / stay_total_s);
+            let is_repaid = saved_s > REPAID * (self.fetch_s(&moved) - stay_fetch_s);
+            let lost_s: Vec<f64> = stay_s.iter().zip(&moved_s).map(|(stay, moved)| (moved - stay).max(0.0)).collect();
+            let lost_s = self.total_s(&lost_s);
+            let is_trade = stay_fetch_s == 0.0 && lost_s > LOSS_MAX * (stay_total_s - total_s + lost_s);
+            (gains && total_s < stay_total_s && is_repaid && !is_trade).then_some((total_s, moved))
+        });
+        let mut worthwhile: Vec<_> = worthwhile.collect();
+        worthwhile.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+        worthwhile.into_iter().map(|(_, moved)| moved)
+    }
+
+    /// With the wanted replicas where there is room: second ones before third ones, and the most popular first. They make nobody faster,
+    /// but any node may die.
+    fn replicated(&self, mut kept: Kept) -> Kept {
+        let mut free: Vec<u64> =
+            kept.iter().zip(&self.room_bytes).map(|(home, room)| room.saturating_sub(self.used_bytes(home))).collect();
+        let places = self.experts.iter().enumerate();
+        let places = places.flat_map(|(layer, experts)| experts.iter().map(move |expert| (*expert, layer)));
+        let places: BTreeMap<_, _> = places.collect();
+        let ranked = self.evidence.popularity.ranked(places.keys().copied());
+        for (level, &expert) in (2..=self.replicas).flat_map(|level| ranked.iter().map(move |expert| (level, expert))) {
+            let (layer, index) = (places[&expert], usize::from(expert.index));
+            let bytes = self.bytes[layer][index];
+            if kept.iter().filter(|home| home[layer][index]).count() >= level {
+                continue;
+            }
+            let roomy = (0..kept.len()).filter(|&home| !kept[home][layer][index] && free[home] >= bytes);
+            if let Some(home) = roomy.max_by_key(|&home| (free[home], Reverse(home))) {
+                kept[home][layer][index] = true;
+                free[home] -= bytes;
+            }
+        }
+        kept
+    }
+
+    /// Which nodes others may ask: all, or all but those that answer much later, `[regions][nodes]`.
+    fn regions(&self) -> Vec<Vec<bool>> {
+        let bytes = self.mean_bytes();
+        let answers_s = self.nodes.iter().map(|&node| self.speeds.answer_s(node, &self.nodes, bytes));
+        let answers_s: Vec<f64> = answers_s.collect();
+        let limits = [f64::INFINITY].into_iter().chain(limits(&answers_s));
+        let total: u64 = self.bytes.iter().flatten().sum();
+        let holds_all = |region: &Vec<bool>| {
+            let room = self.room_bytes.iter().zip(region).filter(|(_, inside)| **inside);
+            room.map(|(bytes, _)| bytes).sum::<u64>() >= total
+        };
+        limits.map(|limit| answers_s.iter().map(|seconds| *seconds <= limit).collect()).filter(holds_all).collect()
+    }
+
+    /// On how many nodes each expert shall be: as many as the whole model fits the budgets, one more for the hot experts if they fit
+    /// too, and no more than the mesh wants.
+    fn copies(&self) -> Vec<Vec<usize>> {
+        let total: u64 = self.bytes.iter().flatten().sum();
+        let room: u64 = self.room_bytes.iter().map(|bytes| bytes.min(&total)).sum();
+        let hot = self.evidence.popularity.hot(self.experts.iter().flatten().copied());
+        let hot_bytes: u64 = self
+            .experts
+            .iter()
+            .flatten()
+            .zip(self.bytes.iter().flatten())
+            .filter(|(expert, _)| hot.contains(expert))
+            .map(|(_, bytes)| bytes)
+            .sum();
+        let whole = (room / total.max(1)).max(1);
+        let hot_fit = room >= whole * total + hot_bytes;
+        let copies =
+            |expert: &ExpertId| (whole as usize + usize::from(hot_fit && hot.contains(expert))).min(self.replicas);
+        self.experts.iter().map(|layer| layer.iter().map(copies).collect()).collect()
+    }
+
+    /// One sub-model on each node of the region, completed with replicas. `None` without sampled tokens: assumed ones choose in
+    /// each layer independently, so they have no transitions to group by.
+    fn submodels(&self, copies: &[Vec<usize>], region: &[bool]) -> Option<Kept> {
+        let parts = self.nodes.iter().enumerate().map(|(index, node)| Part {
+            room_bytes: if region[index] { self.room_bytes[index] } else { 0 },
+            traffic: self.evidence.traffic.get(node),
+            weight: self.weights[index],
+        });
+        let parts: Vec<_> = parts.collect();
+        if parts.iter().all(|part| part.traffic.is_none()) {
+            return None;
+        }
+        let submodels = partition(&parts, &self.bytes)?;
+        if self.replicas == 1 { Some(submodels) } else { self.spread(copies, region, Some(&submodels)) }
+    }
+
+    /// What each home chooses to keep, in addition to what is `pinned` to it.
+    fn spread(&self, copies: &[Vec<usize>], region: &[bool], pinned: Option<&Kept>) -> Option<Kept> {
+        let homes = self.nodes.iter().enumerate().map(|(index, &node)| {
+            let others = self.nodes.iter().zip(region).filter(|(other, inside)| **other != node && **inside);
+            let others: Vec<_> = others.map(|(&other, _)| other).collect();
+            Home {
+                room_bytes: self.room_bytes[index],
+                routes: &self.routes[index],
+                layer_s: self.layer_s(index, &others),
+                has: self.has[index].clone(),
+                pinned: pinned.map(|pinned| pinned[index].as_slice()),
+                is_host: region[index],
+            }
+        });
+        spread(&homes.collect::<Vec<_>>(), &self.bytes, copies, self.replicas == 1, |kept| {
+            self.total_s(&self.token_s(kept))
+        })
+    }
+
+    /// The seconds of all homes together, each as much as it counts.
+    fn total_s(&self, seconds: &[f64]) -> f64 {
+        seconds.iter().zip(&self.weights).map(|(seconds, weight)| seconds * weight).sum()
+    }
+
+    /// Seconds of a layer at a home by how many of a token's experts are elsewhere, as much as the home counts.
+    fn layer_s(&self, home: usize, others: &[NodeId]) -> Vec<f64> {
+        let chosen = self.evidence.assumed.experts_per_token();
+        let mut seconds = self.speeds.layer_s(self.nodes[home], others, chosen, self.mean_bytes());
+        seconds.iter_mut().for_each(|seconds| *seconds *= self.weights[home]);
+        seconds
+    }
+
+    /// Seconds in which the last node has fetched what it does not have.
+    fn fetch_s(&self, kept: &Kept) -> f64 {
+        let missing = kept.iter().zip(&self.has).map(|(kept, has)| {
+            let each = kept.iter().flatten().zip(has.iter().flatten()).zip(self.bytes.iter().flatten());
+            each.filter(|((kept, has), _)| **kept && !**has).map(|(_, bytes)| *bytes as f64).sum::<f64>()
+        });
+        let seconds =
+            missing.zip(&self.nodes).map(|(bytes, &node)| bytes / self.speeds.fetch_bytes_s(node, &self.nodes));
+        seconds.fold(0.0, f64::max)
+    }
+
+    fn mean_bytes(&self) -> f64 {
+        let count = self.bytes.iter().flatten().count();
+        self.bytes.iter().flatten().sum::<u64>() as f64 / count.max(1) as f64
+    }
+
+    /// Seconds of a token at each home.
+    fn token_s(&self, kept: &Kept) -> Vec<f64> {
+        let routes: Vec<_> = self.routes.iter().map(Vec::as_slice).collect();
+        let chosen = self.evidence.assumed.experts_per_token();
+        let (speeds, nodes, bytes) = (&self.speeds, &self.nodes, self.mean_bytes());
+        let decoding = Decoding { speeds, nodes, kept, routes: &routes, chosen, bytes };
+        token_s(&decoding, &self.evidence.load, |_| ())
+    }
+
+    fn plan(&self, kept: &Kept) -> Plan {
+        let experts = self.experts.iter().enumerate();
+        let experts = experts.flat_map(|(layer, experts)| experts.iter().map(move |&expert| (expert, layer)));
+        let replicas = experts.map(|(expert, layer)| {
+            let hosts = self.nodes.iter().zip(kept).filter(|(_, home)| home[layer][usize::from(expert.index)]);
+            (expert, hosts.map(|(&node, _)| (node, self.precision)).collect())
+        });
+        Plan { replicas: replicas.collect(), paged_bytes: BTreeMap::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::budget::SizeByPrecision;
+    use crate::experts::planner::{held_as, plan};
+    use crate::tests::replicas::random_mesh;
+    use crate::{ExpectedLoss, Load, Popularity, Traffic};
+
+    #[test]
+    fn the_candidate_that_is_predicted_faster_is_chosen() {
+        // Meshes in which home coverage wins, and in which sub-models do.
+        let mut wins = [0, 0];
+        for seed in 0..40 {
+            let (experts, nodes, evidence) = random_mesh(seed);
+            let (loss, nothing) = (ExpectedLoss::new(evidence.popularity.clone(), Vec::new()), Current::new());
+            let covered = plan(&experts, &nodes, &nothing, &loss).unwrap();
+            let Some(board) = Board::of(&covered, &experts, &nodes, &nothing, &evidence, 2) else { continue };
+            let Ok(both) = <[Kept; 2]>::try_from(board.alternatives(&board.copies())) else { continue };
+            let seconds = both.each_ref().map(|kept| board.total_s(&board.token_s(kept)));
+            let faster = usize::from(seconds[1] < seconds[0]);
+            if seconds[1 - faster] > seconds[faster] * 1.01 {
+                let chosen = arrange(covered, &experts, &nodes, &nothing, &evidence);
+                assert!(chosen != board.plan(&both[1 - faster]), "seed {seed}");
+                wins[faster] += usize::from(chosen == board.plan(&both[faster]));
+            }
+        }
+        assert!(wins[0] > 0 && wins[1] > 0, "{wins:?}");
+    }
+
+    #[test]
+    fn layers_pass_between_homes_only_for_a_clear_net_gain() {
+        let sizes = SizeByPrecision::new([None, None, Some(16)]);
+        let experts: ExpertSizes = (0..32).map(|index| (ExpertId::new(index / 8, index % 8), sizes)).collect();
+        let [a, b] = [NodeId(1), NodeId(2)];
+        let accepts = coel_store::Bounds::AUTO;
+        let nodes = [a, b].map(|node| Candidate { node, expert_bytes_max: 24 * 16, page_bytes_max: 0, accepts });
+        // Each node has room for three of the four layers, and `a` has one.
+        let holder = |expert: &ExpertId| (*expert, [(if expert.layer == 0 { a } else { b }, Precision::Exact)].into());
+        let placed = Plan { replicas: experts.keys().map(holder).collect(), ..Plan::default() };
+        let held_by_a = |tokens: f64| {
+            let popularity = Popularity::new(Vec::new());
+            let evidence = Evidence {
+                assumed: Traffic::assumed(&popularity, experts.keys().copied(), 4),
+                popularity,
+                traffic: BTreeMap::new(),
+                load: Load { written: [(a, tokens)].into(), ..Load::default() },
+                speeds: Speeds::default(),
+            };
+            let plan = arrange_replicated(placed.clone(), &experts, &nodes, &held_as(&placed), &evidence, 1);
+            plan.replicas.values().filter(|nodes| nodes.contains_key(&a)).count()
+        };
+        assert_eq!([0.0, 500.0, 8000.0].map(held_by_a), [8, 8, 24]);
+    }
+}

@@ -1,0 +1,177 @@
+//! How well a mesh would serve with a plan.
+//!
+//! Owns [`PlannerInput`], all that a plan is made from, and [`Outlook`], what is said of the plan in two numbers. Proposals, alternatives and
+//! meshes that do not exist yet are planned and judged here alike.
+
+use std::collections::BTreeMap;
+
+use coel_store::{Assignment, Bounds, NodeId, Precision, Preference, Replica};
+use serde::{Deserialize, Serialize};
+
+use super::arrange::{arrange_replicated, is_reachable};
+use crate::budget::ExpertSizes;
+use crate::cost::evidence::Evidence;
+use crate::cost::predict::{Prediction, predict};
+use crate::cost::speed::{Held, Speeds};
+use crate::experts::loss::ExpectedLoss;
+use crate::experts::planner::{Shortfall, held_as, plan_replicated};
+use crate::plan::{Candidate, Current, Plan};
+
+/// How much faster answers must be for fewer bits.
+pub(crate) const WORTH: f64 = 1.1;
+/// Most planning passes in one plan. Two or three are typical.
+const PASSES_MAX: usize = 12;
+
+/// How well a mesh would serve.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Outlook {
+    /// Tokens a second of one answer, on average over the homes that there are.
+    pub tokens_s: f64,
+    /// Share of the experts that are held as in the checkpoint.
+    pub exact: f64,
+}
+
+/// What is planned with.
+pub(crate) struct PlannerInput<'a> {
+    pub experts: &'a ExpertSizes,
+    pub candidates: &'a [Candidate],
+    pub current: &'a Current,
+    pub loss: &'a ExpectedLoss,
+    pub evidence: &'a Evidence,
+    /// Bytes of trunk that a token reads at each home.
+    pub homes: &'a BTreeMap<NodeId, u64>,
+    pub preference: Preference,
+    /// The mesh's replication setting. 1 is exact; a higher number is a minimum where memory allows.
+    pub replicas: usize,
+}
+
+impl PlannerInput<'_> {
+    /// The plan: as exact as can be, or as fast, if that is preferred.
+    ///
+    /// A pass starts from the current placement, so it may improve on its own result. Passes repeat until a placement recurs;
+    /// otherwise the next leader would move experts although nothing changed. They end early only at a placement that safe steps
+    /// cannot reach directly, or after [`PASSES_MAX`].
+    ///
+    /// # Errors
+    /// [`Shortfall`] where some experts have no place.
+    pub fn plan(&self) -> Result<Plan, Box<Shortfall>> {
+        let mut seen = vec![self.placed()];
+        let mut plan = self.pass()?;
+        while !seen.contains(&plan.replicas) && seen.len() < PASSES_MAX {
+            let Ok(next) = PlannerInput { current: &held_as(&plan), ..*self }.pass() else { break };
+            if next != plan && !is_reachable(&next, self.current, self.candidates, self.experts) {
+                break;
+            }
+            seen.push(std::mem::replace(&mut plan, next).replicas);
+        }
+        Ok(plan)
+    }
+
+    fn pass(&self) -> Result<Plan, Box<Shortfall>> {
+        let most_exact = self.plan_for(self.candidates);
+        match self.preference {
+            Preference::Exact => most_exact,
+            Preference::Speed => most_exact.map(|plan| self.faster(plan)),
+        }
+    }
+
+    fn plan_for(&self, candidates: &[Candidate]) -> Result<Plan, Box<Shortfall>> {
+        let covered = plan_replicated(self.experts, candidates, self.current, self.loss, self.replicas)?;
+        let arranged =
+            arrange_replicated(covered, self.experts, candidates, self.current, self.evidence, self.replicas);
+        Ok(self.without_slow(arranged, candidates))
+    }
+
+    /// The plan, or one with fewer bits that is clearly faster. What is placed counts as faster than it is, so that little changes do not move
+    /// every expert.
+    fn faster(&self, plan: Plan) -> Plan {
+        let replicas = self.current.values().flat_map(BTreeMap::values);
+        let placed = replicas.map(|replica| replica.precision).max();
+        let tokens_s = |plan: &Plan| {
+            let most = plan.replicas.values().flat_map(BTreeMap::values).copied().max();
+            self.outlook_of(plan).tokens_s * if most == placed { WORTH } else { 1.0 }
+        };
+        let fewer_bits = self.at_fewer_bits().filter_map(|(_, candidates)| self.plan_for(&candidates).ok());
+        let first = (tokens_s(&plan), plan);
+        let better = |best: (f64, Plan), plan: Plan| match tokens_s(&plan) {
+            faster if faster > WORTH * best.0 => (faster, plan),
+            _ => best,
+        };
+        fewer_bits.fold(first, better).1
+    }
+
+    /// The nodes with experts at most at Q8, and at Q4, where they may be more exact now.
+    pub(crate) fn at_fewer_bits(&self) -> impl Iterator<Item = (Bounds, Vec<Candidate>)> {
+        let highest = self.candidates.iter().map(|candidate| candidate.accepts.highest()).max();
+        let fewer =
+            [Precision::Q8, Precision::Q4].into_iter().filter(move |most| highest.is_some_and(|now| now > *most));
+        fewer.filter_map(|most| {
+            let precisions = Bounds::new(Precision::Q4, most)?;
+            let mut candidates = self.candidates.to_vec();
+            for candidate in &mut candidates {
+                candidate.accepts = candidate.accepts.and(precisions)?;
+            }
+            Some((precisions, candidates))
+        })
+    }
+
+    /// How fast nodes are where they hold these replicas: some precisions are read faster than others, and a node that holds more than its
+    /// memory reads the rest from its disk.
+    pub(crate) fn speeds_with(&self, replicas: &Assignment) -> Speeds {
+        let mut held = BTreeMap::<NodeId, Held>::new();
+        for (expert, nodes) in replicas {
+            for (&node, &precision) in nodes {
+                let Some(bytes) = self.experts.get(expert).and_then(|sizes| sizes.bytes(precision)) else { continue };
+                let held = held.entry(node).or_default();
+                held.experts += 1.0;
+                held.bytes[precision as usize] += bytes as f64;
+            }
+        }
+        for candidate in
+            self.candidates.iter().filter(|candidate| candidate.page_bytes_max > candidate.expert_bytes_max)
+        {
+            let Some(all) = held.get_mut(&candidate.node) else { continue };
+            let each = replicas.iter().filter_map(|(expert, nodes)| {
+                let bytes = self.experts.get(expert)?.bytes(*nodes.get(&candidate.node)?)?;
+                Some((self.evidence.popularity.of(*expert) + 1, bytes))
+            });
+            let mut each: Vec<(u32, u64)> = each.collect();
+            each.sort_by(|a, b| b.cmp(a));
+            let (mut uses, mut missed, mut room) = (0.0, 0.0, candidate.expert_bytes_max);
+            for (count, bytes) in each {
+                uses += f64::from(count);
+                match room.checked_sub(bytes) {
+                    Some(left) => room = left,
+                    None => missed += f64::from(count),
+                }
+            }
+            all.missed_bytes = all.bytes.iter().sum::<f64>() * missed / uses;
+        }
+        self.evidence.speeds.of_held(&held)
+    }
+
+    /// How well the mesh would serve as it is planned. One pass is close enough for an estimate.
+    pub fn outlook(&self) -> Outlook {
+        self.outlook_of(&self.pass().unwrap_or_else(|shortfall| shortfall.partial))
+    }
+
+    /// How well the mesh would serve with this plan.
+    pub fn outlook_of(&self, planned: &Plan) -> Outlook {
+        let exact = planned.replicas.values().filter(|nodes| nodes.values().any(|held| *held == Precision::Exact));
+        let predicted = self.predict(&planned.replicas);
+        let tokens_s = predicted.values().map(|home| 1.0 / home.token_s).sum::<f64>() / predicted.len().max(1) as f64;
+        Outlook { tokens_s, exact: exact.count() as f64 / self.experts.len().max(1) as f64 }
+    }
+
+    /// How fast answers would be with these replicas.
+    pub(crate) fn predict(&self, replicas: &Assignment) -> BTreeMap<NodeId, Prediction> {
+        predict(replicas, self.experts, self.homes, self.evidence, &self.speeds_with(replicas))
+    }
+
+    /// What is placed.
+    pub(crate) fn placed(&self) -> Assignment {
+        let precisions =
+            |nodes: &BTreeMap<NodeId, Replica>| nodes.iter().map(|(&node, held)| (node, held.precision)).collect();
+        self.current.iter().map(|(&expert, nodes)| (expert, precisions(nodes))).collect()
+    }
+}

@@ -1,0 +1,244 @@
+//! Chooses which nodes serve where bits are scarce.
+//!
+//! Every node more means more bits then, and all others wait for it if it is slow or far away. Owns [`PlannerInput::without_slow`], which leaves
+//! such nodes out where answers are much faster for it. Where everything fits as exactly as is accepted, [`arrange`](super::arrange) chooses.
+//! Invariant: a node that is left out holds spare replicas only, as exact as the first, in case a host dies.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::{NodeId, Preference};
+
+use super::arrange::is_reachable;
+use super::outlook::{PlannerInput, WORTH};
+use crate::cost::evidence::Evidence;
+use crate::experts::planner::{exchange_bytes, plan_replicated};
+use crate::plan::{Candidate, Plan, fetch_bytes};
+
+/// A node may be left out if it takes this many times as long to answer as the next faster one.
+const LATER: f64 = 1.25;
+/// Ways to leave slow nodes out that are tried: each takes as long as a plan with all of them.
+const REGIONS_MAX: usize = 3;
+/// How much faster answers must be without a node, although others then hold some experts less exactly.
+const WORTH_BITS: f64 = 2.0;
+/// The same for a node that is left out already, by share, so that it does not come and go.
+const STAYS_OUT: f64 = 0.75;
+/// What is moved must save so many times the seconds of its fetching, if answers were written for an hour on end.
+pub(crate) const REPAID: f64 = 1.5;
+pub(crate) const HORIZON_S: f64 = 3600.0;
+
+/// The seconds that part the nodes which others ask from those that answer much later, where it may be worth it to leave these out.
+pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
+    let mut sorted = answers_s.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let gaps = sorted.windows(2).map(|pair| (pair[1] / pair[0], pair[0]));
+    let mut gaps: Vec<_> = gaps.filter(|(later, _)| *later >= LATER).collect();
+    gaps.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+    gaps.into_iter().take(REGIONS_MAX).map(|(_, limit)| limit)
+}
+
+impl PlannerInput<'_> {
+    /// The plan for these nodes, or one in which the faster of them serve alone, if answers are much faster then.
+    pub(crate) fn without_slow(&self, all: Plan, candidates: &[Candidate]) -> Plan {
+        let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
+        let highest = hosts.iter().map(|host| host.accepts.highest()).max();
+        if !all.paged_bytes.is_empty() || all.uniform_precision().is_some_and(|precision| Some(precision) == highest) {
+            return all;
+        }
+        let evidence = Evidence { speeds: self.evidence.speeds.levelled(), ..self.evidence.clone() };
+        let input = PlannerInput { evidence: &evidence, ..*self };
+        let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
+        let (speeds, bytes) = (input.speeds_with(&all.replicas), self.bytes_of_one(&all));
+        let answers_s: Vec<f64> = nodes.iter().map(|&node| speeds.answer_s(node, &nodes, bytes)).collect();
+        let keeps = exchange_bytes(self.experts);
+        let least: u64 = self.experts.values().filter_map(|sizes| sizes.bytes(sizes.sensible().next()?)).sum();
+        let regions = limits(&answers_s).filter_map(|limit| {
+            let slow = nodes.iter().zip(&answers_s).filter(|(_, seconds)| **seconds > limit).map(|(&node, _)| node);
+            let slow: BTreeSet<NodeId> = slow.collect();
+            let room = |candidate: &Candidate| match slow.contains(&candidate.node) {
+                true => 0,
+                false => candidate.expert_bytes_max,
+            };
+            let fast: Vec<Candidate> = candidates
+                .iter()
+                .map(|candidate| Candidate {
+                    expert_bytes_max: room(candidate),
+                    page_bytes_max: 0,
+                    ..candidate.clone()
+                })
+                .collect();
+            // To find out what does not fit takes longer than a plan.
+            if fast.iter().map(|host| host.expert_bytes_max.saturating_sub(keeps)).sum::<u64>() < least {
+                return None;
+            }
+            let plan = plan_replicated(self.experts, &fast, self.current, self.loss, self.replicas).ok()?;
+            let plan = self.with_spares(plan, hosts.iter().copied().filter(|host| slow.contains(&host.node)));
+            let needed = match self.preference {
+                Preference::Exact => WORTH_BITS,
+                Preference::Speed => WORTH,
+            };
+            let needed = if self.are_out(&slow) { (needed * STAYS_OUT).max(1.0) } else { needed };
+            let hosts: Vec<NodeId> = nodes.iter().copied().filter(|node| !slow.contains(node)).collect();
+            Some((input.outlook_of(&plan).tokens_s, needed, hosts, plan))
+        });
+        let now = input.outlook_of(&all).tokens_s;
+        let better = regions.filter(|(tokens_s, needed, hosts, plan)| {
+            let saved_s = HORIZON_S * (1.0 - now / tokens_s);
+            *tokens_s > needed * now
+                && saved_s > REPAID * (input.fetch_s(plan, hosts) - input.fetch_s(&all, hosts))
+                && is_reachable(plan, self.current, candidates, self.experts)
+        });
+        better.max_by(|(a, ..), (b, ..)| a.total_cmp(b)).map_or(all, |(.., plan)| plan)
+    }
+
+    /// Whether nobody needs these nodes as experts are placed: others hold as exactly what they hold.
+    fn are_out(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let best = |held: &BTreeMap<_, coel_store::Replica>, inside: bool| {
+            held.iter().filter(|(node, _)| nodes.contains(node) == inside).map(|(_, replica)| replica.precision).max()
+        };
+        !self.current.is_empty() && self.current.values().all(|held| best(held, true) <= best(held, false))
+    }
+
+    /// The plan with the replicas that it lacks on the `spare` nodes: what they have already, then the most popular. They are as exact
+    /// as the first, since a node computes itself what it has.
+    fn with_spares<'c>(&self, mut plan: Plan, spare: impl Iterator<Item = &'c Candidate>) -> Plan {
+        let keeps = exchange_bytes(self.experts);
+        let mut room: Vec<(&Candidate, u64)> =
+            spare.map(|host| (host, host.expert_bytes_max.saturating_sub(keeps))).collect();
+        let has = |expert, node| self.current.get(&expert).is_some_and(|held| held.contains_key(&node));
+        let mut ranked = self.loss.popularity().ranked(self.experts.keys().copied());
+        ranked.sort_by_key(|&expert| !room.iter().any(|(host, _)| has(expert, host.node)));
+        let levels = 2..=self.replicas.min(self.candidates.len());
+        for (level, expert) in levels.flat_map(|level| ranked.iter().map(move |&expert| (level, expert))) {
+            let Some(held) = plan.replicas.get_mut(&expert).filter(|held| held.len() == level - 1) else { continue };
+            let Some(&precision) = held.values().max() else { continue };
+            let Some(bytes) = self.experts[&expert].bytes(precision) else { continue };
+            let fits = room.iter_mut().filter(|(host, free)| host.accepts.has(precision) && *free >= bytes);
+            let fits = fits.filter(|(host, _)| !held.contains_key(&host.node));
+            let roomiest = fits.max_by_key(|(host, free)| (has(expert, host.node), *free, Reverse(host.node)));
+            if let Some((host, free)) = roomiest {
+                held.insert(host.node, precision);
+                *free -= bytes;
+            }
+        }
+        plan
+    }
+
+    fn bytes_of_one(&self, plan: &Plan) -> f64 {
+        let held = plan.replicas.iter().flat_map(|(expert, nodes)| nodes.values().map(move |held| (expert, *held)));
+        let bytes: Vec<u64> = held.filter_map(|(expert, held)| self.experts.get(expert)?.bytes(held)).collect();
+        bytes.iter().sum::<u64>() as f64 / bytes.len().max(1) as f64
+    }
+
+    /// Seconds until each of the `nodes` has what the plan gives it.
+    fn fetch_s(&self, plan: &Plan, nodes: &[NodeId]) -> f64 {
+        let now = self.placed();
+        let each = nodes.iter().map(|&node| {
+            fetch_bytes(self.experts, node, &now, &plan.replicas) as f64
+                / self.evidence.speeds.fetch_bytes_s(node, nodes)
+        });
+        each.fold(0.0, f64::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Assignment, Bounds, ExpertId, Precision, Replica};
+
+    use super::*;
+    use crate::budget::{ExpertSizes, SizeByPrecision};
+    use crate::{Current, ExpectedLoss, Load, Popularity, Speeds, Traffic};
+
+    const EXPERT_BYTES: u64 = 16 << 20;
+
+    fn planned(rooms: [u64; 4], last_ping_s: f64, current: &Current, preference: Preference) -> Plan {
+        replicated(rooms, last_ping_s, current, preference, 2)
+    }
+
+    /// The plan for three nodes and a fourth one, each with room for so many of 96 experts as in the checkpoint.
+    fn replicated(
+        rooms: [u64; 4],
+        last_ping_s: f64,
+        current: &Current,
+        preference: Preference,
+        replicas: usize,
+    ) -> Plan {
+        let sizes = SizeByPrecision::new([5, 9, 16].map(|bytes| Some(bytes << 20)));
+        let experts: ExpertSizes = (0..96).map(|index| (ExpertId::new(index / 24, index % 24), sizes)).collect();
+        let popularity = Popularity::new(Vec::new());
+        let last = NodeId(4);
+        let round_trip_s = (1..4).map(|node| ((NodeId(node), last), last_ping_s)).collect();
+        let evidence = Evidence {
+            popularity: popularity.clone(),
+            traffic: BTreeMap::new(),
+            load: Load::default(),
+            assumed: Traffic::assumed(&popularity, experts.keys().copied(), 4),
+            speeds: Speeds { round_trip_s, ..Speeds::default() },
+        };
+        let candidates = (1..).map(NodeId).zip(rooms).map(|(node, experts)| Candidate {
+            node,
+            expert_bytes_max: experts * EXPERT_BYTES,
+            page_bytes_max: 0,
+            accepts: Bounds::AUTO,
+        });
+        let input = PlannerInput {
+            experts: &experts,
+            candidates: &candidates.collect::<Vec<_>>(),
+            current,
+            loss: &ExpectedLoss::new(popularity.clone(), Vec::new()),
+            evidence: &evidence,
+            homes: &(1..5).map(|node| (NodeId(node), 0)).collect(),
+            preference,
+            replicas,
+        };
+        input.plan().unwrap()
+    }
+
+    /// Experts for which others ask the last node: it has them alone, or more exactly.
+    fn only_last(replicas: &Assignment) -> usize {
+        let asks = |held: &&BTreeMap<NodeId, Precision>| {
+            let best = held.iter().filter(|(node, _)| **node != NodeId(4)).map(|(_, held)| *held).max();
+            held.get(&NodeId(4)).copied() > best
+        };
+        replicas.values().filter(asks).count()
+    }
+
+    #[test]
+    fn bits_are_not_worth_waiting_for_a_node_that_is_far_away() {
+        let (rooms, exact, nothing) = ([20; 4], Preference::Exact, Current::new());
+        let near = planned(rooms, 1e-3, &nothing, exact);
+        assert!(only_last(&near.replicas) > 0);
+        let far = planned(rooms, 50e-3, &nothing, exact);
+        assert_eq!(only_last(&far.replicas), 0);
+        assert!(far.replicas.values().any(|held| held.contains_key(&NodeId(4))), "it has second replicas");
+        let replica = |precision| Replica { precision, ready: Some(precision) };
+        let placed = |plan: &Plan| -> Current {
+            let held = |held: &BTreeMap<_, _>| held.iter().map(|(node, held)| (*node, replica(*held))).collect();
+            plan.replicas.iter().map(|(expert, nodes)| (*expert, held(nodes))).collect()
+        };
+        assert_eq!(planned(rooms, 50e-3, &placed(&far), exact), far, "there it stays");
+        let back = planned(rooms, 1e-3, &placed(&far), exact);
+        assert!(only_last(&back.replicas) > 0, "the link got better");
+    }
+
+    #[test]
+    fn a_node_that_is_left_out_holds_spares_up_to_the_replication_setting() {
+        let [one, two, three] = [1, 2, 3].map(|replicas| {
+            let plan = replicated([15, 15, 15, 45], 50e-3, &Current::new(), Preference::Exact, replicas);
+            assert_eq!(only_last(&plan.replicas), 0);
+            assert!(plan.replicas.values().all(|held| held.len() <= replicas));
+            plan.replicas.values().filter(|held| held.contains_key(&NodeId(4))).count()
+        });
+        assert!(one == 0 && two > 0 && three >= two, "{one} {two} {three}");
+    }
+
+    #[test]
+    fn a_node_serves_however_slow_where_the_others_do_not_hold_the_model_or_not_exactly() {
+        let needed = planned([10, 10, 10, 20], 50e-3, &Current::new(), Preference::Exact);
+        assert!(only_last(&needed.replicas) > 0, "three nodes hold 90 experts at 4 bits");
+        let exact = planned([26, 26, 26, 26], 50e-3, &Current::new(), Preference::Exact);
+        assert!(only_last(&exact.replicas) > 0);
+        let faster = planned([26, 26, 26, 26], 50e-3, &Current::new(), Preference::Speed);
+        assert_eq!(only_last(&faster.replicas), 0);
+    }
+}

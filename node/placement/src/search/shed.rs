@@ -1,0 +1,293 @@
+//! Fits a plan to nodes whose machines are needed by other programs.
+//!
+//! The input is the plan for the full budgets, and it is not changed by load, so the mesh returns to it afterwards. A node
+//! that is short of memory sheds in this order, and stops as soon as the rest fits:
+//!
+//! 1. It drops spare replicas.
+//! 2. It hands experts to peers at the same precision. Peers drop their own spare replicas to make room.
+//! 3. It pages from disk.
+//! 4. The mesh lowers precision within the accepted bounds.
+//!
+//! Idle peers also get a copy of each expert that only busy nodes hold. Every expert keeps a replica, even if that leaves a
+//! node above its allowance.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::{Assignment, ExpertId, NodeId, Precision};
+
+use super::outlook::PlannerInput;
+use crate::budget::ExpertSizes;
+use crate::experts::planner::exchange_bytes;
+use crate::plan::{Candidate, Plan};
+
+/// How often the rooms of nodes under pressure are enlarged when even the lowest precision does not fit them.
+const RELAXATIONS_MAX: usize = 4;
+
+/// Outside load on the candidates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Loads {
+    /// Bytes for experts on each node that has less than its budget leaves.
+    pub rooms: BTreeMap<NodeId, u64>,
+    /// Nodes with little CPU left.
+    pub busy: BTreeSet<NodeId>,
+}
+
+impl Loads {
+    /// The candidates with the memory that they have now. A node under pressure can always page, since its weights are on its
+    /// disk. Unless it was given a disk budget for paging, at least half of its share must stay in memory.
+    pub fn limit(&self, candidates: &[Candidate]) -> Vec<Candidate> {
+        let limited = |full: &Candidate| match self.rooms.get(&full.node) {
+            Some(&room) => Candidate {
+                expert_bytes_max: room,
+                page_bytes_max: full.page_bytes_max.max(full.expert_bytes_max.min(room.saturating_mul(2))),
+                ..full.clone()
+            },
+            None => full.clone(),
+        };
+        candidates.iter().map(limited).collect()
+    }
+
+    /// The same for the steps towards `plan`. A node that the plan leaves above its allowance needs room for an exchange too.
+    pub fn limit_on_the_way_to(&self, plan: &Plan, candidates: &[Candidate], experts: &ExpertSizes) -> Vec<Candidate> {
+        let mut limited = self.limit(candidates);
+        for (now, full) in limited.iter_mut().zip(candidates).filter(|(now, _)| self.rooms.contains_key(&now.node)) {
+            let planned = plan.bytes_on(experts, now.node);
+            if planned > now.expert_bytes_max {
+                let needed = (planned + exchange_bytes(experts)).min(full.expert_bytes_max);
+                now.page_bytes_max = now.page_bytes_max.max(needed);
+            }
+        }
+        limited
+    }
+
+    /// The plan to follow under this load, where `full` is the plan for `input` without it.
+    pub fn shed(&self, full: &Plan, input: &PlannerInput<'_>) -> Plan {
+        if *self == Self::default() {
+            return full.clone();
+        }
+        let mut shedding = Shedding::new(self, full.replicas.clone(), input);
+        shedding.drop_spares();
+        shedding.hand_over();
+        if let Some(lowered) = shedding.lower_precision() {
+            shedding = Shedding::new(self, lowered.replicas, input);
+        }
+        shedding.relieve_busy();
+        shedding.into_plan()
+    }
+}
+
+struct Shedding<'a> {
+    loads: &'a Loads,
+    input: &'a PlannerInput<'a>,
+    candidates: BTreeMap<NodeId, Candidate>,
+    replicas: Assignment,
+    used: BTreeMap<NodeId, u64>,
+    /// Bytes that each node keeps free for exchanging a replica.
+    reserve: u64,
+    /// The nodes whose share did not fit their room at the start.
+    short: BTreeSet<NodeId>,
+    /// Each peer's replicas that may be dropped to make room, the next one last.
+    evictable: BTreeMap<NodeId, Vec<ExpertId>>,
+}
+
+impl<'a> Shedding<'a> {
+    fn new(loads: &'a Loads, replicas: Assignment, input: &'a PlannerInput<'a>) -> Self {
+        let is_mixed = replicas.values().flat_map(BTreeMap::values).any(|held| *held != Precision::Exact);
+        let mut shedding = Self {
+            loads,
+            input,
+            candidates: loads.limit(input.candidates).into_iter().map(|c| (c.node, c)).collect(),
+            replicas: Assignment::new(),
+            used: BTreeMap::new(),
+            reserve: if is_mixed { exchange_bytes(input.experts) } else { 0 },
+            short: BTreeSet::new(),
+            evictable: BTreeMap::new(),
+        };
+        for (expert, nodes) in replicas {
+            shedding.replicas.entry(expert).or_default();
+            nodes.into_iter().for_each(|(node, precision)| shedding.put(expert, node, precision));
+        }
+        shedding.short = loads.rooms.keys().copied().filter(|node| shedding.is_over(*node)).collect();
+        let evictable = |&node: &NodeId| (node, shedding.shedding_order(node).into_iter().rev().collect());
+        shedding.evictable = shedding.candidates.keys().map(evictable).collect();
+        shedding
+    }
+
+    fn bytes(&self, expert: ExpertId, precision: Precision) -> u64 {
+        self.input.experts.get(&expert).and_then(|sizes| sizes.bytes(precision)).unwrap_or(0)
+    }
+
+    fn used(&self, node: NodeId) -> u64 {
+        self.used.get(&node).copied().unwrap_or(0)
+    }
+
+    fn room(&self, node: NodeId) -> u64 {
+        self.candidates.get(&node).map_or(0, |c| c.expert_bytes_max.saturating_sub(self.reserve))
+    }
+
+    fn is_over(&self, node: NodeId) -> bool {
+        self.used(node) > self.room(node)
+    }
+
+    fn is_placed(&self, expert: ExpertId, node: NodeId) -> bool {
+        self.input.current.get(&expert).is_some_and(|nodes| nodes.contains_key(&node))
+    }
+
+    fn put(&mut self, expert: ExpertId, node: NodeId, precision: Precision) {
+        self.take(expert, node);
+        *self.used.entry(node).or_default() += self.bytes(expert, precision);
+        self.replicas.entry(expert).or_default().insert(node, precision);
+    }
+
+    fn take(&mut self, expert: ExpertId, node: NodeId) {
+        if let Some(precision) = self.replicas.get_mut(&expert).and_then(|nodes| nodes.remove(&node)) {
+            *self.used.entry(node).or_default() -= self.bytes(expert, precision);
+        }
+    }
+
+    /// Whether the node holds the expert, and another node that `counts` holds it at least as precisely.
+    fn is_spare(&self, expert: ExpertId, node: NodeId, counts: impl Fn(NodeId) -> bool) -> bool {
+        let nodes = &self.replicas[&expert];
+        let Some(own) = nodes.get(&node) else { return false };
+        nodes.iter().any(|(&other, held)| other != node && held >= own && counts(other))
+    }
+
+    fn is_unloaded(&self, node: NodeId) -> bool {
+        !self.short.contains(&node) && !self.loads.busy.contains(&node)
+    }
+
+    /// The node's experts, the first to go first. Those that it has already given up lead, so that a new leader continues the
+    /// same shedding. The rest go layer by layer, because a layer costs a round trip once any of its experts is remote.
+    fn shedding_order(&self, node: NodeId) -> Vec<ExpertId> {
+        let popularity = self.input.loss.popularity();
+        let held = self.replicas.iter().filter(|(_, nodes)| nodes.contains_key(&node));
+        let mut held: Vec<_> = held.map(|(&expert, _)| expert).collect();
+        let mut layers = BTreeMap::<u16, usize>::new();
+        held.iter().for_each(|expert| *layers.entry(expert.layer).or_default() += 1);
+        held.sort_by_cached_key(|&expert| {
+            (self.is_placed(expert, node), layers[&expert.layer], expert.layer, popularity.of(expert), expert)
+        });
+        held
+    }
+
+    fn drop_spares(&mut self) {
+        // Replicas that a node without load also holds go first.
+        for is_strict in [true, false] {
+            for node in self.short.clone() {
+                for expert in self.shedding_order(node) {
+                    if self.is_over(node) && self.is_spare(expert, node, |other| !is_strict || self.is_unloaded(other))
+                    {
+                        self.take(expert, node);
+                    }
+                }
+            }
+        }
+    }
+
+    fn hand_over(&mut self) {
+        for node in self.short.clone() {
+            for expert in self.shedding_order(node) {
+                // An earlier handover may have left a copy elsewhere.
+                if self.is_over(node) && (self.is_spare(expert, node, |_| true) || self.copy(expert, node, true)) {
+                    self.take(expert, node);
+                }
+            }
+        }
+    }
+
+    /// Plans the mesh again without spare replicas, if a node has more left than it may page.
+    fn lower_precision(&self) -> Option<Plan> {
+        let pages = |node: NodeId| self.candidates[&node].page_bytes_max >= self.used(node);
+        let stuck: BTreeSet<_> =
+            self.short.iter().copied().filter(|&node| self.is_over(node) && !pages(node)).collect();
+        if stuck.is_empty() {
+            return None;
+        }
+        let mut extra = 0;
+        for _ in 0..RELAXATIONS_MAX {
+            let room = |full: &Candidate| {
+                let now = &self.candidates[&full.node];
+                let wanted = if stuck.contains(&full.node) {
+                    now.expert_bytes_max.max(now.page_bytes_max) + extra
+                } else {
+                    now.expert_bytes_max.max(self.used(full.node))
+                };
+                Candidate { expert_bytes_max: wanted.min(full.expert_bytes_max), ..full.clone() }
+            };
+            let candidates: Vec<_> = self.input.candidates.iter().map(room).collect();
+            match (PlannerInput { candidates: &candidates, replicas: 1, ..*self.input }).plan() {
+                Ok(plan) => return Some(plan),
+                Err(shortfall) => {
+                    extra += shortfall.missing_bytes.div_ceil(stuck.len() as u64) + exchange_bytes(self.input.experts);
+                }
+            }
+        }
+        None
+    }
+
+    fn relieve_busy(&mut self) {
+        for &node in &self.loads.busy {
+            let mut held = self.shedding_order(node);
+            held.sort_by_key(|&expert| self.is_placed(expert, node) && self.input.current[&expert].len() == 1);
+            for expert in held {
+                let is_covered = self.is_spare(expert, node, |other| !self.loads.busy.contains(&other));
+                if !is_covered && self.copy(expert, node, false) && self.replicas[&expert].len() > self.input.replicas {
+                    self.take(expert, node);
+                }
+            }
+        }
+    }
+
+    /// Gives a peer the expert at the precision that `from` has; `false` if no peer can take it.
+    fn copy(&mut self, expert: ExpertId, from: NodeId, busy_peers_too: bool) -> bool {
+        let Some(&precision) = self.replicas[&expert].get(&from) else { return false };
+        let is_eligible = |c: &&Candidate| {
+            let is_wanted = self.is_unloaded(c.node) || (busy_peers_too && !self.short.contains(&c.node));
+            c.node != from && is_wanted && c.accepts.has(precision)
+        };
+        let needed = |node: NodeId| {
+            let held = self.replicas[&expert].get(&node).map_or(0, |held| self.bytes(expert, *held));
+            self.bytes(expert, precision).saturating_sub(held)
+        };
+        let layer = self.replicas.range(ExpertId::new(expert.layer, 0)..=ExpertId::new(expert.layer, u16::MAX));
+        let mut peers: Vec<_> =
+            self.candidates.values().filter(is_eligible).map(|c| (c.node, needed(c.node))).collect();
+        peers.sort_by_cached_key(|&(node, needed)| {
+            let free = self.room(node).saturating_sub(self.used(node));
+            let in_layer = layer.clone().filter(|(_, nodes)| nodes.contains_key(&node)).count();
+            Reverse((self.is_placed(expert, node), self.is_unloaded(node), free >= needed, in_layer, free))
+        });
+        let taker = peers.into_iter().find(|&(node, needed)| self.make_room(node, needed, expert));
+        taker.map(|(node, _)| self.put(expert, node, precision)).is_some()
+    }
+
+    /// Drops the node's spare replicas other than `keep` until `bytes` are free. It drops none if that would not be enough.
+    fn make_room(&mut self, node: NodeId, bytes: u64, keep: ExpertId) -> bool {
+        let mut missing = (self.used(node) + bytes).saturating_sub(self.room(node));
+        let mut evictable = self.evictable.remove(&node).unwrap_or_default();
+        let mut going = Vec::new();
+        while missing > 0
+            && let Some(expert) = evictable.pop()
+        {
+            if expert != keep && self.is_spare(expert, node, |other| self.is_unloaded(other)) {
+                missing = missing.saturating_sub(self.bytes(expert, self.replicas[&expert][&node]));
+                going.push(expert);
+            }
+        }
+        if missing == 0 {
+            going.into_iter().for_each(|expert| self.take(expert, node));
+        } else {
+            evictable.extend(going.into_iter().rev());
+        }
+        self.evictable.insert(node, evictable);
+        missing == 0
+    }
+
+    fn into_plan(self) -> Plan {
+        let pageable =
+            self.candidates.values().filter(|c| c.page_bytes_max > 0 || self.loads.rooms.contains_key(&c.node));
+        let excess = pageable.map(|c| (c.node, self.used(c.node).saturating_sub(c.expert_bytes_max)));
+        Plan { paged_bytes: excess.filter(|(_, bytes)| *bytes > 0).collect(), replicas: self.replicas }
+    }
+}
