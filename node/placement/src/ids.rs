@@ -1,6 +1,6 @@
 //! Conversions between the ids of experts and precisions that the model has and those that the log has.
 
-use coel_model::weights::{layout, slices};
+use coel_weights::{layout, slices};
 
 /// The model's name for an expert of the placement.
 pub fn to_model(expert: coel_store::ExpertId) -> layout::ExpertId {

@@ -7,7 +7,7 @@ pub(crate) mod machines;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_model::tools::trace::RouteTrace;
+use coel_common::trace::RouteTrace;
 use coel_store::{Assignment, ExpertId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@
 
 mod tracker;
 
-use coel_model::serve::routed::RoutedRows;
+use coel_common::routed::RoutedRows;
 use coel_store::{Extensions, Model, ModelId};
 use serde::{Deserialize, Serialize};
 

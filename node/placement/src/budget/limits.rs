@@ -1,6 +1,6 @@
 //! What a person lets a node take.
 
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_store::Bounds;
 
 /// What a node may take for models, and at which precisions it accepts weights.

@@ -16,19 +16,19 @@ use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use coel_model::budget::footprint::{Footprint, measured_blocks};
-use coel_model::budget::inventory::range_needs;
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::nn::batch::CHUNK_ROWS;
-use coel_model::nn::codec::{RowFormat, SUM_BYTES};
-use coel_model::serve::engine::Ledger;
-use coel_model::serve::pages::PAGE_TOKENS;
-use coel_model::weights::config::{LayerSpec, ModelConfig, ModelSpec};
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::memory::PAGE;
-use coel_model::weights::parts::{Part, PartKind, parts};
-use coel_model::weights::slicing::part_slices::part_bytes;
+use coel_common::CHUNK_ROWS;
+use coel_common::PAGE_TOKENS;
+use coel_common::codec::{RowFormat, SUM_BYTES};
+use coel_common::footprint::{Footprint, measured_blocks};
+use coel_common::inventory::range_needs;
+use coel_common::ledger::Ledger;
+use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, ExpertId, Manifest, Precision, Slices};
+use coel_weights::config::{LayerSpec, ModelConfig, ModelSpec};
+use coel_weights::folder::ModelFolder;
+use coel_weights::memory::PAGE;
+use coel_weights::parts::{Part, PartKind, parts};
+use coel_weights::slicing::part_slices::part_bytes;
 use serde::Serialize;
 
 use crate::ids;
@@ -49,7 +49,7 @@ const KV_TOKENS_GROWN: RangeInclusive<usize> = 32_768..=131_072;
 /// It grows in steps, so that small changes of the placement do not resize it.
 const KV_TOKENS_STEP: usize = 4096;
 
-/// Name of the trunk part that is the embedding table (`coel_model::weights::parts`). It stays in the machine's memory, also with a GPU.
+/// Name of the trunk part that is the embedding table (`coel_weights::parts`). It stays in the machine's memory, also with a GPU.
 const EMBEDDINGS: &str = "embeddings";
 /// How those of layers begin.
 const LAYER: &str = "layer.";

@@ -1,6 +1,6 @@
 //! What a node tells the others that it can give.
 
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, ModelId, Precision};
 use serde::{Deserialize, Serialize};
 

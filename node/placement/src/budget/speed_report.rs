@@ -1,6 +1,6 @@
 //! The speed that a node measures of its device.
 
-use coel_model::kernels::speed::ExpertSpeed;
+use coel_kernels::speed::ExpertSpeed;
 use serde::{Deserialize, Serialize};
 
 /// How fast a node computes experts.

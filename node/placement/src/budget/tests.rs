@@ -1,6 +1,6 @@
-use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::manifest::FORMAT;
 use coel_store::{BlobEntry, PartEntry};
+use coel_weights::checkpoint::Checkpoint;
 
 use super::*;
 
@@ -147,7 +147,7 @@ fn ranges_of_layers_add_up_to_the_model() {
     assert_eq!(sums, figures(&whole));
     assert_eq!((first.experts().len(), first.pairs_per_token()), (2 * 24, 2 * 4));
     assert!((first.trunk_experts() + last.trunk_experts() - whole.trunk_experts()).abs() < 1e-6);
-    let inventory = coel_model::budget::inventory::Inventory::of_range(&folder, 2..6);
+    let inventory = coel_common::inventory::Inventory::of_range(&folder, 2..6);
     let footprint = Footprint::of_range(folder.spec(), 2..6);
     assert_eq!((inventory.experts_total, inventory.trunk.exact), (4 * 24, footprint.trunk_bytes));
 }

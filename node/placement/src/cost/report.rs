@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use coel_model::nn::rounding::WireMode;
+use coel_common::rounding::WireMode;
 use coel_store::NodeId;
 use serde::{Deserialize, Serialize};
 

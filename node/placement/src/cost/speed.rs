@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_common::rounding::WirePrecision;
 use coel_store::{NodeId, Precision};
 
 use super::queueing::Queues;

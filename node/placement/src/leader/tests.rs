@@ -3,13 +3,13 @@ mod load;
 
 use std::sync::Arc;
 
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::weights::config::ModelConfig;
+use coel_kernels::kv::KvPrecision;
 use coel_store::manifest::FORMAT;
 use coel_store::{
     BlobEntry, BlobId, Bounds, Epoch, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Peer, Placement,
     Precision, Replica, Slices, State,
 };
+use coel_weights::config::ModelConfig;
 
 use super::*;
 use crate::Traffic;

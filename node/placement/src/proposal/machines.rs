@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::tools::trace::RouteTrace;
+use coel_common::trace::RouteTrace;
 use coel_store::{Bounds, NodeId, Precision, Preference};
 
 use super::{JudgedBy, Proposal, traffic_of};

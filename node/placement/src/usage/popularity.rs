@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::tools::trace::RouteTrace;
+use coel_common::trace::RouteTrace;
 use coel_store::ExpertId;
 
 /// Routed rows per expert: `counts[layer][expert]`, counted at import on a named text (paper, Deployment: expert popularity).

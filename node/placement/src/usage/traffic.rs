@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::tools::trace::RouteTrace;
+use coel_common::trace::RouteTrace;
 use coel_store::ExpertId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -1,6 +1,6 @@
-use coel_model::weights::config::ModelSpec;
 use coel_store::manifest::FORMAT;
 use coel_store::{BlobEntry, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Slices, State};
+use coel_weights::config::ModelSpec;
 
 use super::*;
 use crate::{Liveness, MemberFacts};

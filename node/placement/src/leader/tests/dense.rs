@@ -1,6 +1,6 @@
 //! Planning for a model without experts.
 
-use coel_model::weights::config::ModelSpec;
+use coel_weights::config::ModelSpec;
 
 use super::*;
 use crate::budget::Limits;
