@@ -6,15 +6,12 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use coel_gossip::PeerView;
-use coel_model::offload::meter::OffloadStats;
-use coel_store::{BlobEntry, Bounds, ExpertId, ModelId, Precision};
+use coel_store::{Bounds, ExpertId, ModelId, Precision};
 
-use crate::base::metrics::Metrics;
 use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::{Config, Limits};
 use crate::mesh::advert::{self, Facts};
-use crate::weights::fetch::{FetchError, Fetcher};
 
 #[doc(hidden)]
 #[deprecated(note = "moved to `mesh::admission`")]
@@ -253,20 +250,6 @@ pub(crate) mod in_status {
     pub type Importing = crate::import::ImportProgress;
 }
 
-/// Re-exported by [`crate::weights::fetch`].
-pub(crate) mod in_fetch {
-    #[doc(hidden)]
-    #[deprecated(note = "moved to `weights::sources::SourceFault`")]
-    pub type Fault = crate::weights::sources::SourceFault;
-}
-
-/// Re-exported by [`crate::weights::wire`].
-pub(crate) mod in_weights_wire {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `ChunkReply`")]
-    pub type Reply = crate::weights::wire::ChunkReply;
-}
-
 /// Keeps `config.memory_bytes` and the other fields that moved to [`Config::limits`] accessible.
 #[doc(hidden)]
 impl Deref for Config {
@@ -396,29 +379,5 @@ impl ModelRegistry {
     #[deprecated(note = "renamed to `get`")]
     pub fn cached(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
         self.get(id)
-    }
-}
-
-#[doc(hidden)]
-impl Metrics {
-    #[deprecated(note = "renamed to `note_offload`")]
-    pub fn note_tiers(&self, stats: &OffloadStats) {
-        self.note_offload(stats);
-    }
-}
-
-#[doc(hidden)]
-impl FetchError {
-    #[deprecated(note = "renamed to `is_lasting`")]
-    pub fn lasts(&self) -> bool {
-        self.is_lasting()
-    }
-}
-
-#[doc(hidden)]
-impl Fetcher {
-    #[deprecated(note = "renamed to `note_repaired`")]
-    pub fn mended(&self, entry: &BlobEntry) -> bool {
-        self.note_repaired(entry)
     }
 }

@@ -1,29 +1,24 @@
 //! A coel node: joins the mesh, hosts experts, serves chats. A library, and the thin binary `coel`.
 //!
-//! The three leaves do the work and never meet: [`coel_gossip`] knows who is here and carries bytes, [`coel_model`] turns
-//! tokens into tokens, [`coel_store`] knows what was agreed and keeps the weights. This crate wires them, and [`coel_placement`] decides
-//! who holds which expert.
+//! This crate connects [`coel_gossip`] (membership and transport), [`coel_model`] (inference) and [`coel_store`] (the log and
+//! the weights). Parts that need no mesh are crates of their own: [`coel_api`], [`coel_transfer`], [`coel_placement`],
+//! `coel_pipeline` and [`coel_base`].
 //!
-//! Rooms from the bottom to the top; a room imports only rooms above it in this table:
+//! A module imports only modules of lower levels:
 //!
-//! | room | what it decides or does |
-//! |---|---|
-//! | [`ids`], [`system`], [`metrics`], [`lifecycle`] | conversions between the leaves' ids; the operating system; counters; how a node ends |
-//! | [`service`], [`http`] | what a node offers its users, and OpenAI's words for it |
-//! | [`config`] | flags, file and environment, checked once |
-//! | [`weights`], [`registry`] | verified blobs from peers; the models this node knows |
-//! | [`cloud`] | checkpoints in the cloud, which have what no peer has |
-//! | [`mesh`] | the log's network, admission, the mesh as this node sees it, the leader's driver |
-//! | [`import`] | a checkpoint becomes a registered model |
-//! | [`hosting`] | gets, verifies, loads and reports the experts that the placement assigned |
-//! | [`perception`] | how much memory and CPU other programs leave this node |
-//! | [`experts`] | one layer's rows to their hosts and back; failover |
-//! | [`status`] | the status document, and whether a request would be served |
-//! | [`dashboard`] | the mesh at a glance, and what happened in it |
-//! | [`generation`] | a prompt to an answer |
-//! | [`control`] | commands on this machine |
-//! | [`runtime`] | one node: its tasks and the handles each of them gets |
-//! | [`cli`] | the commands of `coel` |
+//! | level | module | responsibility |
+//! |---|---|---|
+//! | 1 | `base` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
+//! | 2 | [`config`] | flags, file and environment, validated once |
+//! | 2 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and who has which part |
+//! | 3 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
+//! | 4 | [`import`] | turns a checkpoint into a registered model |
+//! | 4 | `deployment` | the serving path of a model: [`hosting`], stages, calls to [`experts`], [`generation`], readiness |
+//! | 5 | [`perception`] | measures the memory and CPU that other programs leave |
+//! | 5 | `monitor` | read-only views: [`status`] and the [`dashboard`] |
+//! | 6 | [`control`] | commands on the control socket |
+//! | 7 | [`runtime`] | startup, wiring and shutdown |
+//! | 8 | [`cli`] | the commands of `coel` |
 //!
 //! Invariant: consensus is off the token's path. The log decides who holds experts; no token waits for it.
 
@@ -37,19 +32,24 @@ mod compat;
 pub mod config;
 pub mod control;
 mod deployment;
-pub mod http;
 pub mod import;
 pub mod mesh;
 mod monitor;
 pub mod perception;
 pub mod runtime;
-pub mod service;
-pub mod weights;
 
 pub use base::{ids, lifecycle, metrics, system};
 pub use catalog::{cloud, registry};
-pub use deployment::{experts, generation, hosting};
+#[doc(inline)]
+pub use coel_api::{http, service};
+pub use deployment::{experts, hosting};
 pub use monitor::{dashboard, status};
+
+/// Requests, from a prompt to a completion.
+pub mod generation {
+    pub use crate::deployment::generation::*;
+    pub use crate::runtime::service::{Generator, GeneratorHandles};
+}
 
 /// The crate `coel-placement`.
 pub mod placement {
@@ -57,6 +57,14 @@ pub mod placement {
     pub use coel_placement::*;
 
     pub use crate::compat::in_placement::*;
+}
+
+/// The crate `coel-transfer`, and the decisions behind `coel weights`.
+pub mod weights {
+    #[doc(inline)]
+    pub use coel_transfer::*;
+
+    pub use crate::catalog::inventory as tools;
 }
 
 pub use coel_placement::budget;

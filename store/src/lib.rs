@@ -33,6 +33,7 @@ pub mod blobs;
 pub mod cbor;
 mod compat;
 mod disk;
+mod holdings;
 pub mod ids;
 pub mod log;
 pub mod manifest;
@@ -48,6 +49,7 @@ pub use compat::*;
 pub use disk::{
     DiskError, FullDisk, OpenError, drop_ballast, free_disk_bytes, replace_file, replace_secret_file, take_ballast,
 };
+pub use holdings::Holdings;
 pub use ids::{BlobId, Epoch, ExpertId, MeshId, ModelId, NodeId, ParseIdError, Peer, TokenHash};
 pub use log::{
     DamagedLog, Durable, Log, LogEnd, LogError, Presence, Progress, ProposeError, RPC_BYTES_MAX, RPC_VERSION, Recovery,

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use crate::support::{MODEL, QUESTION, get, mesh, post, turn};
 
 /// What clients of other servers send as a matter of course; the parser's own tests read the same table.
-const VARIATIONS: &str = include_str!("../../node/src/http/tests/variations.json");
+const VARIATIONS: &str = include_str!("../../node/api/src/http/tests/variations.json");
 
 /// A hang guard; an install over a slow connection takes a minute.
 const LIMIT: Duration = Duration::from_secs(420);

@@ -2,5 +2,5 @@
 
 pub mod ids;
 pub mod lifecycle;
-pub mod metrics;
-pub mod system;
+
+pub use coel_base::{metrics, system};

@@ -1,4 +1,6 @@
-//! The models that this node knows, and their checkpoints in the cloud.
+//! The models that this node knows or is importing, who has their parts, and their checkpoints in the cloud.
 
 pub mod cloud;
+pub(crate) mod imports;
+pub mod inventory;
 pub mod registry;

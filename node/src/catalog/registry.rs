@@ -19,8 +19,8 @@ use tokio::sync::{Mutex, watch};
 
 use crate::base::system::run_blocking;
 use crate::budget::ModelSizes;
-use crate::weights::fetch::{FetchError, Fetcher};
-use crate::weights::sources::BlobSource;
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::BlobSource;
 
 /// The tokenizer and template files that are not part of a model's id, by name.
 pub(crate) type ExtraFiles = BTreeMap<String, String>;

@@ -14,7 +14,7 @@ use super::{ClientArgs, Failure, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, ask, ask_with_environment};
 use crate::monitor::status::{FullStatus, Status};
-use crate::service::ModelInfo;
+use coel_api::service::ModelInfo;
 
 /// How often `coel status --watch` looks.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use super::print::Progress;
 use super::{Failure, client, interruptible, until_interrupted};
 use crate::control::{ControlError, Request, ask};
 use crate::monitor::status::{FullStatus, Status};
-use crate::service::ModelInfo;
+use coel_api::service::ModelInfo;
 
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a node that has just started may take to hear from the leader. Elections take up to 3 s.

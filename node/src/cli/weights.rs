@@ -19,12 +19,12 @@ use super::console::note;
 use super::print::LINE_PERIOD;
 use super::stand_in::StandIn;
 use super::{ClientArgs, Failure, print, until_interrupted};
+use crate::catalog::inventory::parts::Selection;
 use crate::config::Size;
 use crate::control::weights::{Did, FetchFrom, Group, Listing, Report, Step, Stock, Talk, Task, run};
 use crate::control::{ControlError, Reply, Request, converse};
 use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
-use crate::weights::tools::parts::Selection;
 
 /// Between two events of progress under `--json`.
 const EVENT_PERIOD: Duration = Duration::from_millis(250);

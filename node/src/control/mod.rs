@@ -40,7 +40,7 @@ pub enum Request {
     Clocks,
     /// Ends an invite before its time, given by its id or the line; answers with nothing.
     Revoke { invite: String },
-    /// Registers a checkpoint directory (absolute path); answers with a [`crate::service::ModelInfo`]. Like all that takes long, it ends
+    /// Registers a checkpoint directory (absolute path); answers with a [`coel_api::service::ModelInfo`]. Like all that takes long, it ends
     /// early where nobody listens any more.
     Import { dir: PathBuf, name: Option<String> },
     /// Registers a checkpoint that lies in the cloud; answers like an import.

@@ -10,7 +10,6 @@ mod cut;
 mod files;
 pub mod pull;
 pub mod restore;
-mod running;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,8 +35,8 @@ use coel_store::{BlobId, Blobs, FileEntry, Loss, Manifest, Model, ModelDetails, 
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, instrument, warn};
 
+pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
-pub use running::{ImportProgress, Imports};
 
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
@@ -47,8 +46,8 @@ use crate::config::Limits;
 use crate::mesh::updates::UpdateError;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::placement::model_to_serve;
-use crate::service::ModelInfo;
-use crate::weights::fetch::Fetcher;
+use coel_api::service::ModelInfo;
+use coel_transfer::fetch::Fetcher;
 use cut::{Cut, CutError};
 use files::{Files, load_text, read_files};
 use pull::part::PartPuller;

@@ -10,7 +10,7 @@ use super::Importer;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::{held_extra_files, held_manifest};
 use crate::placement::model_to_serve;
-use crate::service::ModelInfo;
+use coel_api::service::ModelInfo;
 
 /// How every encoded manifest begins.
 const BEGINNING: &[u8] = b"\xa5\x66format";

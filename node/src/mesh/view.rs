@@ -23,7 +23,7 @@ use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::placement::{HomeReport, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts, model_to_serve};
-use crate::weights::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
+use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
 
 /// A command is agreed on in less, unless the leader is lost or too few voters are there.
 const COMMIT_USUAL: Duration = Duration::from_millis(250);

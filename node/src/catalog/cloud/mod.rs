@@ -25,9 +25,9 @@ use tokio::sync::OnceCell;
 
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::weights::link::ChunkReader;
-use crate::weights::sources::Place;
 use checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use coel_transfer::link::ChunkReader;
+use coel_transfer::sources::Place;
 
 /// Folders in the one that is kept for the cloud.
 const HEADERS: &str = "headers";

@@ -9,8 +9,8 @@ use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, S
 
 use super::{Did, FetchFrom, Report, Step, Stock, Talk, count};
 use crate::base::system::run_blocking;
+use crate::catalog::inventory::parts::ModelPart;
 use crate::deployment::hosting::make_slices;
-use crate::weights::tools::parts::ModelPart;
 
 /// Blobs whose checks are noted in one write.
 const NOTES: usize = 64;

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::{Did, Report, Step, Stock, Talk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
+use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::inventory::spare::{Disk, Verdict, WeightFile, judge, spare};
 use crate::config::Size;
-use crate::weights::tools::parts::ModelPart;
-use crate::weights::tools::spare::{Disk, Verdict, WeightFile, judge, spare};
 
 /// Drops until no more than `keep_bytes` are left; with `dry_run`, only says what would go.
 ///

@@ -23,9 +23,9 @@ use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Slice, free_disk_bytes, replace_
 
 use super::{Did, FetchFrom, Report, Step, Stock, Talk};
 use crate::base::system::run_blocking;
+use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
-use crate::weights::tools::parts::{ModelPart, PartName};
 
 /// What a file is called until it is complete, behind its name.
 const PARTIAL: &str = ".partial";

@@ -14,10 +14,10 @@ use tokio::time::interval;
 use super::running::{Running, Sources};
 use super::{Did, FetchFrom, Report, Step, Stock, Talk, count};
 use crate::base::system::run_blocking;
+use crate::catalog::inventory::copies::{Copies, Way};
+use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::config::Size;
-use crate::weights::fetch::FETCHES_MAX;
-use crate::weights::tools::copies::{Copies, Way};
-use crate::weights::tools::parts::{ModelPart, PartName};
+use coel_transfer::fetch::FETCHES_MAX;
 
 /// How often progress is said.
 const TICK: Duration = Duration::from_millis(250);

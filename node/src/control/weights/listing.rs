@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Stock;
 use crate::base::system::run_blocking;
-use crate::weights::tools::copies::{Copies, Way};
-use crate::weights::tools::parts::{Assigned, ModelPart, PartName, Selection, slice_name};
+use crate::catalog::inventory::copies::{Copies, Way};
+use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, Selection, slice_name};
 
 /// What `coel weights ls` prints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

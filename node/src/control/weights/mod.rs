@@ -1,7 +1,7 @@
 //! The weight tools: what `coel weights` asks for, done on a running node, or on the data folder of a stopped one.
 //!
 //! Owns [`Task`], what may be asked; [`Stock`], the weights that it is done on; and [`Talk`], through which a tool says what it does.
-//! What is decided is in [`crate::weights::tools`], which is pure. Invariants: a task that ends early leaves nothing half done, and the same
+//! What is decided is in [`crate::catalog::inventory`], which is pure. Invariants: a task that ends early leaves nothing half done, and the same
 //! task goes on where it was; a report without a fault means that everything asked for is on the disk, and its content was hashed.
 //!
 //! | module | task |
@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Reply;
-use crate::weights::tools::parts::{PartName, Selection, slice_name};
+use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 
 pub use listing::{Group, Listing, SliceRow};
 pub use stock::Stock;

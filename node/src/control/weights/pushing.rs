@@ -17,9 +17,9 @@ use tracing::{debug, info};
 use super::fetching::fetch;
 use super::{FetchFrom, Report, Stock, Talk};
 use crate::base::ids;
+use crate::catalog::inventory::parts::Selection;
 use crate::control::Reply;
 use crate::control::commands::CommandHandles;
-use crate::weights::tools::parts::Selection;
 
 /// The version in every request; another one is refused by number.
 const VERSION: u32 = 1;

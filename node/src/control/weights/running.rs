@@ -15,13 +15,13 @@ use super::{FetchFrom, Stock};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::{BorrowedCloud, CloudModels};
+use crate::catalog::imports::Imports;
+use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, PartStore, WantedPart};
-use crate::import::Imports;
 use crate::mesh::{MeshView, OwnOffer};
-use crate::weights::fetch::{FetchError, Fetcher};
-use crate::weights::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
-use crate::weights::tools::parts::{ModelPart, PartName};
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
 /// How long peers that do not answer are waited for. A node that was stopped for 40 s goes on.
 const PATIENCE: Duration = Duration::from_secs(90);

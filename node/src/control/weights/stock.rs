@@ -17,12 +17,12 @@ use tracing::warn;
 use super::running::Running;
 use crate::base::ids;
 use crate::base::system::run_blocking;
+use crate::catalog::inventory::copies::Copies;
+use crate::catalog::inventory::parts::{Assigned, PartName};
 use crate::catalog::registry::held_manifest;
 use crate::control::commands::{CommandHandles, member_named};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::{Liveness, model_to_serve};
-use crate::weights::tools::copies::Copies;
-use crate::weights::tools::parts::{Assigned, PartName};
 
 /// One node's weights. Cloning is cheap.
 #[derive(Clone)]

@@ -19,7 +19,7 @@ use super::wire::{Call, ReplyHeader, decode_call, encode_done, encode_reply, mod
 use crate::base::ids;
 use crate::base::metrics::Metrics;
 use crate::deployment::hosting::Loaded;
-use crate::weights::uploads::Uploads;
+use coel_transfer::uploads::Uploads;
 
 /// Streams served at once, each with at most one call in memory. A home uses a few. Streams beyond that are dropped, and their
 /// homes ask a replica.

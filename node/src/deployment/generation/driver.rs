@@ -8,7 +8,7 @@ use coel_model::text::sequence::{self, Emitted, FinishReason, Sequence};
 use super::place::Place;
 use super::prompt::THOUGHTS_BEGIN;
 use super::{End, Generation, Queue};
-use crate::service::Event;
+use coel_api::service::Event;
 
 pub(super) struct NodeDriver<'a> {
     generation: &'a mut Generation,

@@ -13,7 +13,7 @@ use super::End;
 use super::prompt::Encoding;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
-use crate::service::ServiceError;
+use coel_api::service::ServiceError;
 
 const THOUGHTS_END: &str = "</think>";
 /// Forms up to this length compile in some milliseconds; longer ones may take seconds.

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::internal;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
-use crate::service::{Prompt, ServiceError};
+use coel_api::service::{Prompt, ServiceError};
 
 /// Texts up to this length are short.
 const SHORT_BYTES: usize = 64 << 10;

@@ -9,7 +9,7 @@ use coel_model::text::sampling;
 
 use super::{End, Generation, internal};
 use crate::base::system::run_blocking;
-use crate::service::{Event, ScoredToken, ServiceError};
+use coel_api::service::{Event, ScoredToken, ServiceError};
 
 /// Logits that are in memory at a time.
 const LOGITS_BYTES_MAX: usize = 32 << 20;

@@ -8,7 +8,7 @@ use super::discard::{DiskView, to_discard};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
-use crate::weights::fetch::FETCHES_MAX;
+use coel_transfer::fetch::FETCHES_MAX;
 
 /// Parts that are fetched at once where the disk has a bound: each needs room.
 const FETCHES_IN_ROOM_MAX: usize = 16;

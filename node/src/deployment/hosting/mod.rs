@@ -61,14 +61,14 @@ use crate::base::system::run_blocking;
 pub use crate::base::system::trim_heap;
 use crate::budget::LOADS_MAX;
 use crate::catalog::cloud::CloudModels;
+use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
 pub use crate::compat::in_hosting::*;
 use crate::config::Limits;
-use crate::import::Imports;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
 use crate::placement::{Popularity, Since, model_to_serve};
-use crate::weights::fetch::{FETCHES_MAX, FetchError, Fetcher};
+use coel_transfer::fetch::{FETCHES_MAX, FetchError, Fetcher};
 
 /// Pause before another pass after one that failed.
 const RETRY: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::config::Size;
 use crate::placement::Popularity;
-use crate::weights::exact::mapped_tensors;
+use coel_transfer::exact::mapped_tensors;
 
 /// How long to wait until the cache has given memory back: the batches that need the memory now are computed long before.
 const SHRINK_DEADLINE: Duration = Duration::from_secs(10);

@@ -14,11 +14,11 @@ use tracing::{debug, info, warn};
 
 use super::blobs::{PartStore, WantedPart};
 use crate::base::system::run_blocking;
+use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::mesh::MeshView;
-use crate::weights::fetch::Fetcher;
-use crate::weights::sources::Priority;
-use crate::weights::tools::parts::{ModelPart, PartName};
+use coel_transfer::fetch::Fetcher;
+use coel_transfer::sources::Priority;
 
 /// Pause before it is asked again which model there is.
 const RETRY: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use coel_model::weights::slicing::source::SourceError;
 use coel_model::weights::slicing::writer::{Kept, Made, PartError, SliceSink, slice_parts};
 use coel_store::{BlobEntry, BlobError, Blobs, Draft, Slice, Slices};
 
-use crate::weights::exact::ExactBlob;
+use coel_transfer::exact::ExactBlob;
 
 /// Why slices were not made.
 #[derive(Debug, thiserror::Error)]

@@ -15,8 +15,8 @@ use super::{COUNT_PERIOD, Hosting, HostingError};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::placement::model_to_serve;
-use crate::weights::fetch::FetchError;
-use crate::weights::sources::{Likelihood, Priority};
+use coel_transfer::fetch::FetchError;
+use coel_transfer::sources::{Likelihood, Priority};
 
 impl Hosting {
     /// One pass towards a copy of everything.

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use super::{Arrived, Shared, arrival};
 use crate::base::ids;
 use crate::base::system::trim_heap;
-use crate::weights::fetch::{FetchError, Fetcher};
-use crate::weights::sources::Priority;
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::Priority;
 
 /// Experts that come while one is measured: each takes a moment to be durable.
 pub const AHEAD: usize = 3;

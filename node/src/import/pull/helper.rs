@@ -16,8 +16,8 @@ use super::part::PartPuller;
 use super::wire::{Answer, Ask, VERSION, decode, encode};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::import::Imports;
-use crate::import::running::HelpGuard;
+use crate::catalog::imports::HelpGuard;
+use crate::catalog::imports::Imports;
 
 /// Streams served at once: a puller opens a few to each member.
 const STREAMS_MAX: usize = 16;

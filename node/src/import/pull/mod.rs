@@ -41,9 +41,9 @@ use super::{
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::service::ModelInfo;
-use crate::weights::exact::mapped_tensors;
-use crate::weights::sources::{BlobSource, Likelihood, Priority, Source};
+use coel_api::service::ModelInfo;
+use coel_transfer::exact::mapped_tensors;
+use coel_transfer::sources::{BlobSource, Likelihood, Priority, Source};
 use experts::{AHEAD, PulledExperts};
 use part::PartPuller;
 use spot_checks::SpotChecks;

@@ -22,7 +22,7 @@ use tracing::warn;
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::weights::exact::ExactBlob;
+use coel_transfer::exact::ExactBlob;
 
 /// Parts that are sliced at once: requests are computed on the same cores.
 const SLICING_MAX: usize = 1;

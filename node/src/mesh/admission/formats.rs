@@ -6,7 +6,7 @@ use coel_gossip::GOSSIP_PROTOCOL;
 use coel_model::weights::slices::FORMAT;
 use coel_store::{RPC_VERSION, manifest};
 
-use crate::weights::wire;
+use coel_transfer::wire;
 
 /// The protocol by which nodes compute experts for one another. Like the log's version, it changes with any version in
 /// [`spoken`], so that different releases exchange no expert calls.

@@ -23,7 +23,7 @@ use tokio::sync::{Notify, watch};
 use crate::base::ids;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, StatusView};
-use crate::service::Overview;
+use coel_api::service::Overview;
 use history::{History, Seen};
 use parts::{Facts, Machine, Presence};
 use speeds::Speeds;

@@ -25,7 +25,7 @@ use super::stats::{ExpertStats, NodeStats, Tier};
 use crate::budget::Offer;
 use crate::monitor::status::{MoveStatus, NodeAllowance, PlacementDetails};
 use crate::placement::model_to_serve;
-use crate::service::{Audience, Overview, Readiness};
+use coel_api::service::{Audience, Overview, Readiness};
 
 /// Once homes have chosen so many experts for each that a layer has, their choices count, and before that those of the import's text.
 const CHOICES_PER_EXPERT: u64 = 4;

@@ -7,7 +7,6 @@ mod details;
 mod extended;
 mod lag;
 mod moves;
-mod readiness;
 mod report;
 mod warnings;
 
@@ -19,17 +18,17 @@ use coel_store::{Bounds, ExpertId, NodeId, Precision, Preference};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::in_status::*;
+pub use crate::deployment::readiness::ReadinessView;
 pub(crate) use details::update_metrics;
 pub use details::{NodeAllowance, PlacementDetails};
 pub use extended::Extended;
 pub use moves::{Handover, MoveStatus};
-pub use readiness::ReadinessView;
 pub use report::StatusView;
 
 use crate::base::system::Allowance;
-use crate::import::ImportProgress;
+use crate::catalog::imports::ImportProgress;
 use crate::placement::Proposal;
-use crate::service::{ModelInfo, Readiness};
+use coel_api::service::{ModelInfo, Readiness};
 
 /// The document of `coel status --json`.
 pub type FullStatus = Extended<Status, StatusDetails>;

@@ -23,8 +23,8 @@ use crate::mesh::readmission::lost_decisions;
 use crate::mesh::standing::explain;
 use crate::mesh::{MeshView, Quorum};
 use crate::placement::Proposal;
-use crate::service::ModelInfo;
-use crate::weights::fetch::Fetcher;
+use coel_api::service::ModelInfo;
+use coel_transfer::fetch::Fetcher;
 
 /// What the status document is made from.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{FrameStream, Handle, PeerId};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Manifest, ModelId};
+use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, Manifest, ModelId};
 use futures::future::join_all;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -21,10 +21,9 @@ use super::link::ChunkReader;
 use super::sources::{BlobSource, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode, request};
-use crate::base::metrics::Metrics;
-use crate::base::system::run_blocking;
-use crate::budget::Holdings;
 pub use crate::compat::in_fetch::*;
+use coel_base::metrics::Metrics;
+use coel_base::system::run_blocking;
 
 /// Longest wait for one chunk: 1 MiB over the slowest link worth having (about 300 kbit/s).
 const CHUNK_DEADLINE: Duration = Duration::from_secs(30);

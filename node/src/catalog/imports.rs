@@ -76,7 +76,7 @@ struct Help {
 
 /// A member is being helped; over when dropped.
 #[derive(Debug)]
-pub(super) struct HelpGuard(Imports);
+pub(crate) struct HelpGuard(Imports);
 
 impl HelpGuard {
     /// Notes that so many bytes more have come here.
@@ -102,7 +102,7 @@ impl Drop for HelpGuard {
 
 /// The import that runs; over when dropped.
 #[derive(Debug)]
-pub(super) struct ImportGuard {
+pub(crate) struct ImportGuard {
     imports: Imports,
     _turn: OwnedMutexGuard<()>,
 }
@@ -125,7 +125,7 @@ impl Imports {
     }
 
     /// Notes that this node helps a member to pull so many bytes from `source`.
-    pub(super) fn help(&self, source: &str, total: u64) -> HelpGuard {
+    pub(crate) fn help(&self, source: &str, total: u64) -> HelpGuard {
         self.0.helped.send_modify(|help| {
             help.guards += 1;
             help.progress.get_or_insert_with(|| {
@@ -137,7 +137,7 @@ impl Imports {
     }
 
     /// Waits while this node helps another one to pull from `source`, and shows what it has done for it.
-    pub(super) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&ImportProgress)) {
+    pub(crate) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&ImportProgress)) {
         let is_over = |help: &Help| {
             let same = help.progress.as_ref().filter(|progress| progress.source == source);
             same.map(&mut shown).is_none()
@@ -155,7 +155,7 @@ impl Imports {
     ///
     /// # Errors
     /// In words, where another import runs.
-    pub(super) async fn begin(
+    pub(crate) async fn begin(
         &self,
         source: &str,
         mut shown: impl FnMut(&ImportProgress),

@@ -6,6 +6,7 @@
 //! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`], and nothing after it.
 
 mod overview;
+mod route;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,10 +20,12 @@ use coel_model::text::sampling::{Logprobs, SamplingPreferences};
 use coel_model::text::sequence::{Emitted, FinishReason, GenerateParams};
 use coel_store::Precision;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 pub use overview::{Audience, Overview};
+pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
 
 /// What to continue.
 #[derive(Debug, Clone)]
@@ -229,6 +232,19 @@ pub trait Service: Send + Sync + 'static {
     /// Everything that can be said before the first token: an invalid request, an unknown model, a node that is busy or
     /// not serving.
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>>;
+
+    /// Like [`Self::submit`], and also reports the route of each completion. By default there is none.
+    ///
+    /// # Errors
+    /// Those of [`Self::submit`].
+    fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit(request).map_ok(|receivers| receivers.into_iter().map(Into::into).collect()).boxed()
+    }
+
+    /// The other nodes that a client can fail over to, nearest first.
+    fn other_nodes(&self) -> Vec<NodeApi> {
+        Vec::new()
+    }
 
     /// How many tokens a prompt has for this model.
     ///

@@ -2,12 +2,18 @@
 //!
 //! [`fetch`] gets whole blobs for the rest of the node. Behind it, [`schedule`] (pure) decides which chunk to ask of which source,
 //! [`downloads`] carries that out over one [`link`] to each source, and [`watch`] shows how far it is. [`serve`] sends chunks to
-//! members, when [`uploads`] lets them go; [`derive`] makes slices of exact weights for them. [`wire`] is the protocol, and [`sources`] says what a source is. [`tools`] decides what a person
-//! asks of weights; [`exact`] reads exact weights for slicing.
+//! members, when [`uploads`] lets them go; [`derive`] makes slices of exact weights for them. [`wire`] is the protocol, and [`sources`] says what a source is.
+//! [`exact`] reads exact weights for slicing.
+//!
+//! The crate knows nothing of the mesh: callers name the sources of each blob and say who may be served.
 //!
 //! Invariants: a byte that does not match its chunk's hash in the manifest is neither kept nor used, and the error names who
 //! sent it; what was received and verified is never asked for again, across restarts too.
 
+// These macros panic if the write fails.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+mod compat;
 pub mod derive;
 pub mod downloads;
 pub mod exact;
@@ -16,7 +22,6 @@ pub mod link;
 pub mod schedule;
 pub mod serve;
 pub mod sources;
-pub mod tools;
 pub mod uploads;
 pub mod watch;
 pub mod wire;

@@ -124,7 +124,7 @@ pub struct Metrics {
     /// Share of experts with a ready replica on a live node.
     pub coverage: Gauge<f64, AtomicU64>,
     /// Outside load and mesh settings.
-    pub(crate) load: LoadMetrics,
+    pub load: LoadMetrics,
     /// Replicas changed in the whole mesh since it was created.
     moves: Family<ByCause, Counter>,
 }
@@ -306,7 +306,7 @@ impl Metrics {
     }
 
     /// Takes over the log's totals of changed replicas.
-    pub(crate) fn note_moves(&self, totals: &BTreeMap<Cause, u64>) {
+    pub fn note_moves(&self, totals: &BTreeMap<Cause, u64>) {
         // Every cause starts at zero, so that `increase()` sees its first move.
         for cause in Cause::ALL {
             let total = totals.get(cause).copied().unwrap_or(0);
@@ -330,9 +330,18 @@ impl Metrics {
     }
 }
 
+#[doc(hidden)]
+impl Metrics {
+    #[deprecated(note = "renamed to `note_offload`")]
+    pub fn note_tiers(&self, stats: &OffloadStats) {
+        self.note_offload(stats);
+    }
+}
+
 /// Outside load on this node, and the settings that placement follows.
 #[derive(Debug, Default)]
-pub(crate) struct LoadMetrics {
+#[non_exhaustive]
+pub struct LoadMetrics {
     pub memory_headroom: Gauge<f64, AtomicU64>,
     pub compute_headroom: Gauge<f64, AtomicU64>,
     pub allowance_bytes: Gauge,

@@ -14,8 +14,8 @@ use super::derive::{DeriveError, Derived, Deriver};
 use super::fetch::Fetcher;
 use super::uploads::Uploads;
 use super::wire::{Ask, ChunkReply, HELD, asked, blobs_asked, encode, shortened};
-use crate::base::metrics::Metrics;
-use crate::base::system::{run_blocking, trim_heap};
+use coel_base::metrics::Metrics;
+use coel_base::system::{run_blocking, trim_heap};
 
 /// Streams served at once: a few of every member that fetches, and few enough to bound the memory of their chunks.
 pub(super) const STREAMS_MAX: usize = 64;

@@ -21,7 +21,7 @@ use super::schedule::{Effect, Schedule, Want};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::DownloadWatch;
 use super::wire::Ask;
-use crate::base::metrics::Metrics;
+use coel_base::metrics::Metrics;
 
 /// How often silent sources are looked for, and callers that have gone.
 const TICK: Duration = Duration::from_millis(100);

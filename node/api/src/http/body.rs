@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::connections::Answering;
 use super::error::ApiError;
-use crate::base::system::{run_blocking, trim_heap};
+use coel_base::system::{run_blocking, trim_heap};
 
 /// A context of a million tokens in plain text is about this long.
 const BODY_BYTES_MAX: usize = 4 << 20;

@@ -1,6 +1,6 @@
 //! The weight stream: each request for a chunk has one answer, in order; a requester may send many before the first answer. Pure.
 
-pub use crate::compat::in_weights_wire::*;
+pub use crate::compat::in_wire::*;
 use bytes::Bytes;
 use coel_gossip::{Frame, Protocol};
 use coel_store::{BlobId, CHUNK_BYTES, cbor};

@@ -44,8 +44,8 @@ pub use connections::bind;
 pub use cors::{BadOrigin, Cors};
 pub use error::ApiError;
 
-use crate::base::system::open_files_max;
 use crate::service::Service;
+use coel_base::system::open_files_max;
 use connections::Limits;
 
 /// Who may ask, and how strictly requests are read.

@@ -21,7 +21,7 @@ use super::serve::{FindSlice, PATIENCE, STREAMS_MAX, ServeHandles, serve_within}
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::uploads::Uploads;
 use super::wire::{Ask, ChunkReply, PROTOCOL, asked, encode, request};
-use crate::base::metrics::Metrics;
+use coel_base::metrics::Metrics;
 
 const LIMIT: Duration = Duration::from_secs(120);
 

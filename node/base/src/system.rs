@@ -1,6 +1,6 @@
-//! What this crate asks of the operating system: memory, processor time, disk space, signals, threads for blocking work.
+//! What a node asks of the operating system: memory, processor time, disk space, signals, threads for blocking work.
 //!
-//! Every `unsafe` block of the crate is here. It decides nothing and knows nothing of models or meshes.
+//! Every `unsafe` block of a node is here. It decides nothing and knows nothing of models or meshes.
 
 use std::net::{IpAddr, UdpSocket};
 use std::sync::OnceLock;
@@ -83,7 +83,8 @@ pub fn end_on_closed_pipe() {
 }
 
 /// The mode of the terminal on stdin, which is restored on drop.
-pub(crate) struct TerminalMode(Option<libc::termios>);
+#[doc(hidden)]
+pub struct TerminalMode(Option<libc::termios>);
 
 impl TerminalMode {
     pub fn save() -> Self {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_model::weights::error::LoadError;
+use coel_model::weights::layout::ExpertId;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slices::{Slice, SliceError};
 use coel_model::weights::slicing::part_slices::{Piece, pieces};
@@ -20,8 +21,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::exact::ExactBlob;
-use crate::base::ids;
-use crate::base::system::yield_to_everybody;
+use coel_base::system::yield_to_everybody;
 
 /// Pieces of slices that are kept for the next question: those of a few experts.
 const KEPT_BYTES: usize = 32 << 20;
@@ -48,7 +48,8 @@ impl Derived {
             })
         };
         let mut experts = manifest.experts.iter();
-        let expert = experts.find_map(|(id, slices)| of(slices, &|| PartKind::Expert(ids::to_model(*id))));
+        let expert = experts
+            .find_map(|(id, slices)| of(slices, &|| PartKind::Expert(ExpertId { layer: id.layer, index: id.index })));
         let mut trunk = manifest.trunk.iter();
         expert.or_else(|| trunk.find_map(|part| of(&part.slices, &|| PartKind::Trunk { name: part.name.clone() })))
     }
@@ -247,7 +248,9 @@ pub(super) mod tests {
             };
             match part.kind {
                 PartKind::Trunk { name } => manifest.trunk.push(PartEntry { name, slices }),
-                PartKind::Expert(id) => drop(manifest.experts.insert(ids::to_store(id), slices)),
+                PartKind::Expert(ExpertId { layer, index }) => {
+                    manifest.experts.insert(coel_store::ExpertId { layer, index }, slices);
+                }
             }
             sliced.push([base, refine]);
         }
