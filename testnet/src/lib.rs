@@ -1,10 +1,15 @@
 //! coel-testnet: a mesh of real node processes on one machine.
 //!
-//! Owns what a person would do by hand with three terminals: starting nodes with folders, identities and budgets of their own ([`mesh`],
-//! [`node`], [`process`]), on machines of their own if need be ([`network`], [`disk`]), leading them from an import to an answer ([`job`],
-//! [`settle`], [`ask`]), damaging what they keep ([`fault`], [`power_cut`]), judging what came of it ([`report`], [`checks`]), and measuring how long they
-//! take to agree ([`agreement`]) and to fetch weights ([`weights_bench`], [`pull_bench`], [`memory_bench`]), what links carry
-//! ([`links_bench`]), and what a call costs ([`calls_bench`]). A scenario puts a workload on them over links of any quality, while things happen to them ([`laboratory`]).
+//! Each module imports only modules from earlier rows:
+//!
+//! | Modules | Job |
+//! |---|---|
+//! | `system`, [`progress`], [`ask`], `faults` | Child processes, terminal output, an API client, storage faults |
+//! | `checkpoint`, [`network`] | Models and their budgets; emulated links |
+//! | `cluster` | Node processes, and the mesh that they form |
+//! | `main_job`, [`laboratory`] | The main job; scenarios |
+//! | `bench` | Benchmarks, the kill test and the soak test |
+//! | `cli` | The command line |
 //!
 //! The program executes itself again as a node: behind a hidden first argument it is the whole of `coel`, so one build is
 //! enough and a test can hand in any program whose main function is [`main`].
@@ -15,46 +20,31 @@
 
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod agreement;
 pub mod ask;
-pub mod assigned;
-pub mod budget;
-mod bundled;
-pub mod calls_bench;
-pub mod checks;
+mod bench;
+mod checkpoint;
 mod cli;
-pub mod crossover_bench;
-pub mod disk;
-mod eplb;
-mod executor;
-pub mod fault;
-pub mod job;
+mod cluster;
+mod faults;
 pub mod laboratory;
-pub mod links_bench;
-mod manuals;
-pub mod memory_bench;
-pub mod mesh;
-mod namespaces;
+mod main_job;
 pub mod network;
-pub mod node;
-pub mod placement_bench;
-pub mod power_cut;
-pub mod process;
 pub mod progress;
-pub mod pull_bench;
-mod reference;
-mod remote;
-pub mod report;
-pub mod settle;
-mod shift_bench;
-mod synthetic;
-mod usage;
-pub mod weights_bench;
+mod system;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+pub use bench::{
+    agreement, calls as calls_bench, crossover as crossover_bench, links as links_bench, memory as memory_bench,
+    placement as placement_bench, pull as pull_bench, weights as weights_bench,
+};
+pub use checkpoint::budget;
+pub use cluster::{mesh, node, settle};
 pub use coel_node::system::set_commit;
+pub use faults::{disk, fault, power_cut};
+pub use main_job::{assigned, checks, job, report};
+pub use system::process;
 
 /// The program: the testnet, or behind a hidden first argument a node or a process that competes with one.
 pub fn main() -> ExitCode {
@@ -68,5 +58,5 @@ pub fn main() -> ExitCode {
 /// # Panics
 /// If it cannot be unpacked. [`main`] reports that as an error beforehand.
 pub fn bundled_model() -> PathBuf {
-    bundled::model().unwrap_or_else(|error| panic!("{error:#}"))
+    checkpoint::bundled::model().unwrap_or_else(|error| panic!("{error:#}"))
 }

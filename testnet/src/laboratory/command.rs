@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 use coel_model::serve::setup::ExecutorKind;
 
 use super::load::LoadPlan;
-use crate::executor::ExecutorArg;
-use crate::mesh::Mesh;
+use crate::cluster::flags::ExecutorArg;
+use crate::cluster::mesh::Mesh;
 
 #[derive(Debug, clap::Args)]
 pub struct Run {

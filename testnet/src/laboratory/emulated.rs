@@ -18,7 +18,7 @@ use super::timeline::Stage;
 use super::values::Time;
 use super::workload::{self, Outcome};
 use super::{MODEL, machines};
-use crate::mesh::Mesh;
+use crate::cluster::mesh::Mesh;
 use crate::network::Links;
 
 /// How long nodes may take to notice how far they are from one another.

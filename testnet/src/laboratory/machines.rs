@@ -15,16 +15,16 @@ use super::load::{LoadDriver, LoadPlan, machine};
 use super::scenario::{NodeTable, Scenario};
 use super::values::Memory;
 use super::workload::Endpoint;
-use crate::budget::Budget;
-use crate::disk;
-use crate::job::{import, settle};
-use crate::mesh::Mesh;
+use crate::checkpoint::budget::Budget;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::{Node, NodeSpec, Start};
+use crate::cluster::settle::Wanted;
+use crate::cluster::steps::{import, settle};
+use crate::faults::disk;
+use crate::faults::power_cut::{self, Disk};
 use crate::network::nat::{self, Ports};
 use crate::network::{self, Links, switch};
-use crate::node::{Node, NodeSpec, Start};
-use crate::power_cut::{self, Disk};
 use crate::progress::Progress;
-use crate::settle::Wanted;
 
 /// How long another program may take until it serves: it may load a large model.
 const SERVE_LIMIT: Duration = Duration::from_secs(600);

@@ -7,22 +7,22 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use coel_model::kernels::kv::KvPrecision;
 use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
+use coel_node::budget::{Limits, ModelSizes};
 use coel_node::config::Rate;
-use coel_node::placement::Proposal;
-use coel_store::{Assignment, NodeId, Precision};
+use coel_node::placement::{Machine, Proposal};
+use coel_store::{Assignment, Bounds, NodeId, Precision};
 use serde_json::{Value, json};
 
 use super::emulated::{Texts, ask, place, reshape};
 use super::machines;
 use super::scenario::{Compute, LinkTable, NodeTable, Scenario, Workload};
 use super::values::{Memory, Share, Time};
-use crate::crossover_bench::{Real, machine};
-use crate::mesh::Mesh;
-use crate::process::Launcher;
+use crate::checkpoint::synthetic;
+use crate::cluster::mesh::Mesh;
 use crate::progress::Progress;
-use crate::synthetic;
+use crate::system::process::Launcher;
 
 const LAYERS: u16 = 8;
 /// Gigabytes a second of the emulated machines. So a token takes some 50 ms, and what nodes really compute is little beside that.
@@ -33,6 +33,17 @@ const CALL_S: f64 = 0.2e-3;
 const WRITING_S: f64 = 3.0;
 const TOKENS: [f64; 2] = [8.0, 32.0];
 const PROMPT_WORDS: usize = 4;
+const KV_TOKENS: usize = 4096;
+
+/// What a layer of the real model takes of machines and links.
+#[derive(Debug, Clone, Copy)]
+pub struct Real {
+    /// Bytes of the experts that a token needs in a layer.
+    pub layer_bytes: f64,
+    /// Bytes of its row on the way.
+    pub row_bytes: f64,
+    pub link_bytes_s: f64,
+}
 
 /// Tokens a second on two machines, over those on one that holds everything.
 #[derive(Debug, Clone, Copy)]
@@ -139,6 +150,36 @@ async fn compare(
         }
     }
     Ok(found)
+}
+
+/// A machine with room for this share of the experts.
+pub(crate) fn machine(
+    sizes: &ModelSizes,
+    precision: Precision,
+    share: f64,
+    gb_s: f64,
+    ping_ms: f64,
+    link_bytes_s: Option<f64>,
+) -> Machine {
+    let only = Bounds::only(precision);
+    let experts = sizes.experts_bytes(precision) as f64 * share;
+    let limits = Limits {
+        memory_bytes: sizes.fixed_bytes(KV_TOKENS, precision) + experts as u64,
+        vram_bytes: None,
+        offload_bytes: None,
+        disk_bytes: None,
+        kv_tokens: KV_TOKENS,
+        kv: KvPrecision::default(),
+        experts: only,
+        trunk: only,
+    };
+    Machine {
+        name: "machine".into(),
+        limits,
+        bytes_s: Some(gb_s * 1e9),
+        ping_us: Some((ping_ms * 1e3) as u32),
+        link_bytes_s,
+    }
 }
 
 /// Seconds of a token, on average over both homes, one asked after the other.

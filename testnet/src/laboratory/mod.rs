@@ -20,7 +20,7 @@ use self::scenario::{Event, Scenario};
 use self::timeline::{Record, Stage};
 use self::workload::{Outcome, Request};
 use self::writes::Writes;
-use crate::mesh::Mesh;
+use crate::cluster::mesh::Mesh;
 use crate::progress::Progress;
 
 pub(crate) mod command;

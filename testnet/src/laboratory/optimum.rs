@@ -24,10 +24,10 @@ use super::emulated::{Texts, ask, between, far_apart, notice_links, place, resha
 use super::machines;
 use super::scenario::{Compute, NodeTable, Scenario};
 use super::values::{Memory, Share};
-use crate::mesh::Mesh;
-use crate::process::Launcher;
+use crate::checkpoint::synthetic;
+use crate::cluster::mesh::Mesh;
 use crate::progress::Progress;
-use crate::synthetic;
+use crate::system::process::Launcher;
 
 const LAYERS: u16 = 2;
 /// Experts of a layer, by the number of nodes: more nodes have more plans.

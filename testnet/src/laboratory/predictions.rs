@@ -20,9 +20,9 @@ use super::machines;
 use super::scenario::{Compute, NodeTable, Scenario};
 use super::values::{self, Memory};
 use super::workload::Outcome;
-use crate::mesh::Mesh;
-use crate::process::Launcher;
+use crate::cluster::mesh::Mesh;
 use crate::progress::Progress;
+use crate::system::process::Launcher;
 
 /// Tokens of the answer that is measured, and of those before it, from which a home learns what it needs.
 const MEASURED_TOKENS: usize = 64;

@@ -22,7 +22,7 @@ use serde::Serialize;
 
 use super::scenario::Scenario;
 use super::workload::{Outcome, Prompt, Request, is_second_half};
-use crate::mesh::Mesh;
+use crate::cluster::mesh::Mesh;
 
 /// How long experts may take to follow what homes need, once the last answer is there.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(70);

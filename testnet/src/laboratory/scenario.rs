@@ -13,7 +13,7 @@ use toml::Table;
 
 use super::load::LoadPlan;
 use super::values::{Memory, Share, Time};
-use crate::bundled::SCENARIOS;
+use crate::checkpoint::bundled::SCENARIOS;
 use crate::network::link::Shape;
 
 /// More nodes than that only test the scheduler of one machine.

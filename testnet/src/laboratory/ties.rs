@@ -4,8 +4,8 @@ use anyhow::Result;
 
 use super::scenario::Scenario;
 use super::workload::{Outcome, Prompt, Request};
-use crate::budget::Budget;
-use crate::reference::{Comparison, Reference};
+use crate::checkpoint::budget::Budget;
+use crate::checkpoint::reference::{Comparison, Reference};
 
 /// For the report's list of what was compared.
 pub const NOTE: &str = "The nodes compute with burn, which is not batch-invariant. Where the two runs' replies differ, each \

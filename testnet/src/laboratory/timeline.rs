@@ -16,13 +16,14 @@ use tokio::task::JoinHandle;
 
 use super::load::LoadDriver;
 use super::scenario::{Action, Event, LinkTable, Scenario};
-use crate::mesh::Mesh;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::{NodeSpec, Start};
+use crate::faults::disk;
+use crate::faults::fault;
+use crate::faults::power_cut::Disk;
 use crate::network::Links;
 use crate::network::link::Shape;
 use crate::network::switch::Traffic;
-use crate::node::{NodeSpec, Start};
-use crate::power_cut::Disk;
-use crate::{disk, fault};
 
 /// A slowed node runs for a part of each such slice: long for the system's clock, short for a person.
 const SLICE: Duration = Duration::from_millis(20);

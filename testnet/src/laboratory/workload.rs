@@ -17,7 +17,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::scenario::Workload;
-use crate::{ask, network};
+use crate::ask;
+use crate::network;
 
 /// Where prompts come from.
 #[derive(Debug)]

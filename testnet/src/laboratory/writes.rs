@@ -17,9 +17,9 @@ use coel_store::{Recovery, TokenHash};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::disk;
-use crate::mesh::Mesh;
-use crate::node::Node;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::Node;
+use crate::faults::disk;
 
 /// Most commands: the state keeps 1024 invites.
 const WRITES_MAX: usize = 1000;

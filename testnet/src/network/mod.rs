@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use self::switch::Switch;
-use crate::process::{self, Process};
+use crate::system::process::{self, Process};
 
 pub mod link;
 pub mod nat;

@@ -17,9 +17,9 @@ use super::machine::Machine;
 use super::plan::{Episode, Load, LoadPlan};
 use super::programs;
 use super::trace::{self, Observation, Trace};
+use crate::cluster::mesh::Mesh;
 use crate::laboratory::timeline::Happened;
-use crate::mesh::Mesh;
-use crate::process::{Process, describe};
+use crate::system::process::{Process, describe};
 
 /// Statuses that wait for the next step: a few from each node of a large mesh.
 const QUEUED_MAX: usize = 128;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::process::rss_bytes;
+use crate::system::process::rss_bytes;
 
 /// Names the file in a node's environment.
 const VARIABLE: &str = "TESTNET_MACHINE_FILE";

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::process::{self, Launcher, Process};
+use crate::system::process::{self, Launcher, Process};
 
 const SPIN_ARGUMENT: &str = "__spin";
 const OCCUPY_ARGUMENT: &str = "__occupy";

@@ -1,6 +1,6 @@
 //! The right to make networks and disks, without being root.
 //!
-//! Owns how this program runs itself again as the root of namespaces of its own, in which [`crate::network`] and [`crate::disk`] work. The
+//! Owns how this program runs itself again as the root of namespaces of its own, in which [`crate::network`] and [`crate::faults::disk`] work. The
 //! invariant: whatever it makes there is gone with it, and the machine's own network and disks stay as they are.
 
 use std::os::unix::process::CommandExt;

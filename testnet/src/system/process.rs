@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use coel_model::serve::setup::ExecutorKind;
 
-use crate::remote::HUB_VARIABLES;
-
+/// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
+pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
 /// First argument that makes this crate's program the `coel` program.
 pub const NODE_ARGUMENT: &str = "__node";
 /// How often a child that is expected to end is looked at.

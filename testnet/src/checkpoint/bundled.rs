@@ -17,7 +17,7 @@ const FOLDER_NAME: &str = "fixture";
 
 macro_rules! scenarios {
     ($($name:literal,)*) => {
-        &[$(($name, include_str!(concat!("../scenarios/", $name, ".toml")))),*]
+        &[$(($name, include_str!(concat!("../../scenarios/", $name, ".toml")))),*]
     };
 }
 

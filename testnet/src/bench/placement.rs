@@ -29,7 +29,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::eplb;
+use crate::bench::eplb;
 
 /// What each home asks: texts and how many of their tokens.
 const HABITS: [[(&str, usize); 2]; 3] =

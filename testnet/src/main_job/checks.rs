@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::budget::Budget;
-use crate::report::{NodeReport, Report};
+use crate::checkpoint::budget::Budget;
+use crate::main_job::report::{NodeReport, Report};
 
 /// What a process may take beyond its budget: code, stacks, the allocator's slack, buffers of the network.
 pub const RSS_SLACK_BYTES: u64 = 32 << 20;
@@ -143,8 +143,8 @@ mod tests {
 
     use super::*;
     use crate::ask::Answer;
-    use crate::report::OutsideFacts;
-    use crate::settle::tests::status;
+    use crate::cluster::settle::tests::status;
+    use crate::main_job::report::OutsideFacts;
 
     const EXPECTED: Expected = Expected {
         budget: Budget {

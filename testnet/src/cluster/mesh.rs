@@ -10,9 +10,9 @@ use coel_node::control::Request;
 use coel_node::status::Status;
 use tempfile::TempDir;
 
-use crate::budget::Budget;
-use crate::node::{Node, NodeSpec, Start};
-use crate::process::Launcher;
+use crate::checkpoint::budget::Budget;
+use crate::cluster::node::{Node, NodeSpec, Start};
+use crate::system::process::Launcher;
 
 /// Time to live of the invites a testnet makes for itself.
 const INVITE_TTL_S: u64 = 3600;

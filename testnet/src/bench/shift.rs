@@ -22,11 +22,13 @@ use coel_node::status::Status;
 use coel_store::{Assignment, Bounds, NodeId, Precision};
 use serde_json::json;
 
-use crate::executor::ExecutorArg;
-use crate::mesh::Mesh;
-use crate::node::NodeSpec;
+use crate::ask;
+use crate::checkpoint::bundled;
+use crate::checkpoint::remote;
+use crate::cluster::flags::ExecutorArg;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::NodeSpec;
 use crate::progress::Progress;
-use crate::{ask, bundled, remote};
 use quality::Evaluator;
 
 const NODES: usize = 3;

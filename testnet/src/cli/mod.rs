@@ -20,22 +20,25 @@ use coel_node::cloud::standalone;
 use coel_store::Bounds;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::executor::{Execution, ExecutorArg};
-use crate::fault::Fault;
-use crate::job::{Job, Source, verdict};
+use crate::bench::shift::Shift;
+use crate::bench::{agreement, calls, crossover, links, memory, placement, pull, weights};
+use crate::checkpoint::bundled;
+use crate::checkpoint::remote::{self, Remote};
+use crate::cluster::flags::ExecutorArg;
+use crate::cluster::mesh::Mesh;
+use crate::faults::fault::Fault;
 use crate::laboratory::command::Run;
 use crate::laboratory::{optimum, predictions};
-use crate::mesh::Mesh;
-use crate::process::{Launcher, NODE_ARGUMENT};
+use crate::main_job::checks;
+use crate::main_job::executor::Execution;
+use crate::main_job::job::{Job, Source, verdict};
+use crate::main_job::report::Report;
+use crate::main_job::usage::Usage;
 use crate::progress::Progress;
-use crate::remote::{self, Remote};
-use crate::report::Report;
-use crate::shift_bench::Shift;
-use crate::usage::Usage;
-use crate::{
-    agreement, bundled, calls_bench, checks, crossover_bench, links_bench, manuals, memory_bench, namespaces,
-    placement_bench, pull_bench, weights_bench,
-};
+use crate::system::namespaces;
+use crate::system::process::{Launcher, NODE_ARGUMENT};
+
+mod manuals;
 
 /// Name under which the bundled model is registered.
 const BUNDLED_NAME: &str = "coel-tiny";
@@ -298,10 +301,10 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     match &args.command {
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
-        Some(Command::Bench(Bench::Weights { layers, .. })) => return weights_bench::measure(mesh, *layers).await,
+        Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,
-        Some(Command::Bench(Bench::Calls)) => return calls_bench::measure(mesh.folder()).await,
-        Some(Command::Bench(Bench::Links)) => return links_bench::measure(mesh.folder()).await,
+        Some(Command::Bench(Bench::Calls)) => return calls::measure(mesh.folder()).await,
+        Some(Command::Bench(Bench::Links)) => return links::measure(mesh.folder()).await,
         Some(Command::Bench(Bench::Predictions { meshes, first, at_once })) => {
             return predictions::measure(*first..first.saturating_add(*meshes), *at_once).await;
         }
@@ -315,18 +318,18 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
                 None => None,
             };
             let model = remote.as_ref().map_or(model.as_path(), Remote::headers);
-            return crossover_bench::measure(model, svg.as_deref(), *run).await;
+            return crossover::measure(model, svg.as_deref(), *run).await;
         }
-        Some(Command::Bench(Bench::Pull { layers, .. })) => return pull_bench::measure(mesh, *layers).await,
+        Some(Command::Bench(Bench::Pull { layers, .. })) => return pull::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Placement { traces: Some(folder) })) => {
-            return placement_bench::measure_traces(folder);
+            return placement::measure_traces(folder);
         }
         Some(Command::Bench(Bench::Placement { traces: None })) => {
             // An engine of its own blocks the thread that asks it.
-            return tokio::task::spawn_blocking(|| placement_bench::measure(&crate::bundled_model())).await?;
+            return tokio::task::spawn_blocking(|| placement::measure(&crate::bundled_model())).await?;
         }
         Some(Command::Bench(Bench::Memory { layers, .. })) => {
-            return memory_bench::measure_with(mesh.launcher(), mesh.folder(), layers).await;
+            return memory::measure_with(mesh.launcher(), mesh.folder(), layers).await;
         }
         None => {}
     }

@@ -55,7 +55,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::settle::tests::status;
+    use crate::cluster::settle::tests::status;
 
     #[test]
     fn a_node_gets_the_trunk_and_its_own_experts() {

@@ -19,7 +19,7 @@ use coel_node::status::Status;
 use serde::de::DeserializeOwned;
 
 use crate::network::Host;
-use crate::process::{self, Launcher, Process, describe};
+use crate::system::process::{self, Launcher, Process, describe};
 
 /// How long a node may take until its control socket answers. It binds that before anything else; the rest is a hang guard.
 const UP_LIMIT: Duration = Duration::from_secs(90);

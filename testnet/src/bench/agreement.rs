@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use coel_node::control::Request;
 
-use crate::job::{Job, settle};
-use crate::mesh::Mesh;
-use crate::node::Start;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::Start;
+use crate::cluster::settle::Wanted;
+use crate::main_job::job::{Job, settle};
 use crate::progress::Progress;
-use crate::settle::Wanted;
 
 /// Commands whose time is taken on each node.
 const COMMITS: usize = 200;

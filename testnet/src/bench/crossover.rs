@@ -7,15 +7,15 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use coel_model::kernels::kv::KvPrecision;
 use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::{Limits, ModelSizes};
-use coel_node::placement::{Machine, Outlook};
-use coel_store::{Bounds, Precision};
+use coel_node::budget::ModelSizes;
+use coel_node::placement::Outlook;
+use coel_store::Precision;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 
-use crate::laboratory::miniature;
+pub use crate::laboratory::miniature::Real;
+use crate::laboratory::miniature::{self, machine};
 use crate::laboratory::plot::{Plot, Series};
 
 /// How fast machines read memory: a small computer, a laptop, a desktop with fast memory, a unified one.
@@ -28,20 +28,9 @@ const ALL: f64 = 1.05;
 const MISSES: f64 = 0.08;
 const DISK_BYTES_S: f64 = 3e9;
 const PINGS_MS: [f64; 9] = [0.0, 0.1, 0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0];
-const KV_TOKENS: usize = 4096;
 /// Pings at which it is measured, and what links carry: a gigabit.
 const MEASURED_PINGS_MS: [f64; 4] = [0.2, 0.5, 1.0, 2.0];
 const LINK_BYTES_S: f64 = 117e6;
-
-/// What a layer of the real model takes of machines and links.
-#[derive(Debug, Clone, Copy)]
-pub struct Real {
-    /// Bytes of the experts that a token needs in a layer.
-    pub layer_bytes: f64,
-    /// Bytes of its row on the way.
-    pub row_bytes: f64,
-    pub link_bytes_s: f64,
-}
 
 /// Prints the table for the checkpoint in `model`, of which only the headers are read; writes a picture to `svg`, if given. Where it
 /// `runs` nodes, both have what was measured on a miniature, too.
@@ -124,36 +113,6 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
         std::fs::write(path, plot.svg()).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
-}
-
-/// A machine with room for this share of the experts.
-pub(crate) fn machine(
-    sizes: &ModelSizes,
-    precision: Precision,
-    share: f64,
-    gb_s: f64,
-    ping_ms: f64,
-    link_bytes_s: Option<f64>,
-) -> Machine {
-    let only = Bounds::only(precision);
-    let experts = sizes.experts_bytes(precision) as f64 * share;
-    let limits = Limits {
-        memory_bytes: sizes.fixed_bytes(KV_TOKENS, precision) + experts as u64,
-        vram_bytes: None,
-        offload_bytes: None,
-        disk_bytes: None,
-        kv_tokens: KV_TOKENS,
-        kv: KvPrecision::default(),
-        experts: only,
-        trunk: only,
-    };
-    Machine {
-        name: "machine".into(),
-        limits,
-        bytes_s: Some(gb_s * 1e9),
-        ping_us: Some((ping_ms * 1e3) as u32),
-        link_bytes_s,
-    }
 }
 
 /// Up to which ping a token takes no longer than `limit`, between those that were tried.

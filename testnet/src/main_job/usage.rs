@@ -10,8 +10,8 @@ use coel_node::config::Size;
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
 
-use crate::mesh::Mesh;
-use crate::remote::Remote;
+use crate::checkpoint::remote::Remote;
+use crate::cluster::mesh::Mesh;
 
 /// How far a node's peak resident memory may exceed its budget, the pull or import included.
 const PEAK_SLACK_BYTES: u64 = 150 << 20;

@@ -30,11 +30,11 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::budget::Budget;
-use crate::mesh::Mesh;
-use crate::node::{NodeSpec, Start};
+use crate::checkpoint::budget::Budget;
+use crate::checkpoint::synthetic;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::{NodeSpec, Start};
 use crate::progress::Progress;
-use crate::synthetic;
 
 /// The model's shape: experts of 6.3 MB, so that a blob has several chunks.
 const HIDDEN: usize = 1024;

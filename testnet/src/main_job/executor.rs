@@ -1,4 +1,4 @@
-//! The flag `--executor`, and the main job's checks that depend on it.
+//! The main job's checks that depend on `--executor`.
 
 use anyhow::Result;
 use coel_model::kernels::is_batch_invariant;
@@ -6,17 +6,10 @@ use coel_model::serve::setup::ExecutorKind;
 use serde_json::Value;
 
 use crate::ask::Answer;
-use crate::budget::Budget;
-use crate::job::Job;
-use crate::mesh::Mesh;
-use crate::reference::{Comparison, Reference};
-
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct ExecutorArg {
-    /// What the nodes compute with: `tuned` (coel's own kernels) or `burn` (burn's tensor operations).
-    #[arg(long, value_name = "EXECUTOR", default_value_t)]
-    pub executor: ExecutorKind,
-}
+use crate::checkpoint::budget::Budget;
+use crate::checkpoint::reference::{Comparison, Reference};
+use crate::cluster::mesh::Mesh;
+use crate::main_job::job::Job;
 
 /// What computed the main job's reply.
 #[derive(Debug)]

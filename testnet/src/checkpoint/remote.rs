@@ -8,8 +8,8 @@ use coel_cloud::{Location, LocationError};
 use coel_node::cloud::checkpoint::CloudCheckpoint;
 use coel_node::cloud::standalone;
 
-/// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
-pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
+use crate::system::process::HUB_VARIABLES;
+
 /// What a node reads of a weight file's header, at most, for common checkpoints.
 const HEADER_BYTES: u64 = 1 << 20;
 

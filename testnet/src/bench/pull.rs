@@ -13,12 +13,12 @@ use coel_cloud::testing::Hub;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 
-use crate::budget::Budget;
-use crate::mesh::Mesh;
-use crate::node::NodeSpec;
-use crate::process::Launcher;
+use crate::bench::weights::synthesize;
+use crate::checkpoint::budget::Budget;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::NodeSpec;
 use crate::progress::Progress;
-use crate::weights_bench::synthesize;
+use crate::system::process::Launcher;
 
 const NODES: usize = 4;
 const REPOSITORY: &str = "coel/synthetic";

@@ -14,10 +14,10 @@ use coel_model::tools::synth::SynthSpec;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 
-use crate::mesh::Mesh;
-use crate::node::NodeSpec;
-use crate::process::Launcher;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::NodeSpec;
 use crate::progress::Progress;
+use crate::system::process::Launcher;
 
 const SHAPE: &str = "qwen1.5-moe-a2.7b";
 const REPOSITORY: &str = "coel/synthetic";

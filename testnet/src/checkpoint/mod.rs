@@ -1,0 +1,7 @@
+//! The models that a testnet runs: where they come from, what memory they need, and what they should reply.
+
+pub mod budget;
+pub(crate) mod bundled;
+pub(crate) mod reference;
+pub(crate) mod remote;
+pub(crate) mod synthetic;

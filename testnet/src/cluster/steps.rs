@@ -1,0 +1,77 @@
+//! The steps that every run shares: importing a model, and waiting until the mesh serves it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use coel_node::control::Request;
+use coel_node::service::ModelInfo;
+use coel_node::status::Status;
+use tokio::sync::Notify;
+
+use super::mesh::Mesh;
+use super::settle::{Decision, Patience, Wanted, judge};
+use crate::progress::Progress;
+
+/// A step of which nothing has been heard for this long is stuck; three loaded nodes on two slow cores need a tenth of it.
+pub(crate) const STEP_LIMIT: Duration = Duration::from_secs(240);
+/// Longest silence of an import or a pull: longer than a rate limit window of the Hub.
+const PULL_LIMIT: Duration = Duration::from_secs(400);
+pub(crate) const POLL: Duration = Duration::from_millis(250);
+
+/// Has the first node import the checkpoint in `dir`.
+///
+/// # Errors
+/// A refusal; no progress for [`PULL_LIMIT`].
+pub async fn import(mesh: &Mesh, dir: PathBuf, name: &str, progress: &mut Progress) -> Result<()> {
+    progress.step(format!("importing {name} into {}", mesh.nodes()[0].name()));
+    register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, progress).await
+}
+
+/// Sends an import or a pull to the first node. It may take any time, as long as it makes progress.
+pub(crate) async fn register(mesh: &Mesh, request: &Request, progress: &mut Progress) -> Result<()> {
+    let (moved, mut last) = (Notify::new(), (0, 0));
+    let registering = mesh.nodes()[0].ask::<ModelInfo>(request, |what, done, total| {
+        progress.count(what, done, total);
+        if std::mem::replace(&mut last, (done, total)) != (done, total) {
+            moved.notify_one();
+        }
+    });
+    let stalled = async { while tokio::time::timeout(PULL_LIMIT, moved.notified()).await.is_ok() {} };
+    let model = tokio::select! {
+        model = registering => model?,
+        () = stalled => bail!("no progress for {} s\n{}", PULL_LIMIT.as_secs(), mesh.nodes()[0].tail()),
+    };
+    progress.done(&format!("{} is registered as {}", model.name, model.id.get(..12).unwrap_or(&model.id)));
+    Ok(())
+}
+
+/// Waits until the mesh is as `wanted`.
+///
+/// # Errors
+/// A node that ended; a fault that lasts; nothing new for [`STEP_LIMIT`].
+pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) -> Result<Vec<Status>> {
+    let mut patience = Patience::new(wanted);
+    let mut last = (String::new(), Instant::now());
+    loop {
+        for index in 0..mesh.nodes().len() {
+            mesh.node(index).check_alive()?;
+        }
+        let statuses: Vec<Status> = mesh.statuses().await.into_iter().flatten().collect();
+        match patience.round(judge(&statuses, wanted)) {
+            Decision::Go => return Ok(statuses),
+            Decision::GiveUp(fault) => bail!("the mesh cannot serve: {fault}"),
+            Decision::Wait(how_far) => {
+                progress.detail(&how_far);
+                if last.0 != how_far {
+                    last = (how_far, Instant::now());
+                }
+            }
+        }
+        if last.1.elapsed() > STEP_LIMIT {
+            let words = mesh.last_words().await;
+            bail!("no progress for {} s: {}\n{words}", STEP_LIMIT.as_secs(), last.0);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

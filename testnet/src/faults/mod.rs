@@ -1,0 +1,5 @@
+//! Faults of storage: damaged weights, full disks and power cuts.
+
+pub mod disk;
+pub mod fault;
+pub mod power_cut;

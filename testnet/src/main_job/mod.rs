@@ -1,0 +1,8 @@
+//! The main job, from an empty mesh to a checked reply.
+
+pub mod assigned;
+pub mod checks;
+pub(crate) mod executor;
+pub mod job;
+pub mod report;
+pub(crate) mod usage;

@@ -1,0 +1,4 @@
+//! Child processes and namespaces.
+
+pub(crate) mod namespaces;
+pub mod process;
