@@ -56,14 +56,15 @@ impl Footprint {
         for (layer, attention) in layers.iter().filter_map(|layer| Some((layer, layer.attention()?))) {
             *kv_heads.entry((layer.cache, attention.head_dim)).or_default() += 2 * attention.kv_heads as u64;
         }
-        let layers = if layers.is_empty() { spec.layers() } else { layers };
         // All layers use the same buffers, so each is sized for the layer that needs the most.
         let most = |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
         let d = config.hidden_size as u64;
         let queries = most(&|layer| layer.attention().map(Attention::q_width));
         let attention = 2 * d + most(&|layer| layer.attention().map(attention_values));
-        let top_k = most(&|layer| Some(layer.experts()?.router.top_k));
-        let expert_width = most(&|layer| Some(layer.experts()?.width));
+        // An engine serves expert calls of any layer, not only of its own.
+        let routed = || spec.layers().iter().filter_map(LayerSpec::experts);
+        let top_k = routed().map(|experts| experts.router.top_k).max().unwrap_or(0) as u64;
+        let expert_width = routed().map(|experts| experts.width).max().unwrap_or(0) as u64;
         let widest = expert_width.max(most(&|layer| layer.experts()?.shared_width)).max(most(&dense_width));
         // Outputs of a row's experts; then their sums, in f64, begun here and elsewhere, or else rows under way.
         let outputs = (4 + top_k + top_k.max(4)) * d;
@@ -214,7 +215,7 @@ mod tests {
         for range in [0..0, 2..2, 4..4] {
             let empty = Footprint::of_range(&spec, range);
             assert_eq!((empty.trunk_bytes, empty.kv_bytes(F16, 4096), empty.kv_bytes_per_token(F16)), (0, 0, 0));
-            assert_eq!(empty.buffer_bytes(8), Footprint::of_spec(&spec).buffer_bytes(8));
+            assert!((1..=Footprint::of_spec(&spec).buffer_bytes(8)).contains(&empty.buffer_bytes(8)));
         }
     }
 
