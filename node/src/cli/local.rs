@@ -112,7 +112,13 @@ impl LocalArgs {
 
     /// The device that was asked for.
     pub fn device(&self) -> Result<Device, Failure> {
-        self.device.parse().map_err(|error| Failure::usage(format!("--device: {error}")))
+        match crate::config::parse_devices(&self.device).map_err(Failure::usage)?[..] {
+            [device] => Ok(device),
+            _ => Err(Failure::usage(format!(
+                "--device {}: this command runs on one device; only a node (`coel up`, `coel run`) uses a list",
+                self.device
+            ))),
+        }
     }
 
     /// The executor that was asked for.

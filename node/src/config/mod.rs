@@ -1,6 +1,7 @@
 //! A node's configuration: defaults, then remembered settings, `coel.toml` in the data folder, `COEL_*` and flags; checked
 //! once, trusted from then on.
 
+mod devices;
 mod folder;
 mod remembered;
 mod startup;
@@ -23,11 +24,12 @@ use coel_store::Split;
 use serde::Deserialize;
 use toml::de::DeTable;
 
-use crate::base::system;
-use crate::http::{self, Auth, Cors};
+use coel_base::system;
+use coel_api::http::{self, Auth, Cors};
 
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
+pub(crate) use devices::parse_devices;
 pub use folder::user_folder;
 pub(crate) use remembered::Settings;
 pub(crate) use startup::{NodeConfig, StartArgs, Startup};
@@ -80,7 +82,7 @@ pub struct NodeArgs {
     #[arg(long, env = "COEL_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub memory: Option<Size>,
-    /// GPU memory budget, scratch memory included [default: the GPU's free memory].
+    /// Memory budget of each GPU, scratch memory included [default: the GPU's free memory].
     ///
     /// By default, experts that do not fit the GPU are offloaded to system memory, and are computed on the CPU or copied to the
     /// GPU on demand. --vram alone turns that off. With both flags, --memory is the budget for offload; --memory alone bounds the
@@ -101,8 +103,11 @@ pub struct NodeArgs {
     /// context length. An explicit size is never exceeded.
     #[arg(long, env = "COEL_KV_TOKENS", value_name = "N", help_heading = RESOURCES)]
     pub kv_tokens: Option<usize>,
-    /// Compute device: `auto`, `cpu`, `cuda:N` or `vulkan:N` [default: auto].
+    /// Compute device: `auto`, `cpu`, `cuda:N`, `vulkan:N`, or a list of GPUs such as `cuda:0,cuda:1` [default: auto].
+    ///
+    /// Each GPU of a list runs a pipeline stage: a range of layers, with their KV cache and experts.
     #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "devices::text_or_list")]
     pub device: Option<String>,
     /// CPU priority of the compute threads [default: low].
     #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
@@ -195,11 +200,16 @@ struct ExtraArgs {
     /// This is a setting of the whole mesh. It lasts until a node starts with another value.
     #[arg(long, env = "COEL_SPLIT", value_name = "auto|experts|layers", help_heading = RESOURCES)]
     split: Option<Split>,
+    /// Keep the KV cache of an idle replica of each stage warm during long requests, for a shorter pause on failover [default: true].
+    ///
+    /// It applies to the requests that this node takes, and uses the replica's compute, KV cache and link.
+    #[arg(long, env = "COEL_STANDBY", value_name = "BOOL", help_heading = RESOURCES)]
+    standby: Option<bool>,
 }
 
 impl ExtraArgs {
     /// Its keys in `coel.toml`.
-    const KEYS: [&str; 3] = ["shed", "executor", "split"];
+    const KEYS: [&str; 4] = ["shed", "executor", "split", "standby"];
 
     /// These values where they are given, `below` where they are not.
     fn over(self, below: Self) -> Self {
@@ -207,6 +217,7 @@ impl ExtraArgs {
             shed: self.shed.or(below.shed),
             executor: self.executor.or(below.executor),
             split: self.split.or(below.split),
+            standby: self.standby.or(below.standby),
         }
     }
 }
@@ -273,7 +284,7 @@ pub struct Config {
     pub store_only: bool,
     /// Most weights that it sends in a second.
     pub upload_limit: Option<Rate>,
-    /// Where to compute.
+    /// Where to compute. Of a list of GPUs, this is the first.
     pub device: Device,
     /// How it computes beside other programs.
     pub priority: Priority,
@@ -395,15 +406,24 @@ impl NodeArgs {
     /// Settings that the `coel` program has remembered are not applied.
     ///
     /// # Errors
-    /// [`ConfigError`] names the file or the value.
+    /// [`ConfigError`] names the file or the value. A list of devices is refused, because a [`Config`] holds only one.
     pub fn resolve(self, data: &Path) -> Result<Config, ConfigError> {
         let data = data_folder(data)?;
-        self.over(Self::from_file(&data.join(FILE_NAME))?).check(data)
+        let args = self.over(Self::from_file(&data.join(FILE_NAME))?);
+        if args.devices()?.len() > 1 {
+            return Err(ConfigError::Value("--device: only the coel program can run a node on several devices".into()));
+        }
+        args.check(data)
+    }
+
+    fn devices(&self) -> Result<Vec<Device>, ConfigError> {
+        parse_devices(self.device.as_deref().unwrap_or("auto")).map_err(ConfigError::Value)
     }
 
     /// Fills in defaults and validates the result.
     fn check(self, data: PathBuf) -> Result<Config, ConfigError> {
         let args = self;
+        let device = args.devices()?[0];
         let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4680)));
         if args.api_key.as_deref().is_some_and(str::is_empty) {
             return Err(ConfigError::Value("--api-key must not be empty".into()));
@@ -437,12 +457,7 @@ impl NodeArgs {
             },
             store_only: args.store_only,
             upload_limit: args.upload_limit,
-            device: args
-                .device
-                .as_deref()
-                .unwrap_or("auto")
-                .parse()
-                .map_err(|error| ConfigError::Value(format!("--device: {error}")))?,
+            device,
             priority: args.priority.unwrap_or_default(),
             gate_bias: args.gate_bias,
             quality: args.quality.unwrap_or_default(),
@@ -583,6 +598,7 @@ mod tests {
             (NodeArgs { name: Some(String::new()), ..NodeArgs::default() }, "--name"),
             (NodeArgs { kv_tokens: Some(0), ..NodeArgs::default() }, "--kv-tokens"),
             (NodeArgs { device: Some("tpu".into()), ..NodeArgs::default() }, "--device"),
+            (NodeArgs { device: Some("cuda:0,cuda:1".into()), ..NodeArgs::default() }, "several devices"),
             (NodeArgs { api_key: Some(String::new()), ..NodeArgs::default() }, "--api-key"),
             (NodeArgs { disk: Some(Size(0)), ..NodeArgs::default() }, "--disk"),
             (NodeArgs { cors: vec!["localhost".into()], ..NodeArgs::default() }, "--cors localhost"),

@@ -16,7 +16,7 @@ use coel_store::Split;
 
 use super::remembered::{Settings, flag, keys};
 use super::{Config, ConfigError, ExtraArgs, FILE_NAME, NodeArgs, PEER_PORT, data_folder, default_listen};
-use crate::http;
+use coel_api::http;
 
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
@@ -39,8 +39,10 @@ pub(crate) struct NodeConfig {
     pub config: Config,
     kv_tokens_is_default: bool,
     memory_is_default: bool,
+    devices: Vec<Device>,
     executor: ExecutorKind,
     sheds: bool,
+    keeps_standby: bool,
     /// The mesh's new setting, if this start was given one.
     pub split: Option<Split>,
     kl_budget: Option<KlBudget>,
@@ -150,8 +152,10 @@ impl StartArgs {
             config: NodeConfig {
                 kv_tokens_is_default: args.kv_tokens.is_none(),
                 memory_is_default: args.memory.is_none(),
+                devices: args.devices()?,
                 executor: extra.executor.unwrap_or_default(),
                 sheds: extra.shed.unwrap_or(true),
+                keeps_standby: extra.standby.unwrap_or(true),
                 split: extra.split,
                 kl_budget,
                 config: args.check(data)?,
@@ -215,6 +219,16 @@ impl NodeConfig {
         self.memory_is_default
     }
 
+    /// The devices of `--device`, in order; at least one. A stage's `Slot::device` is an index into them.
+    pub fn devices(&self) -> &[Device] {
+        &self.devices
+    }
+
+    /// Whether long requests to this node keep an idle replica of each stage warm.
+    pub fn keeps_standby(&self) -> bool {
+        self.keeps_standby
+    }
+
     pub fn executor(&self) -> ExecutorKind {
         self.executor
     }
@@ -243,11 +257,13 @@ impl From<Config> for NodeConfig {
     fn from(config: Config) -> Self {
         let executor = ExecutorKind::default();
         Self {
+            devices: vec![config.device],
             config,
             kv_tokens_is_default: false,
             memory_is_default: false,
             executor,
             sheds: true,
+            keeps_standby: true,
             split: None,
             kl_budget: None,
         }
@@ -291,12 +307,12 @@ mod tests {
         let flags = "--name laptop --listen /ip4/127.0.0.1/tcp/0,/ip4/127.0.0.1/udp/0/quic-v1 --announce /dns4/a.test/tcp/1 \
                      --peer /ip4/127.0.0.1/tcp/9 --mdns false --relay false --load-threshold 3 --upload-limit 12.5MB/s \
                      --api 127.0.0.1:0 --api-name a.test --cors http://a.test --strict-api --memory 63963137 --vram 1GiB \
-                     --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1 \
-                     --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn";
+                     --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
+                     --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false";
         let folder = Folder::new();
         let (first, second) = (folder.start(flags), folder.start(""));
         assert_eq!(format!("{:?}", first.config), format!("{:?}", second.config));
-        let missing: Vec<_> = keys().into_iter().filter(|key| !second.restored.has(key)).collect();
+        let missing: Vec<_> = keys().into_iter().filter(|key| key != "split" && !second.restored.has(key)).collect();
         assert!(missing.is_empty(), "{missing:?}");
         assert_eq!(folder.start(&second.restored.to_string()).next, first.next, "they are shown as flags");
     }
@@ -339,6 +355,33 @@ mod tests {
             let error = folder.resolve("").unwrap_err();
             assert!(error.contains(FILE_NAME) && error.contains(line), "{error}");
         }
+    }
+
+    #[test]
+    fn devices_are_a_string_or_a_list_in_the_file() {
+        use Device::{Auto, Cuda, Vulkan};
+        let folder = Folder::new();
+        assert_eq!(folder.start("").config.devices(), [Auto]);
+        for text in ["device = 'cuda:1,cuda:0'", "device = ['cuda:1', 'cuda:0']"] {
+            folder.write(FILE_NAME, text);
+            let config = folder.start("").config;
+            assert_eq!((config.device, config.devices()), (Cuda(1), &[Cuda(1), Cuda(0)][..]));
+        }
+        assert_eq!(folder.start("--device vulkan:0").config.devices(), [Vulkan(0)]);
+        for (text, cause) in [("device = 0", "or a list such as"), ("device = []", "is not a device")] {
+            folder.write(FILE_NAME, text);
+            let error = folder.resolve("").unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn standby_is_on_unless_a_layer_turns_it_off() {
+        let folder = Folder::new();
+        let standby = |flags| folder.start(flags).config.keeps_standby();
+        assert_eq!(["", "--standby false", "", "--reset standby"].map(standby), [true, false, false, true]);
+        folder.write(FILE_NAME, "standby = false");
+        assert_eq!(["", "--standby true"].map(standby), [false, true]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::path::Path;
 use coel_store::{blobs, log, manifest, replace_file};
 use serde::{Deserialize, Serialize};
 
-use crate::base::system;
+use coel_base::system;
 
 const FILE_NAME: &str = "formats.json";
 const SLICES_FORMAT: u32 = match u32::from_str_radix(coel_model::weights::slices::FORMAT, 10) {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coel_gossip::relay_of;
-use coel_model::serve::device::Device;
+use coel_model::serve::device::{Device, DeviceError};
 use coel_store::NodeId;
 use humantime::format_duration;
 use serde::Serialize;
@@ -109,6 +109,16 @@ pub fn device(chosen: Result<String, String>) -> Finding {
         Err(error) => wrong("device", error, "Install what is missing, or select another device with --device"),
         Ok(device) => fine("device", format!("computes on {device}")),
     }
+}
+
+/// Says whether one GPU of a `--device` list can run a stage.
+pub fn listed_gpu(device: Device, checked: Result<(), DeviceError>) -> Finding {
+    let why = match checked {
+        Ok(()) => return fine(device.to_string(), "can run a stage"),
+        Err(DeviceError::Missing { missing, .. }) => missing,
+        Err(error) => error.to_string(),
+    };
+    wrong(device.to_string(), format!("cannot be used: {why}"), "Fix this, or remove it from --device")
 }
 
 /// Says why `auto` skips a device. That is a problem only if the GPU is there and should work.

@@ -94,11 +94,16 @@ fn machine(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     findings
 }
 
-/// Which device computes, and why others do not.
+/// Which devices compute, and why others do not.
 fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     // A kernel class, such as `cuda`, `vulkan-NAME` or `burn-cpu`.
     let running = status.and_then(|status| status.device.clone());
     let runs_on = |api| running.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
+    if let listed @ [_, _, ..] = config.devices() {
+        // A running node has checked them all.
+        let check = |device| if running.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
+        return listed.iter().map(|&device| checks::listed_gpu(device, check(device))).collect();
+    }
     // The node has checked its own device, and may have left no memory on it for a second check.
     if let Some(class) = running.as_ref().filter(|_| config.device != Device::Auto || runs_on("cuda")) {
         return vec![checks::device(Ok(class.clone()))];

@@ -1,0 +1,76 @@
+//! The value of `--device`: one device, or a list of GPUs that each run a pipeline stage.
+
+use coel_model::serve::device::Device;
+use coel_store::Slot;
+use serde::Deserialize;
+
+/// Parses a comma-separated list. It has at least one device, and whether they exist is not checked.
+pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, String> {
+    let parse = |name: &str| name.trim().parse::<Device>().map_err(|error| format!("--device: {error}"));
+    let devices = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
+    let refuse = |why: String| Err(format!("--device {text}: {why}"));
+    if devices.len() > Slot::DEVICES_MAX {
+        return refuse(format!("a node uses at most {} devices, not {}", Slot::DEVICES_MAX, devices.len()));
+    }
+    if let [_, _, ..] = devices[..]
+        && let Some(device) = devices.iter().find(|device| matches!(device, Device::Auto | Device::Cpu))
+    {
+        return refuse(format!("{device} cannot be in a list; list GPUs by number, such as cuda:0,cuda:1"));
+    }
+    for (index, device) in devices.iter().enumerate() {
+        if devices[..index].contains(device) {
+            return refuse(format!("{device} is listed twice"));
+        }
+        // CUDA and Vulkan number a card independently, so its memory could be budgeted twice.
+        if std::mem::discriminant(device) != std::mem::discriminant(&devices[0]) {
+            let first = devices[0];
+            return refuse(format!("{first} and {device} use different APIs; list only cuda:N or only vulkan:N"));
+        }
+    }
+    Ok(devices)
+}
+
+/// Reads `device` of `coel.toml`, a string or a list of strings, as the text that the flag would have.
+pub(super) fn text_or_list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = r#"expected a device such as "cuda:0", or a list such as ["cuda:0", "cuda:1"]"#)]
+    enum Written {
+        Text(String),
+        List(Vec<String>),
+    }
+    Ok(Option::deserialize(deserializer)?.map(|written| match written {
+        Written::Text(text) => text,
+        Written::List(names) => names.join(","),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_keeps_its_order() {
+        assert_eq!(parse_devices("auto"), Ok(vec![Device::Auto]));
+        assert_eq!(parse_devices("cuda:1,cuda:0"), Ok(vec![Device::Cuda(1), Device::Cuda(0)]));
+        assert_eq!(parse_devices("vulkan:0, vulkan:2"), Ok(vec![Device::Vulkan(0), Device::Vulkan(2)]));
+    }
+
+    #[test]
+    fn a_bad_list_is_refused_with_the_cause() {
+        let cards = |count| (0..count).map(|index| format!("cuda:{index}")).collect::<Vec<_>>().join(",");
+        assert!(parse_devices(&cards(Slot::DEVICES_MAX)).is_ok());
+        for (text, cause) in [
+            ("", r#""" is not a device"#),
+            ("cuda:0,", r#""" is not a device"#),
+            ("cuda:0,1", r#""1" is not a device"#),
+            ("cuda:0,cuda:1,cuda:00", "cuda:0 is listed twice"),
+            ("auto,cuda:1", "auto cannot be in a list"),
+            ("cuda:0,cpu", "cpu cannot be in a list"),
+            ("cuda:0,vulkan:1", "cuda:0 and vulkan:1 use different APIs"),
+            (&cards(Slot::DEVICES_MAX + 1), "at most 16 devices, not 17"),
+        ] {
+            let error = parse_devices(text).unwrap_err();
+            assert!(error.starts_with("--device") && error.contains(cause), "{text}: {error}");
+        }
+    }
+}
