@@ -9,16 +9,16 @@
 //! | level | module | responsibility |
 //! |---|---|---|
 //! | 1 | `base` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
-//! | 2 | [`config`] | flags, file and environment, validated once |
-//! | 2 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and who has which part |
-//! | 3 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
-//! | 4 | [`import`] | turns a checkpoint into a registered model |
-//! | 4 | `deployment` | the serving path of a model: [`hosting`], stages, calls to [`experts`], [`generation`], readiness |
-//! | 5 | [`perception`] | measures the memory and CPU that other programs leave |
-//! | 5 | `monitor` | read-only views: [`status`] and the [`dashboard`] |
-//! | 6 | [`control`] | commands on the control socket |
-//! | 7 | [`runtime`] | startup, wiring and shutdown |
-//! | 8 | [`cli`] | the commands of `coel` |
+//! | 1 | [`config`] | flags, file and environment, validated once |
+//! | 1 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and who has which part |
+//! | 2 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
+//! | 3 | [`import`] | turns a checkpoint into a registered model |
+//! | 3 | `deployment` | the serving path of a model: [`hosting`], stages, calls to [`experts`], [`generation`], readiness |
+//! | 4 | [`perception`] | measures the memory and CPU that other programs leave |
+//! | 4 | `monitor` | read-only views: [`status`] and the [`dashboard`] |
+//! | 5 | [`control`] | commands on the control socket |
+//! | 6 | [`runtime`] | startup, wiring and shutdown |
+//! | 7 | [`cli`] | the commands of `coel` |
 //!
 //! Invariant: consensus is off the token's path. The log decides who holds experts; no token waits for it.
 

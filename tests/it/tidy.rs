@@ -11,14 +11,19 @@ use toml::Table;
 const LEAVES: [&str; 3] = ["gossip", "model", "store"];
 const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
 /// The crates inside of others, each with those it may depend on.
-const INNER: [(&str, &[&str]); 7] = [
+const INNER: [(&str, &[&str]); 12] = [
     ("model/weights", &[]),
     ("model/kernels", &["weights"]),
+    ("model/common", &["kernels", "weights"]),
     ("model/gpu", &["kernels", "weights"]),
     ("model/burn", &["gpu", "kernels", "weights"]),
-    ("model", &["burn", "gpu", "kernels", "weights"]),
+    ("model", &["burn", "common", "gpu", "kernels", "weights"]),
     ("store/cloud", &[]),
-    ("node/placement", &["model", "store"]),
+    ("node/api", &["base", "model", "store"]),
+    ("node/base", &["model", "store"]),
+    ("node/pipeline", &["store"]),
+    ("node/placement", &["common", "kernels", "store", "weights"]),
+    ("node/transfer", &["base", "gossip", "model", "store"]),
 ];
 /// The crate without code that gives every dependency one set of features.
 const UNIFY: &str = ".cargo/unify";
@@ -92,7 +97,8 @@ fn inner_crates_import_one_another_one_way() {
 
 #[test]
 fn everything_else_points_downwards() {
-    assert_eq!(dependencies("node"), ["cloud", "commit", "gossip", "model", "placement", "store"]);
+    let below = ["api", "base", "cloud", "commit", "gossip", "model", "pipeline", "placement", "store", "transfer"];
+    assert_eq!(dependencies("node"), below);
     let testnet = dependencies("testnet");
     assert!(testnet.contains(&"node".to_owned()) && !testnet.contains(&"tests".to_owned()), "{testnet:?}");
     for name in CRATES {
@@ -110,17 +116,25 @@ fn rooms(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         let Ok(inner) = path.strip_prefix(&root) else { continue };
         let room = inner.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
         let is_test = inner.components().any(|part| part.as_os_str().to_string_lossy().contains("tests"));
-        if is_test || room == "lib" || room == COMPAT {
+        if is_test || ["lib", "main", COMPAT].contains(&room.as_str()) {
             continue;
         }
-        let text = text.split("#[cfg(test)]").next().unwrap_or_default();
-        let code: String = text.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
         let named = rooms.entry(room.clone()).or_default();
-        for path in code.split("crate::").skip(1) {
+        for path in code(&text).split("crate::").skip(1) {
             named.extend(heads(path).into_iter().filter(|other| *other != room));
         }
     }
     rooms
+}
+
+/// A source file without its comments and its module of tests.
+fn code(text: &str) -> String {
+    let is_tests = |(at, mark): &(usize, &str)| {
+        let item = text[at + mark.len()..].lines().next().unwrap_or_default();
+        item.contains("mod ") && item.ends_with('{')
+    };
+    let end = text.match_indices("\n#[cfg(test)]\n").find(is_tests).map_or(text.len(), |(at, _)| at);
+    text[..end].lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 
 /// The first segments of the paths after a `crate::`: one, or several in braces.
@@ -142,26 +156,79 @@ fn heads(path: &str) -> Vec<String> {
     heads
 }
 
-/// Crates whose rooms import one another in one direction only.
-const ONE_WAY: [&str; 8] =
-    ["gossip", "store", "store/cloud", "model", "model/weights", "model/kernels", "model/gpu", "model/burn"];
+/// The modules of a crate by level: each imports only modules of lower levels. Those in a cycle, or above one, are the error.
+fn levels(mut modules: BTreeMap<String, BTreeSet<String>>) -> Result<Vec<Vec<String>>, Vec<String>> {
+    let mut levels = Vec::new();
+    while !modules.is_empty() {
+        let lowest = modules.iter().filter(|(_, named)| named.iter().all(|other| !modules.contains_key(other)));
+        let lowest: Vec<_> = lowest.map(|(module, _)| module.clone()).collect();
+        if lowest.is_empty() {
+            return Err(modules.into_keys().collect());
+        }
+        modules.retain(|module, _| !lowest.contains(module));
+        levels.push(lowest);
+    }
+    Ok(levels)
+}
+
+#[test]
+fn imports_are_read_from_code_and_sorted_into_levels() {
+    assert_eq!(heads("a::{b, c}, d"), ["a"]);
+    assert_eq!(heads("{a, b::{c, d}, e::f};"), ["a", "b", "e"]);
+    assert_eq!(
+        code("a\n#[cfg(test)]\nmod tests;\nb // c\n#[cfg(test)]\nmod tests {\nd"),
+        "a\n#[cfg(test)]\nmod tests;\nb "
+    );
+    let sorted = |imports: &[(&str, &str)]| {
+        let modules =
+            imports.iter().map(|(module, named)| (module.to_string(), named.chars().map(String::from).collect()));
+        levels(modules.collect()).map(|levels| levels.iter().map(|level| level.concat()).collect::<Vec<_>>().join(" "))
+    };
+    assert_eq!(sorted(&[("a", ""), ("b", "a"), ("c", "ax"), ("d", "ac")]).unwrap(), "a bc d");
+    assert_eq!(sorted(&[("a", ""), ("b", "c"), ("c", "ab")]).unwrap_err(), ["b", "c"]);
+}
 
 #[test]
 fn rooms_import_one_another_one_way() {
-    assert_eq!(heads("a::{b, c}, d"), ["a"]);
-    assert_eq!(heads("{a, b::{c, d}, e::f};"), ["a", "b", "e"]);
-    for name in ONE_WAY {
-        let mut rooms = rooms(name);
-        assert!(rooms.len() > 3 && rooms.values().any(|named| !named.is_empty()), "{rooms:?}");
-        // A room that imports none of the remaining ones is not part of a cycle.
-        while let Some(leaf) = rooms
-            .iter()
-            .find(|(_, named)| named.iter().all(|other| !rooms.contains_key(other)))
-            .map(|(room, _)| room.clone())
-        {
-            rooms.remove(&leaf);
+    for name in CRATES.into_iter().filter(|&name| name != "tests").chain(INNER.map(|(name, _)| name)) {
+        let rooms = rooms(name);
+        assert!(rooms.len() > 1, "{name}: {rooms:?}");
+        levels(rooms.clone()).unwrap_or_else(|cycle| panic!("{name} has a cycle among {cycle:?}: {rooms:#?}"));
+    }
+}
+
+#[test]
+fn large_crates_have_few_modules_on_few_levels() {
+    for name in ["node", "node/placement", "testnet"] {
+        let levels = levels(rooms(name)).unwrap();
+        assert!(levels.concat().len() <= 16, "{name} has more than 16 top-level modules: {levels:?}");
+        assert!((2..=7).contains(&levels.len()), "{name} has {} levels: {levels:?}", levels.len());
+    }
+}
+
+#[test]
+fn the_api_and_weight_transfer_know_nothing_of_the_mesh() {
+    // The table of inner crates keeps out the planner and the node, and gossip from the API. The log is part of the store.
+    let agreed =
+        ["Log", "State", "Command", "Update", "Extensions", "Placement", "Deployment", "Member", "log", "state"];
+    for name in ["node/api", "node/transfer", "node/base"] {
+        for (path, text) in sources(name) {
+            for named in code(&text).split("coel_store::").skip(1).flat_map(heads) {
+                assert!(!agreed.contains(&named.as_str()), "{} imports coel_store::{named}", path.display());
+            }
         }
-        assert!(rooms.is_empty(), "{name} has a circle among {rooms:#?}");
+    }
+}
+
+#[test]
+fn the_pure_crates_do_not_depend_on_the_gpu_stack() {
+    for name in ["node/placement", "node/pipeline"] {
+        let mut open = dependencies(name);
+        while let Some(below) = open.pop() {
+            assert!(!["model", "gpu", "burn"].contains(&below.as_str()), "{name} depends on coel-{below}");
+            let mut folders = CRATES.into_iter().chain(INNER.map(|(name, _)| name));
+            open.extend(dependencies(folders.find(|folder| folder.rsplit('/').next() == Some(&below)).unwrap()));
+        }
     }
 }
 
@@ -233,72 +300,26 @@ fn every_module_says_what_it_is_for() {
     }
 }
 
-/// The rooms of `node`, from bottom to top: each imports only itself and rooms before it.
-const ROOMS: [&str; 23] = [
-    "ids",
-    "system",
-    "metrics",
-    "lifecycle",
-    "service",
-    "http",
-    "config",
-    "budget",
-    "placement",
-    "weights",
-    "registry",
-    "cloud",
-    "mesh",
-    "import",
-    "hosting",
-    "perception",
-    "experts",
-    "status",
-    "dashboard",
-    "generation",
-    "control",
-    "runtime",
-    "cli",
+/// The modules of `node` by level, as in the table of its `lib.rs`.
+const NODE: [&[&str]; 7] = [
+    &["base", "catalog", "config"],
+    &["mesh"],
+    &["deployment", "import"],
+    &["monitor", "perception"],
+    &["control"],
+    &["runtime"],
+    &["cli"],
 ];
 
-/// The first segment of every `crate::` path in the code of `text`, without its tests.
-fn rooms_named_in(text: &str) -> Vec<String> {
-    let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-    let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n");
-    let mut named = Vec::new();
-    for path in code.split("crate::").skip(1) {
-        let group = path.strip_prefix('{').map(|group| group.split("};").next().unwrap_or_default());
-        let mut depth = 0;
-        // In a group, the names at its own level; otherwise the one name that follows.
-        let names = group.unwrap_or(path).split(|c: char| {
-            depth += i32::from(c == '{') - i32::from(c == '}');
-            (c == ',' && depth == 0) || (group.is_none() && !c.is_alphanumeric() && c != '_')
-        });
-        let first =
-            |name: &str| name.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned);
-        let names = names.filter_map(first).filter(|name| !name.is_empty());
-        named.extend(names.take(if group.is_some() { usize::MAX } else { 1 }));
-    }
-    named
-}
-
 #[test]
-fn the_rooms_of_a_node_import_one_another_in_one_direction() {
-    assert_eq!(
-        rooms_named_in("use crate::{ids, mesh::{self, MeshView}, system};\nlet x = crate::http::serve();"),
-        ["ids", "mesh", "system", "http"]
-    );
-    let source = root().join("node/src");
-    let rank = |room: &str| ROOMS.iter().position(|one| *one == room);
-    let files = sources("node").into_iter().filter_map(|(path, text)| {
-        let inside = path.strip_prefix(&source).ok()?;
-        let room = inside.components().next()?.as_os_str().to_str()?.trim_end_matches(".rs").to_owned();
-        (!["lib", "main", COMPAT].contains(&room.as_str())).then_some((path, room, text))
-    });
-    for (path, room, text) in files {
-        let own = rank(&room).unwrap_or_else(|| panic!("{}: not among the rooms listed here", path.display()));
-        for named in rooms_named_in(&text).into_iter().filter(|named| named != COMPAT) {
-            let other = rank(&named).unwrap_or_else(|| panic!("{}: crate::{named} is no room", path.display()));
-            assert!(other <= own, "{} imports crate::{named}, which is above it", path.display());
+fn the_modules_of_a_node_import_only_lower_levels() {
+    let level = |module: &str| NODE.iter().position(|level| level.contains(&module));
+    for (module, named) in rooms("node") {
+        let own = level(&module).unwrap_or_else(|| panic!("{module} is not among the modules listed here"));
+        // `budget` and `placement` name the planner's crate. Other re-exports would hide where an import leads.
+        for other in named.iter().filter(|other| !["budget", "placement", COMPAT].contains(&other.as_str())) {
+            let theirs = level(other).unwrap_or_else(|| panic!("{module} imports the re-export crate::{other}"));
+            assert!(theirs < own, "{module} imports {other}, which is not below it");
         }
     }
 }

@@ -123,6 +123,12 @@ pub struct Metrics {
     pub nodes_up: Gauge,
     /// Share of experts with a ready replica on a live node.
     pub coverage: Gauge<f64, AtomicU64>,
+    /// Layers that this node's devices have loaded.
+    pub layers: Gauge,
+    /// Stages of the model in the whole mesh, replicas included.
+    pub stages: Gauge,
+    /// 1 while nodes download another layout.
+    pub layout_pending: Gauge,
     /// Outside load and mesh settings.
     pub load: LoadMetrics,
     /// Replicas changed in the whole mesh since it was created.
@@ -170,6 +176,9 @@ impl Default for Metrics {
             flips: Gauge::default(),
             nodes_up: Gauge::default(),
             coverage: Gauge::default(),
+            layers: Gauge::default(),
+            stages: Gauge::default(),
+            layout_pending: Gauge::default(),
             load: LoadMetrics::register(&mut registry),
             moves: Family::default(),
         };
@@ -215,6 +224,9 @@ impl Default for Metrics {
             ("kv_pages", "Pages of the KV pool", &metrics.kv_pages),
             ("epoch", "Version of the placement", &metrics.epoch),
             ("flips_last_hour", "Experts moved back to a node within the last hour", &metrics.flips),
+            ("layers", "Layers that this node runs; 0 on an entry-only node", &metrics.layers),
+            ("stages", "Stages in the mesh, with replicas; 0 unless the model is split by layers", &metrics.stages),
+            ("layout_pending", "1 while nodes download another layout of stages", &metrics.layout_pending),
             ("nodes_up", "Members that are up", &metrics.nodes_up),
         ] {
             registry.register(name, help, gauge.clone());

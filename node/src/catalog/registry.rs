@@ -17,8 +17,8 @@ use coel_store::{
 };
 use tokio::sync::{Mutex, watch};
 
-use crate::base::system::run_blocking;
 use crate::budget::ModelSizes;
+use coel_base::system::run_blocking;
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::BlobSource;
 

@@ -1,5 +1,8 @@
 //! Tables and JSON on stdout, progress on stderr.
 
+mod plan;
+mod stages;
+
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
@@ -15,7 +18,7 @@ use super::console::{note, printable, single_line};
 use crate::config::Size;
 use crate::mesh::now_ms;
 use crate::monitor::status::{FullStatus, NodeStatus, PlacementDetails, StatusDetails};
-use crate::placement::{Alternative, Change, JudgedBy, Proposal, Share};
+pub use plan::proposal;
 
 /// Moves listed in text output. The JSON documents have all that the log keeps.
 const MOVES_SHOWN: usize = 8;
@@ -37,102 +40,6 @@ pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec
         column.set_cell_alignment(CellAlignment::Right);
     }
     table
-}
-
-/// `coel plan` for people.
-pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
-    if proposal.layers == 0 {
-        return dense_proposal(proposal);
-    }
-    let mut header = vec![
-        "node",
-        "experts",
-        "to fetch",
-        "free memory",
-        "remote rounds",
-        "decode tokens/s",
-        "bottleneck",
-        "routing from",
-    ];
-    // Of machines that are in no mesh it is not known how fast they compute.
-    let knows_prompts = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
-    if knows_prompts {
-        header.insert(6, "prefill tokens/s");
-    }
-    let is_first = proposal.homes.iter().all(|home| home.now.experts == 0);
-    let change = |now: String, planned: String| match now == planned || is_first {
-        true => planned,
-        false => format!("{now} → {planned}"),
-    };
-    let rows = proposal.homes.iter().map(|home| {
-        let each = |of: &dyn Fn(&Share) -> String| change(of(&home.now), of(&home.planned));
-        let waits_for = home.waits_for.as_ref().filter(|(_, share)| *share >= 0.005);
-        let tokens_s = |tokens_s: Option<f64>| tokens_s.map_or("none".into(), |tokens_s| format!("{tokens_s:.1}"));
-        let mut row = vec![
-            home.name.clone(),
-            each(&|share| share.experts.to_string()),
-            Size(home.fetch_bytes).to_string(),
-            Size(home.free_bytes).to_string(),
-            each(&|share| format!("{:.1}", share.remote_rounds)),
-            each(&|share| tokens_s(share.tokens_s)),
-            waits_for.map_or("-".into(), |(host, share)| format!("{host}, {:.0} %", share * 100.0)),
-            match home.judged_by {
-                JudgedBy::OwnTokens => "its own tokens",
-                JudgedBy::ImportedText => "the import's text",
-                JudgedBy::Trace => "the trace",
-                JudgedBy::Chance => "uniform",
-            }
-            .into(),
-        ];
-        if knows_prompts {
-            row.insert(6, each(&|share| tokens_s(share.prompt_tokens_s)));
-        }
-        row
-    });
-    let mut out = std::io::stdout();
-    writeln!(out, "{}", table(&header, 1, rows))?;
-    writeln!(
-        out,
-        "Remote rounds are the layers, of {}, in which a token needs another node. Speeds are predicted for {} at a time{}.",
-        proposal.layers,
-        match proposal.answers {
-            ..1.05 => "one request".to_owned(),
-            answers => format!("{} requests", (answers * 10.0).round() / 10.0),
-        },
-        if knows_prompts && proposal.answers >= 1.05 { ", prefill for a single request" } else { "" }
-    )?;
-    for left_out in proposal.left_out() {
-        writeln!(
-            out,
-            "{} serves only its own requests: an expert call takes {:.1} ms there, network included, and {:.1} ms on other nodes.",
-            left_out.name,
-            left_out.answer_s * 1e3,
-            proposal.others_answer_s() * 1e3
-        )?;
-    }
-    for alternative in &proposal.alternatives {
-        writeln!(out, "{}", describe_alternative(alternative, proposal))?;
-    }
-    if let Some(problem) = &proposal.problem {
-        writeln!(out, "problem   {}", printable(problem))?;
-    }
-    Ok(())
-}
-
-/// `coel plan` for a dense model, which has nothing to place.
-fn dense_proposal(proposal: &Proposal) -> Result<(), Failure> {
-    let rate = |tokens_s: Option<f64>| tokens_s.map_or("-".into(), |tokens_s| format!("{tokens_s:.1}"));
-    let rows = proposal.homes.iter().map(|home| {
-        let Share { tokens_s, prompt_tokens_s, .. } = home.planned;
-        vec![home.name.clone(), Size(home.free_bytes).to_string(), rate(tokens_s), rate(prompt_tokens_s)]
-    });
-    let mut out = std::io::stdout();
-    writeln!(out, "{}", table(&["node", "free memory", "decode tokens/s", "prefill tokens/s"], 1, rows))?;
-    writeln!(
-        out,
-        "The model is dense: each node holds all of it and serves its own requests. Speeds are predicted for one request per node."
-    )?;
-    Ok(())
 }
 
 /// The settings, outside load and latest moves below the table of `coel plan`.
@@ -157,30 +64,6 @@ fn load_and_moves(out: &mut impl Write, details: &PlacementDetails, now_ms: u64)
     Ok(())
 }
 
-/// What it would bring.
-fn describe_alternative(alternative: &Alternative, proposal: &Proposal) -> String {
-    let name = |node| proposal.homes.iter().find(|home| home.node == node).map_or("a node", |home| home.name.as_str());
-    let what = match alternative.change {
-        Change::Memory(node) => format!("1 GiB more on {}", name(node)),
-        Change::Node(like) => format!("Another node like {}", name(like)),
-        Change::Precision(precisions) => format!("Experts at {precisions} (`coel model precision {precisions}`)"),
-    };
-    let (now, then) = (proposal.outlook, alternative.outlook);
-    let mut brings = Vec::new();
-    if (then.tokens_s - now.tokens_s).abs() > now.tokens_s * 0.01 {
-        let now = if now.tokens_s > 0.0 { format!("{:.1}", now.tokens_s) } else { "none".into() };
-        brings.push(format!("{:.1} tokens/s on average instead of {now}", then.tokens_s));
-    }
-    if (then.exact - now.exact).abs() >= 0.005 {
-        brings.push(format!("{:.0} % of the experts exact instead of {:.0} %", then.exact * 100.0, now.exact * 100.0));
-    }
-    match brings.is_empty() {
-        true if proposal.problem.is_some() => format!("{what} would not be enough."),
-        true => format!("{what} would not help."),
-        false => format!("{what} would give {}.", brings.join(", and ")),
-    }
-}
-
 /// What was set by `coel model precision`.
 pub fn precisions(bounds: Bounds, preference: Preference) -> String {
     match preference {
@@ -197,13 +80,21 @@ pub fn status(out: &mut impl Write, status: &FullStatus) -> Result<(), Failure> 
 }
 
 fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Failure> {
-    let StatusDetails { own, placement: details } = &status.extra;
+    let StatusDetails { own, placement: details, deployment } = &status.extra;
+    let name_of = |id| status.nodes.iter().find(|node| node.node_id == id).map_or("?", |node| node.name.as_str());
     let model = status.model.as_ref().or(status.models.first()).map_or("none", |model| model.name.as_str());
     writeln!(out, "mesh      {}", status.mesh)?;
     writeln!(out, "model     {}", single_line(model))?;
     let leader = status.leader.map_or_else(|| "none (no quorum?)".to_owned(), |node| node.to_string());
     writeln!(out, "log       leader {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
-    if status.is_dense() {
+    stages::summary(out, deployment, status.node_id, name_of)?;
+    if status.is_dense() && !deployment.stages.is_empty() {
+        writeln!(
+            out,
+            "experts   none: the model is dense, with at least {} replica(s) of each layer",
+            status.replicas_min
+        )?;
+    } else if status.is_dense() {
         writeln!(out, "experts   none: the model is dense, and whole on {} node(s)", status.replicas_min)?;
     } else {
         writeln!(
@@ -255,10 +146,10 @@ fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Fai
     if let Some(problem) = &status.readiness.problem {
         writeln!(out, "problem   {problem}")?;
     }
-    let name_of = |id| status.nodes.iter().find(|node| node.node_id == id).map_or("?", |node| node.name.as_str());
     if !status.awaited.is_empty() {
         let names: Vec<_> = status.awaited.iter().map(|&id| name_of(id)).collect();
-        writeln!(out, "waiting   for {}, before experts are placed elsewhere", names.join(", "))?;
+        let what = if deployment.stages.is_empty() { "experts" } else { "layers and experts" };
+        writeln!(out, "waiting   for {}, before {what} are placed elsewhere", names.join(", "))?;
     }
     if let Some(planner) = &status.planner {
         writeln!(out, "planner   {planner}")?;
@@ -268,6 +159,7 @@ fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Fai
         writeln!(out, "precision {set}{}", if details.precision_frozen { ", frozen" } else { "" })?;
     }
     load_and_moves(out, details, now_ms())?;
+    stages::list(out, deployment)?;
     let rows = status.nodes.iter().map(|node| {
         vec![
             node.node_id.to_string(),

@@ -147,8 +147,12 @@ pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Resul
 }
 
 fn announce(model: &ModelInfo, status: &FullStatus) {
-    let kv =
-        status.extra.own.kv_tokens.map(|tokens| format!(", with a KV cache of {tokens} tokens")).unwrap_or_default();
+    let kv = status
+        .extra
+        .deployment
+        .kv_tokens
+        .map(|tokens| format!(", with a KV cache of {tokens} tokens"))
+        .unwrap_or_default();
     note(format_args!("Serving {} at {}/v1{kv}", model.name, status.api));
 }
 
@@ -219,10 +223,11 @@ async fn wait_until_ready(data: &Path, gives_up: bool) -> Result<FullStatus, Fai
 }
 
 /// How long a node in this state may make no progress.
-fn timeout(status: &Status) -> Duration {
+fn timeout(status: &FullStatus) -> Duration {
     let stores_only = status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only);
     // Before the trunk is loaded, the planner may only be waiting for this node.
-    let has_problem = status.readiness.problem.is_some() || (status.planner.is_some() && status.device.is_some());
+    let has_offered = status.device.is_some() || status.extra.deployment.entry_only.contains(&status.node_id);
+    let has_problem = status.readiness.problem.is_some() || (status.planner.is_some() && has_offered);
     match (stores_only, has_problem) {
         (true, _) => Duration::ZERO,
         (false, true) => PROBLEM_TIMEOUT,

@@ -6,13 +6,29 @@ use tracing_subscriber::EnvFilter;
 use super::console::{LogWriter, note};
 
 /// The filter of a node: what coel does, and warnings of its dependencies, except those that unauthenticated peers can
-/// trigger at will.
-pub const NODE_FILTER: &str = "warn,coel=info,coel_node=info,coel_gossip=info,coel_store=info,coel_model=info,openraft=off,\
-     libp2p_yamux=error,libp2p_identify=error";
+/// trigger at will. Targets match by prefix, so `coel` covers all of its crates.
+pub const NODE_FILTER: &str = "warn,coel=info,openraft=off,libp2p_yamux=error,libp2p_identify=error";
 /// The filter of a node that shares its terminal with a chat. The chat itself reports failed requests.
 pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=error";
 /// The filter of all other commands.
 pub const COMMAND_FILTER: &str = "warn";
+
+/// Targets of earlier releases, and where that code logs now.
+const MOVED: [(&str, &str); 13] = [
+    ("coel_node", "coel_api"),
+    ("coel_node", "coel_base"),
+    ("coel_node", "coel_pipeline"),
+    ("coel_node", "coel_transfer"),
+    ("coel_node::cloud", "coel_node::catalog::cloud"),
+    ("coel_node::dashboard", "coel_node::monitor::dashboard"),
+    ("coel_node::experts", "coel_node::deployment::experts"),
+    ("coel_node::generation", "coel_node::deployment::generation"),
+    ("coel_node::hosting", "coel_node::deployment::hosting"),
+    ("coel_node::http", "coel_api::http"),
+    ("coel_node::lifecycle", "coel_node::base::lifecycle"),
+    ("coel_node::registry", "coel_node::catalog::registry"),
+    ("coel_node::weights", "coel_transfer"),
+];
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -26,7 +42,7 @@ pub enum LogFormat {
 
 /// Starts logging, with `default_filter` unless `RUST_LOG` is set. A second call changes nothing.
 pub fn init(format: LogFormat, default_filter: &str) {
-    let filter = match std::env::var("RUST_LOG") {
+    let filter = match std::env::var("RUST_LOG").map(|text| with_moved_targets(&text)) {
         // `EnvFilter::new` would report invalid directives with `eprintln!`, which can panic.
         Ok(text) if !text.is_empty() => EnvFilter::try_new(&text).unwrap_or_else(|error| {
             note(format_args!("ignoring invalid directives in RUST_LOG: {error}"));
@@ -40,4 +56,36 @@ pub fn init(format: LogFormat, default_filter: &str) {
         LogFormat::Text => subscriber.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).try_init(),
         LogFormat::Json => subscriber.json().try_init(),
     };
+}
+
+/// `filter`, preceded by directives that make its targets of earlier releases match the same code as they did then.
+fn with_moved_targets(filter: &str) -> String {
+    let aliases = MOVED.iter().flat_map(|(old, new)| {
+        let rests = filter.split(',').filter_map(move |directive| directive.trim().strip_prefix(old));
+        // `coel_node::x` is not an alias of `coel_api::x`.
+        let rests = rests.filter(|rest| old.contains("::") || !rest.starts_with("::"));
+        rests.map(move |rest| format!("{new}{rest},"))
+    });
+    aliases.collect::<String>() + filter
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_of_earlier_releases_match_the_code_that_moved() {
+        for (given, added) in [
+            ("", ""),
+            ("warn,coel=debug,coel_node::mesh=trace", ""),
+            ("coel_node::weights::fetch=debug", "coel_transfer::fetch=debug,"),
+            ("info,coel_node::hosting", "coel_node::deployment::hosting,"),
+            (
+                "coel_node::weights=off,coel_node=info",
+                "coel_api=info,coel_base=info,coel_pipeline=info,coel_transfer=info,coel_transfer=off,",
+            ),
+        ] {
+            assert_eq!(with_moved_targets(given), format!("{added}{given}"));
+        }
+    }
 }

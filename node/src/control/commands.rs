@@ -7,13 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_model::tools::trace::RouteTrace;
-use coel_store::{BlobId, Bounds, Command, ExpertId, Invite, NodeId, Precision, Preference, Refusal, State, TokenHash};
+use coel_store::{
+    BlobId, Bounds, Command, ExpertId, Invite, NodeId, Precision, Preference, Refusal, Split, State, TokenHash,
+};
 use data_encoding::HEXLOWER;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
+use super::handover::Handover;
 use super::{Conversation, Incoming, InviteInfo, Reply, Request, settings, weights};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
@@ -204,11 +207,16 @@ fn check_quorum(view: &MeshView) -> Result<(), String> {
 
 /// Refuses a handover while the placement is frozen for a member on another release.
 fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
-    let state = view.state();
-    let holds = |node: &NodeId| state.placement.as_ref().is_some_and(|placement| placement.of(*node).next().is_some());
+    let (state, extensions) = (view.state(), view.extensions());
+    let holds = |&node: &NodeId| {
+        let placement = state.placement.as_ref();
+        placement.is_some_and(|placement| {
+            Handover { node, placement, deployment: extensions.deployment(placement.model) }.is_assigned()
+        })
+    };
     match view.other_releases().into_keys().find(holds).and_then(|node| state.members.get(&node)) {
         Some(member) => Err(format!(
-            "experts cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
+            "layers and experts cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
             member.name
         )),
         None => Ok(()),
@@ -369,6 +377,36 @@ async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
     }
 }
 
+/// Waits until this node is assigned nothing, and other nodes run its layers.
+async fn handed_over(view: &MeshView, ran_stage: bool) {
+    let (node, mut changes, mut updates) = (view.node(), view.changes(), view.log().extensions());
+    let mut awaits_layers = ran_stage;
+    loop {
+        let (state, extensions) = (view.state(), view.extensions());
+        let Some(placement) = &state.placement else { return };
+        let deployment = extensions.deployment(placement.model);
+        let handover = Handover { node, placement, deployment };
+        // Nodes that are too small for the whole trunk depend on this one's, and will fetch their stages from it.
+        awaits_layers |= deployment.stages_of(node).next().is_some()
+            || (extensions.split != Split::Experts
+                && placement.trunk_ready.contains(&node)
+                && view.too_small_for_trunk().difference(&view.down()).next().is_some());
+        let layers = view.model_meta(placement.model).map(|meta| meta.config.num_hidden_layers);
+        let is_covered = || layers.is_some_and(|layers| handover.is_covered(layers, &view.down()));
+        if !handover.is_assigned() && (!awaits_layers || is_covered()) {
+            return;
+        }
+        let is_running = tokio::select! {
+            is_running = changes.changed() => is_running,
+            updated = updates.changed() => updated.is_ok(),
+        };
+        if !is_running {
+            // The node is stopping, and the next proposal says so.
+            return;
+        }
+    }
+}
+
 /// Hands over what this node holds, then leaves. Refused before anything changes where the others could not take it.
 async fn leave(handles: &CommandHandles) -> Result<(), String> {
     let (view, log) = (&handles.view, handles.view.log());
@@ -387,19 +425,12 @@ async fn leave(handles: &CommandHandles) -> Result<(), String> {
     check_quorum(view)?;
     check_not_upgrading(view)?;
     once_known(view, |facts| view.context().can_spare(facts, node)).await?;
+    let ran_stage = view.extensions().deployments.values().any(|model| model.stages_of(node).next().is_some());
     propose(view, Command::Leaving { node, leaving: true }).await?;
-    let mut state = log.state();
-    let handed_over = state.wait_for(|state| {
-        let placed = state.placement.as_ref();
-        placed.is_none_or(|placement| placement.of(node).next().is_none())
-    });
-    // The guard on the state must not be held while the log is asked.
-    let handed_over = timeout(HANDOVER_DEADLINE, handed_over).await.map(drop);
-    if handed_over.is_err() {
-        return Err(
-            "the other nodes did not take over this node's experts in time, so it stays. `coel status` shows why"
-                .into(),
-        );
+    if timeout(HANDOVER_DEADLINE, handed_over(view, ran_stage)).await.is_err() {
+        return Err("the other nodes did not take over this node's layers and experts in time, so it stays. `coel \
+                    status` shows why"
+            .into());
     }
     // Other nodes compute for the answers being written here meanwhile. Once this node is no member, none does.
     handles.answers.close();

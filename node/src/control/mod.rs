@@ -5,6 +5,7 @@
 //! stored or logged. The socket's file permissions (owner only) are its access control. [`commands`] carries requests out.
 
 pub mod commands;
+mod handover;
 pub mod settings;
 pub mod weights;
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use coel_store::{Bounds, Extensions, Preference, Update};
+use coel_store::{Bounds, Extensions, Preference, Split, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -15,7 +15,7 @@ use crate::mesh::MeshView;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What takes the place of the precision settings for a dense model.
-pub(super) const DENSE_PRECISION: &str = "each node chooses its precision with `coel up --precision`";
+pub(super) const DENSE_PRECISION: &str = "each node sets the precision of its layers with `coel up --precision`";
 
 /// Reads or changes a mesh setting. The node replies with the resulting [`MeshSettings`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,9 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
         }
         SettingsRequest::Settings => {}
         SettingsRequest::Replicas { count } => {
-            check_has_experts(view, "every node holds all of it")?;
+            if !has_stages(view) {
+                check_has_experts(view, "it is not split by layers, so every node with enough memory holds all of it")?;
+            }
             commit(view, Update::Replicas(count), |now| now.replicas == Some(count)).await?;
             settings.replicas = count.into();
         }
@@ -66,6 +68,13 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
         }
     }
     Ok(settings)
+}
+
+/// Whether the model is split by layers or about to be, so that its stages can have replicas.
+fn has_stages(view: &MeshView) -> bool {
+    let extensions = view.extensions();
+    let mut deployments = extensions.deployments.values();
+    extensions.split == Split::Layers || deployments.any(|model| model.is_staged() || model.pending.is_some())
 }
 
 fn current(view: &MeshView) -> MeshSettings {

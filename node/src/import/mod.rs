@@ -31,7 +31,9 @@ use coel_model::weights::slices::PartBlobs;
 use coel_model::weights::slices::Precision;
 use coel_model::weights::tensors::Tensors;
 use coel_store::manifest::FORMAT;
-use coel_store::{BlobId, Blobs, FileEntry, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices, Update};
+use coel_store::{
+    BlobId, Blobs, FileEntry, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices, Split, Update,
+};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, instrument, warn};
 
@@ -151,7 +153,10 @@ async fn register(
     let (id, model) = (meta.id, Model { name: name.unwrap_or(found.name.clone()), ..found });
     details.files.clone_from(&extra_files);
     let name = model.name.clone();
-    meta.sizes.check_memory(&name, &importer.limits).map_err(|short| meta.sizes.explain(&short))?;
+    // Otherwise the trunk can be split among nodes, some of which may join later.
+    if importer.view.extensions().split == Split::Experts {
+        meta.sizes.check_memory(&name, &importer.limits).map_err(|short| meta.sizes.explain(&short))?;
+    }
     // Another one may have been registered meanwhile.
     let state = importer.view.state();
     if let Some((other, model)) = model_to_serve(&state).filter(|(other, _)| *other != id) {

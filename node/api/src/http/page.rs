@@ -25,7 +25,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const MESH: &str = "/v1/coel/mesh";
 
 /// Each file with its text.
-const FILES: [(&str, &str); 11] = [
+const FILES: [(&str, &str); 12] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -34,6 +34,7 @@ const FILES: [(&str, &str); 11] = [
     ("text.js", include_str!("page/text.js")),
     ("mesh.js", include_str!("page/mesh.js")),
     ("machines.js", include_str!("page/machines.js")),
+    ("route.js", include_str!("page/route.js")),
     ("experts.js", include_str!("page/experts.js")),
     ("events.js", include_str!("page/events.js")),
     ("chat.js", include_str!("page/chat.js")),

@@ -23,9 +23,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use coel_base::system::run_blocking;
+use coel_placement::ids;
 use coel_transfer::link::ChunkReader;
 use coel_transfer::sources::Place;
 

@@ -9,9 +9,11 @@ use std::sync::Arc;
 use coel_store::{BlobEntry, ModelId, NodeId, Placement, Precision, Slice};
 
 use super::parts::{ModelPart, PartName};
+use super::share::Share;
 use crate::budget::Offer;
 
 /// The disks of the other members.
+#[derive(Clone)]
 pub struct Copies<'a> {
     /// The model.
     pub model: ModelId,
@@ -30,6 +32,11 @@ impl Copies<'_> {
     }
 
     fn has(&self, node: NodeId, part: &ModelPart<'_>, slice: Slice) -> bool {
+        self.offers(node, part, slice) || self.serves(node, part, slice)
+    }
+
+    /// Whether the member's offer lists the slice.
+    fn offers(&self, node: NodeId, part: &ModelPart<'_>, slice: Slice) -> bool {
         let offer = self.others.get(&node).and_then(Option::as_ref);
         let listed = |offer: &Arc<Offer>| {
             let holds = offer.holds.as_ref().filter(|holds| holds.model() == self.model);
@@ -41,7 +48,7 @@ impl Copies<'_> {
                 }
             })
         };
-        offer.is_some_and(|offer| offer.has_all_of(self.model) || listed(offer)) || self.serves(node, part, slice)
+        offer.is_some_and(|offer| offer.has_all_of(self.model) || listed(offer))
     }
 
     /// Whether the member computes with the slice, or reads the file, as the placement wants it to.
@@ -63,6 +70,47 @@ impl Copies<'_> {
     }
 }
 
+/// [`Copies`] of a model that may be split by layers.
+pub(crate) struct Holders<'a> {
+    pub copies: Copies<'a>,
+    /// If the model is split by layers, what the running stages of each member have loaded.
+    pub stages: Option<BTreeMap<NodeId, Share>>,
+}
+
+impl<'a> From<&Copies<'a>> for Holders<'a> {
+    fn from(copies: &Copies<'a>) -> Self {
+        Self { copies: copies.clone(), stages: None }
+    }
+}
+
+impl Holders<'_> {
+    /// The other members that have the slice.
+    pub fn of(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
+        let Some(stages) = self.stages.as_ref().filter(|_| !matches!(part.name, PartName::Expert(_))) else {
+            return self.copies.of(part, slice);
+        };
+        let runs = |node: &NodeId| stages.get(node).is_some_and(|share| share.has(part, slice));
+        self.copies.others.keys().copied().filter(|node| runs(node) || self.copies.offers(*node, part, slice)).collect()
+    }
+
+    /// The cheapest way to get the slice to a node that has the blobs that are `here`.
+    pub fn way(&self, part: &ModelPart<'_>, slice: Slice, here: impl Fn(&BlobEntry) -> bool) -> Way {
+        let has = |wanted: Slice| part.blobs.iter().any(|(slice, blob)| *slice == wanted && here(blob));
+        if has(slice) {
+            return Way::Here;
+        }
+        if slice != Slice::Exact && has(Slice::Exact) {
+            return Way::Made;
+        }
+        let sources = [slice, Slice::Exact].map(|slice| self.of(part, slice));
+        match sources.into_iter().find(|nodes| !nodes.is_empty()) {
+            Some(nodes) => Way::Fetched(nodes),
+            None if self.copies.cloud => Way::Cloud,
+            None => Way::Lost,
+        }
+    }
+}
+
 /// How a slice comes to this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Way {
@@ -81,19 +129,7 @@ pub enum Way {
 impl Way {
     /// The cheapest way.
     pub fn to(part: &ModelPart<'_>, slice: Slice, here: impl Fn(&BlobEntry) -> bool, copies: &Copies<'_>) -> Self {
-        let has = |wanted: Slice| part.blobs.iter().any(|(slice, blob)| *slice == wanted && here(blob));
-        if has(slice) {
-            return Self::Here;
-        }
-        if slice != Slice::Exact && has(Slice::Exact) {
-            return Self::Made;
-        }
-        let sources = [slice, Slice::Exact].map(|slice| copies.of(part, slice));
-        match sources.into_iter().find(|nodes| !nodes.is_empty()) {
-            Some(nodes) => Self::Fetched(nodes),
-            None if copies.cloud => Self::Cloud,
-            None => Self::Lost,
-        }
+        Holders::from(copies).way(part, slice, here)
     }
 
     /// Bytes that come over the network; `None` where the slice cannot be had.

@@ -8,6 +8,8 @@ use std::fmt;
 use coel_store::{BlobEntry, ExpertId, Manifest, Precision, Slice, Slices};
 use serde::{Deserialize, Serialize};
 
+use super::share::Share;
+
 /// A part of a model, as people call it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PartName {
@@ -84,7 +86,7 @@ pub fn slice_name(slice: Slice) -> &'static str {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Selection {
-    /// What the placement gives to the node, with the trunk and the files that every node has.
+    /// What the placement gives to the node, with the trunk of its layers and the files that every node has.
     Placed,
     /// The whole model.
     All,
@@ -115,9 +117,13 @@ impl Assigned {
 impl Selection {
     /// Whether the part is meant.
     pub fn has(&self, part: &PartName, assigned: &Assigned) -> bool {
+        self.includes(part, assigned.precision(part).is_some())
+    }
+
+    fn includes(&self, part: &PartName, is_placed: bool) -> bool {
         match (self, part) {
             (Self::All, _) => true,
-            (Self::Placed, part) => assigned.precision(part).is_some(),
+            (Self::Placed, _) => is_placed,
             (Self::These { .. }, PartName::File(_)) => false,
             (Self::These { layers, .. }, PartName::Trunk(name)) => {
                 layers.iter().any(|layer| *name == format!("layer.{layer}"))
@@ -139,8 +145,19 @@ impl Selection {
         assigned: &Assigned,
         precision: Option<Precision>,
     ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
+        self.choose_for(manifest, &Share::whole(manifest, assigned), precision)
+    }
+
+    /// Like [`Self::choose`], for a node that may run only some layers.
+    pub(crate) fn choose_for<'a>(
+        &self,
+        manifest: &'a Manifest,
+        assigned: &Share,
+        precision: Option<Precision>,
+    ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
         self.check(manifest)?;
-        let parts = ModelPart::all(manifest).into_iter().filter(|part| self.has(&part.name, assigned));
+        let is_meant = |part: &ModelPart<'a>| self.includes(&part.name, assigned.precision(&part.name).is_some());
+        let parts = ModelPart::all(manifest).into_iter().filter(is_meant);
         let precise = |part: ModelPart<'a>| {
             let precision = precision.or(assigned.precision(&part.name)).unwrap_or(Precision::Exact);
             (part, precision)

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{BlobId, ExpertId, Manifest, Precision, Slice};
 
-use super::copies::Copies;
-use super::parts::{Assigned, ModelPart, PartName};
+use super::copies::{Copies, Holders};
+use super::parts::{Assigned, ModelPart};
+use super::share::Share;
 
 /// A file of weights on this node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,19 +59,27 @@ impl Verdict {
 
 /// The verdict on each file, the first to go first.
 pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)> {
+    let mut needed = Share::whole(disk.manifest, disk.assigned);
+    needed.add_experts(disk.serves.clone());
+    judge_for(disk.manifest, &needed, &disk.copies.into(), disk.importing, files)
+}
+
+/// Like [`judge`], for a node that may run only some layers. It `needs` what it is assigned and what it serves.
+pub(crate) fn judge_for(
+    manifest: &Manifest,
+    needs: &Share,
+    others: &Holders<'_>,
+    importing: bool,
+    files: &[WeightFile],
+) -> Vec<(WeightFile, Verdict)> {
     let whole: BTreeSet<BlobId> = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
-    let mut verdicts: BTreeMap<BlobId, Verdict> = BTreeMap::from([(BlobId(disk.copies.model.0), Verdict::Needed)]);
-    for part in ModelPart::all(disk.manifest) {
-        let serves = match &part.name {
-            PartName::Expert(expert) => disk.serves.get(expert).copied(),
-            PartName::File(_) | PartName::Trunk(_) => None,
-        };
-        let held: Vec<_> = disk.assigned.precision(&part.name).into_iter().chain(serves).collect();
+    let mut verdicts: BTreeMap<BlobId, Verdict> = BTreeMap::from([(BlobId(others.copies.model.0), Verdict::Needed)]);
+    for part in ModelPart::all(manifest) {
         for &(slice, blob) in &part.blobs {
-            let verdict = if held.iter().any(|precision| part.at(*precision).any(|(one, _)| one == slice)) {
+            let verdict = if needs.has(&part, slice) {
                 Verdict::Needed
             } else if (slice != Slice::Exact && whole.contains(&part.exact().id))
-                || [slice, Slice::Exact].into_iter().any(|slice| !disk.copies.of(&part, slice).is_empty())
+                || [slice, Slice::Exact].into_iter().any(|slice| !others.of(&part, slice).is_empty())
             {
                 Verdict::Elsewhere
             } else {
@@ -84,7 +93,7 @@ pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)
     let of_file = |file: &WeightFile| match verdicts.get(&file.id) {
         Some(Verdict::LastCopy) if !file.is_whole => Verdict::Useless,
         Some(verdict) => *verdict,
-        None if disk.importing => Verdict::Needed,
+        None if importing => Verdict::Needed,
         None => Verdict::Useless,
     };
     let mut judged: Vec<_> = files.iter().map(|file| (*file, of_file(file))).collect();
@@ -106,8 +115,11 @@ pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFil
 
 #[cfg(test)]
 mod tests {
+    use coel_store::{NodeId, Stage};
+
     use super::super::copies::tests::{MODEL, others, placement};
     use super::super::parts::tests::{assigned, id, manifest};
+    use super::super::share::tests::spec;
     use super::*;
 
     const FILES: [&str; 9] = [
@@ -170,6 +182,29 @@ mod tests {
         assert_eq!([elsewhere[&id("1.1 refine")], elsewhere[&id("1.0 base")]], [Verdict::Elsewhere; 2]);
         // It is to hold 1.0 exactly, and does not yet.
         assert_eq!(verdicts(&["1.0 base"])[&id("1.0 base")], Verdict::LastCopy);
+    }
+
+    #[test]
+    fn trunk_parts_of_other_stages_go_only_once_those_run() {
+        let (manifest, placement) = (manifest(), placement());
+        let share = |layers, trunk| {
+            let mut share = Share::files(&manifest);
+            share.add_stage(&manifest, &spec(false), &Stage::new(layers, trunk));
+            share
+        };
+        // Node 2 is in `trunk_ready` and offers the whole trunk at Q8, but only its running stage counts.
+        let copies = Copies { model: MODEL, placement: Some(&placement), others: others(&manifest, &[]), cloud: false };
+        let dropped = |running: Option<Share>| {
+            let stages = Some(running.map(|share| (NodeId(2), share)).into_iter().collect());
+            let names = ["layer.0 base", "layer.1 base", "layer.1 refine", "head exact"];
+            let others = Holders { copies: copies.clone(), stages };
+            let judged = judge_for(&manifest, &share(0..1, Precision::Q4), &others, false, &names.map(file));
+            let going = spare(&judged, 0);
+            names.into_iter().filter(|name| going.contains(&file(name))).collect::<Vec<_>>()
+        };
+        assert_eq!(dropped(None), [""; 0]);
+        assert_eq!(dropped(Some(share(1..2, Precision::Q4))), ["layer.1 base", "head exact"]);
+        assert_eq!(dropped(Some(share(0..2, Precision::Exact))), ["layer.1 base", "layer.1 refine", "head exact"]);
     }
 
     #[test]

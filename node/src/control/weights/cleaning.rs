@@ -6,25 +6,31 @@ use coel_store::{BlobError, BlobId, Blobs, NodeId, Slice};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Did, Report, Step, Stock, Talk};
+use super::{Did, Report, Shares, Step, Stock, Talk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;
-use crate::catalog::inventory::spare::{Disk, Verdict, WeightFile, judge, spare};
+use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for, spare};
 use crate::config::Size;
 
 /// Drops until no more than `keep_bytes` are left; with `dry_run`, only says what would go.
 ///
 /// # Errors
 /// In words, where the files cannot be read or deleted.
-pub async fn clean(stock: &Stock, keep_bytes: u64, dry_run: bool, talk: &Talk) -> Result<Report, String> {
-    let judging = stock.clone();
-    let judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
+pub(super) async fn clean(
+    stock: &Stock,
+    shares: &Shares,
+    keep_bytes: u64,
+    dry_run: bool,
+    talk: &Talk,
+) -> Result<Report, String> {
+    let judging = (stock.clone(), shares.clone());
+    let judged = run_blocking(move || judge_files(&judging.0, &judging.1)).await.map_err(|error| error.to_string())?;
     let (judged, going, confirmed) = if dry_run {
         let going = spare(&judged, keep_bytes);
         (judged, going, BTreeMap::new())
     } else {
-        confirm(stock, judged, keep_bytes).await
+        confirm(stock, shares, judged, keep_bytes).await
     };
     let kept = judged.iter().filter(|(_, verdict)| *verdict == Verdict::LastCopy).map(|(file, _)| *file);
     let parts = ModelPart::all(&stock.manifest);
@@ -83,6 +89,7 @@ pub async fn clean(stock: &Stock, keep_bytes: u64, dry_run: bool, talk: &Talk) -
 /// anew. Says since when each is known to have one.
 async fn confirm(
     stock: &Stock,
+    shares: &Shares,
     mut judged: Vec<(WeightFile, Verdict)>,
     keep_bytes: u64,
 ) -> (Vec<(WeightFile, Verdict)>, Vec<WeightFile>, BTreeMap<BlobId, Instant>) {
@@ -98,7 +105,7 @@ async fn confirm(
             return (judged, going, safe);
         }
         let (asked, mut found) = (Instant::now(), made_here(stock, &open).await);
-        found.extend(verified_elsewhere(stock, &open.difference(&found).copied().collect()).await);
+        found.extend(verified_elsewhere(stock, shares, &open.difference(&found).copied().collect()).await);
         for (file, verdict) in &mut judged {
             if open.contains(&file.id) && !found.contains(&file.id) {
                 *verdict = Verdict::LastCopy;
@@ -127,11 +134,11 @@ async fn made_here(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> 
 }
 
 /// Those of the blobs of which some other member has a good copy now.
-async fn verified_elsewhere(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+async fn verified_elsewhere(stock: &Stock, shares: &Shares, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
     let Some(running) = &stock.running else { return BTreeSet::new() };
     // Who has each blob, or exact weights of which it can be made: they come last, and are asked last.
     let mut keepers: BTreeMap<BlobId, Vec<(NodeId, BlobId)>> = BTreeMap::new();
-    let copies = stock.copies();
+    let copies = shares.holders(stock);
     for part in ModelPart::all(&stock.manifest) {
         for (slice, blob) in part.blobs.iter().filter(|(_, blob)| blobs.contains(&blob.id)) {
             let exact = copies.of(&part, Slice::Exact).into_iter().map(|node| (node, part.exact().id));
@@ -164,21 +171,14 @@ async fn verified_elsewhere(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet
     found
 }
 
-fn judge_files(stock: &Stock) -> Result<Vec<(WeightFile, Verdict)>, BlobError> {
+fn judge_files(stock: &Stock, shares: &Shares) -> Result<Vec<(WeightFile, Verdict)>, BlobError> {
     let files = stock.blobs.files()?.into_iter();
     let files: Vec<_> = files.map(|(id, bytes)| WeightFile { id, bytes, is_whole: stock.blobs.has(&id) }).collect();
-    let mut copies = stock.copies();
+    let mut holders = shares.holders(stock);
     if stock.running.is_none() {
         // Nobody can be asked whether a copy is still there.
-        copies.others.clear();
+        holders.copies.others.clear();
     }
-    let (assigned, serves) = (stock.assigned(), stock.serves());
-    let disk = Disk {
-        manifest: &stock.manifest,
-        assigned: &assigned,
-        serves: &serves,
-        copies: &copies,
-        importing: stock.running.as_ref().is_some_and(|running| running.imports.is_running()),
-    };
-    Ok(judge(&disk, &files))
+    let importing = stock.running.as_ref().is_some_and(|running| running.imports.is_running());
+    Ok(judge_for(&stock.manifest, &shares.needed(stock), &holders, importing, &files))
 }

@@ -12,9 +12,9 @@ use futures::stream::{self, StreamExt};
 use tokio::time::interval;
 
 use super::running::{Running, Sources};
-use super::{Did, FetchFrom, Report, Step, Stock, Talk, count};
+use super::{Did, FetchFrom, Report, Shares, Step, Stock, Talk, count};
 use crate::base::system::run_blocking;
-use crate::catalog::inventory::copies::{Copies, Way};
+use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::config::Size;
 use coel_transfer::fetch::FETCHES_MAX;
@@ -26,8 +26,9 @@ const TICK: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// In words: no such node, or too little room for them.
-pub async fn fetch(
+pub(super) async fn fetch(
     stock: &Stock,
+    shares: &Shares,
     chosen: &[(ModelPart<'_>, Precision)],
     from: FetchFrom,
     talk: &Talk,
@@ -43,7 +44,7 @@ pub async fn fetch(
         running,
         from: &from,
         talk,
-        what: what(stock, chosen, &from),
+        what: what(stock, shares, chosen, &from),
         wanted: chosen.iter().flat_map(|(part, precision)| part.at(*precision)).map(|(_, b)| (b.id, b.bytes)).collect(),
         settled: Mutex::default(),
     };
@@ -161,10 +162,11 @@ fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), String>
 }
 
 /// What is being done, for the progress: from whom the missing slices may come.
-fn what(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)], from: &Sources) -> String {
-    let copies = Copies { cloud: from.cloud.is_some(), ..stock.copies() };
+fn what(stock: &Stock, shares: &Shares, chosen: &[(ModelPart<'_>, Precision)], from: &Sources) -> String {
+    let mut holders = shares.holders(stock);
+    holders.copies.cloud = from.cloud.is_some();
     let missing = chosen.iter().flat_map(|(part, precision)| part.at(*precision).map(move |(slice, _)| (part, slice)));
-    let ways = missing.map(|(part, slice)| Way::to(part, slice, |blob| stock.blobs.has(&blob.id), &copies));
+    let ways = missing.map(|(part, slice)| holders.way(part, slice, |blob| stock.blobs.has(&blob.id)));
     let ways: Vec<_> = ways.filter(|way| !matches!(way, Way::Here | Way::Made)).collect();
     let nodes = ways.iter().flat_map(Way::sources).filter(|node| from.only.is_none_or(|only| only == *node));
     let nodes = nodes.collect::<BTreeSet<_>>().into_iter().map(|node| stock.name(node));

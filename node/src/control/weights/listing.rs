@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use coel_store::{BlobId, NodeId, Precision, Slice};
 use serde::{Deserialize, Serialize};
 
-use super::Stock;
+use super::{Shares, Stock};
 use crate::base::system::run_blocking;
-use crate::catalog::inventory::copies::{Copies, Way};
-use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, Selection, slice_name};
+use crate::catalog::inventory::copies::{Holders, Way};
+use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name};
+use crate::catalog::inventory::share::Share;
 
 /// What `coel weights ls` prints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,12 +51,18 @@ pub struct SliceRow {
 ///
 /// # Errors
 /// In words, where the model or the mesh has nothing of that name.
-pub async fn list(stock: &Stock, which: Selection, missing: bool, node: Option<&str>) -> Result<Listing, String> {
+pub(super) async fn list(
+    stock: &Stock,
+    shares: Shares,
+    which: Selection,
+    missing: bool,
+    node: Option<&str>,
+) -> Result<Listing, String> {
     let node = node.map(|called| stock.member(called)).transpose()?;
     let stock = stock.clone();
     run_blocking(move || {
-        let chosen = which.choose(&stock.manifest, &stock.assigned(), None)?;
-        let rows = Rows::new(&stock, node);
+        let rows = Rows::new(&stock, &shares, node);
+        let chosen = which.choose_for(&stock.manifest, &rows.own, None)?;
         let slices = chosen.iter().flat_map(|(part, _)| part.blobs.iter().map(move |(slice, _)| (part, *slice)));
         let shown = slices.filter(|(part, slice)| match (missing, node) {
             (true, _) => rows.subject_wants(part, *slice) && !rows.subject_has(part, *slice),
@@ -71,30 +78,30 @@ pub async fn list(stock: &Stock, which: Selection, missing: bool, node: Option<&
 
 struct Rows<'a> {
     stock: &'a Stock,
-    copies: Copies<'a>,
-    own: Assigned,
+    holders: Holders<'a>,
+    own: Share,
     /// Another node than this one, if the question is about it, and what it is to hold.
-    other: Option<(NodeId, Assigned)>,
+    other: Option<(NodeId, Share)>,
 }
 
 impl<'a> Rows<'a> {
-    fn new(stock: &'a Stock, subject: Option<NodeId>) -> Self {
-        let (copies, own) = (stock.copies(), stock.assigned());
+    fn new(stock: &'a Stock, shares: &Shares, subject: Option<NodeId>) -> Self {
+        let (holders, own) = (shares.holders(stock), shares.own(stock));
         let other = subject.filter(|subject| Some(*subject) != stock.node).map(|node| {
-            let offer = copies.others.get(&node).and_then(Option::as_ref);
+            let offer = holders.copies.others.get(&node).and_then(Option::as_ref);
             let trunk = offer.and_then(|offer| offer.trunk).unwrap_or(Precision::Exact);
-            (node, Assigned { experts: stock.placed(node), trunk })
+            (node, shares.assigned(stock, node, trunk))
         });
-        Self { stock, copies, own, other }
+        Self { stock, holders, own, other }
     }
 
     fn subject_wants(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
-        wants(self.other.as_ref().map_or(&self.own, |(_, assigned)| assigned), part, slice)
+        self.other.as_ref().map_or(&self.own, |(_, assigned)| assigned).has(part, slice)
     }
 
     fn subject_has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
         match &self.other {
-            Some((node, _)) => self.copies.of(part, slice).contains(node),
+            Some((node, _)) => self.holders.of(part, slice).contains(node),
             None => part.blobs.iter().any(|(one, blob)| *one == slice && self.stock.blobs.has(&blob.id)),
         }
     }
@@ -102,7 +109,7 @@ impl<'a> Rows<'a> {
     fn row(&self, part: &ModelPart<'_>, slice: Slice) -> SliceRow {
         let blobs = &self.stock.blobs;
         let (_, blob) = part.blobs.iter().find(|(one, _)| *one == slice).expect("a slice of this part");
-        let way = Way::to(part, slice, |blob| blobs.has(&blob.id), &self.copies);
+        let way = self.holders.way(part, slice, |blob| blobs.has(&blob.id));
         let here = way == Way::Here;
         let names = |nodes: &mut dyn Iterator<Item = NodeId>| nodes.map(|node| self.stock.name(node)).collect();
         SliceRow {
@@ -110,10 +117,10 @@ impl<'a> Rows<'a> {
             slice: if matches!(part.name, PartName::File(_)) { "file" } else { slice_name(slice) }.into(),
             bytes: blob.bytes,
             blob: blob.id,
-            wanted: wants(&self.own, part, slice),
+            wanted: self.own.has(part, slice),
             here,
             verified_ms: blobs.verified_ms(&blob.id).filter(|_| here),
-            others: names(&mut self.copies.of(part, slice).into_iter()),
+            others: names(&mut self.holders.of(part, slice).into_iter()),
             fetch_bytes: way.fetched_bytes(part, slice),
             from: match &way {
                 Way::Cloud => self.stock.source().cloned().into_iter().collect(),
@@ -121,11 +128,6 @@ impl<'a> Rows<'a> {
             },
         }
     }
-}
-
-fn wants(assigned: &Assigned, part: &ModelPart<'_>, slice: Slice) -> bool {
-    let precision = assigned.precision(&part.name);
-    precision.is_some_and(|precision| part.at(precision).any(|(one, _)| one == slice))
 }
 
 /// Slices of which the same can be said, counted together.

@@ -20,6 +20,7 @@ mod fetching;
 mod listing;
 pub mod pushing;
 mod running;
+mod shares;
 mod stock;
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use coel_cloud::Location;
-use coel_store::{Precision, Slice};
+use coel_store::{Deployment, Precision, Slice};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -35,6 +36,7 @@ use super::Reply;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 
 pub use listing::{Group, Listing, SliceRow};
+use shares::Shares;
 pub use stock::Stock;
 
 /// What may be asked of the weight tools.
@@ -239,21 +241,32 @@ impl Talk {
 /// # Errors
 /// In words: why it was not begun, and what to do.
 pub async fn run(stock: &Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+    run_deployed(stock, Deployment::default(), task, talk).await
+}
+
+/// Like [`run`]. A stopped node goes by `logged`, the model's deployment in its log.
+pub(crate) async fn run_deployed(
+    stock: &Stock,
+    logged: Deployment,
+    task: Task,
+    talk: &Talk,
+) -> Result<serde_json::Value, String> {
+    let shares = Shares::of(stock, logged).await;
     let report = match task {
         Task::Ls { which, missing, node } => {
-            let listing = listing::list(stock, which, missing, node.as_deref()).await?;
+            let listing = listing::list(stock, shares, which, missing, node.as_deref()).await?;
             return serde_json::to_value(listing).map_err(|error| error.to_string());
         }
         Task::Fetch { which, precision, from } => {
-            let chosen = which.choose(&stock.manifest, &stock.assigned(), precision)?;
-            let report = fetching::fetch(stock, &chosen, from, talk).await?;
+            let chosen = which.choose_for(&stock.manifest, &shares.own(stock), precision)?;
+            let report = fetching::fetch(stock, &shares, &chosen, from, talk).await?;
             match precision.filter(|_| report.fault.is_none()) {
                 Some(precision) => Report { outcome: fetching::prefer(stock, &chosen, precision).await?, ..report },
                 None => report,
             }
         }
         Task::Verify { repair } => checking::verify(stock, repair, talk).await?,
-        Task::Gc { keep_bytes, dry_run } => cleaning::clean(stock, keep_bytes, dry_run, talk).await?,
+        Task::Gc { keep_bytes, dry_run } => cleaning::clean(stock, &shares, keep_bytes, dry_run, talk).await?,
         Task::Export { dir, shard_bytes } => exporting::export(stock, &dir, shard_bytes, talk).await?,
         Task::Push { to, which, precision } => pushing::push(stock, &to, which, precision, talk).await?,
     };

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
-use coel_store::{ModelId, Precision, cbor};
+use coel_store::{Deployment, ModelId, Precision, cbor};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::fetching::fetch;
-use super::{FetchFrom, Report, Stock, Talk};
+use super::{FetchFrom, Report, Shares, Stock, Talk};
 use crate::base::ids;
 use crate::catalog::inventory::parts::Selection;
 use crate::control::Reply;
@@ -130,8 +130,9 @@ async fn answer(mut stream: FrameStream, node: &CommandHandles) -> Result<(), St
     let (talk, mut heard) = Talk::new();
     // Dropped, and with it the fetch, as soon as the other one cannot be told any more.
     let work = async {
-        let chosen = which.choose(&stock.manifest, &stock.assigned(), precision)?;
-        let report = fetch(&stock, &chosen, from, &talk).await?;
+        let shares = Shares::of(&stock, Deployment::default()).await;
+        let chosen = which.choose_for(&stock.manifest, &shares.own(&stock), precision)?;
+        let report = fetch(&stock, &shares, &chosen, from, &talk).await?;
         serde_json::to_value(report).map_err(|error| error.to_string())
     };
     tokio::pin!(work);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{NodeId, Placement, State};
+use coel_store::{NodeId, Placement, Stages, State};
 use serde::Serialize;
 
 use super::parts::{Machine, Presence};
@@ -32,6 +32,8 @@ pub enum Event {
     Leads { node: NodeId },
     /// The placement changed.
     Placed { epoch: u64, added: usize, removed: usize },
+    /// The layers were divided anew, into so many stages; 0 if each node runs all of them.
+    Split { stages: usize },
     /// A node has loaded experts, or loaded them anew at another precision.
     Loaded { node: NodeId, experts: usize },
     /// A node has fetched weights.
@@ -70,6 +72,7 @@ pub struct Seen {
     state: Arc<State>,
     leader: Option<NodeId>,
     down: BTreeSet<NodeId>,
+    stages: Stages,
     /// Of nodes that have said it.
     fetched_bytes: BTreeMap<NodeId, u64>,
 }
@@ -80,7 +83,13 @@ impl Seen {
         let down = machines.iter().filter(|(_, machine)| machine.presence == Presence::Down);
         let fetched =
             machines.iter().filter_map(|(&node, machine)| Some((node, machine.stats.as_ref()?.fetched_bytes)));
-        Self { state, leader, down: down.map(|(&node, _)| node).collect(), fetched_bytes: fetched.collect() }
+        let down = down.map(|(&node, _)| node).collect();
+        Self { state, leader, down, stages: Stages::new(), fetched_bytes: fetched.collect() }
+    }
+
+    /// The same, of a model with these stages.
+    pub fn with_stages(self, stages: Stages) -> Self {
+        Self { stages, ..self }
     }
 }
 
@@ -143,6 +152,9 @@ fn differences(before: &Seen, now: &Seen) -> Vec<Event> {
         before.down.difference(&now.down).filter(|node| are.contains_key(node)).map(|&node| Event::Back { node }),
     );
     events.extend(now.leader.filter(|_| now.leader != before.leader).map(|node| Event::Leads { node }));
+    let ranges =
+        |seen: &Seen| seen.stages.iter().map(|(slot, stage)| (*slot, stage.layers.clone())).collect::<Vec<_>>();
+    events.extend((ranges(before) != ranges(now)).then_some(Event::Split { stages: now.stages.len() }));
     if !Arc::ptr_eq(&before.state, &now.state) {
         events.extend(placed(before.state.placement.as_ref(), now.state.placement.as_ref()));
     }
@@ -176,7 +188,7 @@ fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{Epoch, ExpertId, Member, ModelId, Peer, Precision, Replica};
+    use coel_store::{Epoch, ExpertId, Member, ModelId, Peer, Precision, Replica, Slot, Stage};
 
     use super::*;
 
@@ -191,7 +203,7 @@ mod tests {
         };
         let state = State { members: members.iter().map(member).collect(), placement, ..State::default() };
         let down = down.iter().copied().collect();
-        Seen { state: Arc::new(state), leader: Some(A), down, fetched_bytes: BTreeMap::new() }
+        Seen { state: Arc::new(state), leader: Some(A), down, stages: Stages::new(), fetched_bytes: BTreeMap::new() }
     }
 
     /// A placement of experts of one layer: for each its holders, and whether they have it.
@@ -223,6 +235,17 @@ mod tests {
         let then = [Event::Down { node: A }, Event::Leads { node: B }, Event::Left { node: A }];
         assert_eq!(events(&history), [&[joined, down, back][..], &then].concat());
         assert_eq!(history.names()[&A], "n1", "its events still name it");
+    }
+
+    #[test]
+    fn other_layers_are_an_event_and_another_precision_is_not() {
+        let mut history = History::default();
+        let staged =
+            |trunk| [(A, 0..2), (B, 2..4)].map(|(node, layers)| (Slot::new(node, 0), Stage::new(layers, trunk)));
+        for stages in [Stages::new(), staged(Precision::Q4).into(), staged(Precision::Q8).into(), Stages::new()] {
+            history.note(seen(&[A, B], &[], None).with_stages(stages), 0);
+        }
+        assert_eq!(events(&history), [Event::Split { stages: 2 }, Event::Split { stages: 0 }]);
     }
 
     #[test]

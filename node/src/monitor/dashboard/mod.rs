@@ -123,13 +123,16 @@ pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
         let (state, leader) = (view.state(), view.leader());
         let machines = machines(view, &state, &answers);
         if view.is_caught_up(&state) {
-            history.note(Seen::new(state.clone(), leader, &machines), now_ms());
+            let stages =
+                state.placement.as_ref().map(|placement| view.extensions().deployment(placement.model).stages.clone());
+            history.note(Seen::new(state.clone(), leader, &machines).with_stages(stages.unwrap_or_default()), now_ms());
         }
         if is_watched {
             let (readiness, warnings) = (status.readiness.now(), status.warnings(&state));
             let experts = answers.parts(&state);
             let (details, extensions) = (PlacementDetails::of(view), view.extensions());
-            let facts = Facts { node: view.node(), state, leader, readiness, warnings, machines, details, extensions };
+            let (node, deployment) = (view.node(), status.deployment());
+            let facts = Facts { node, state, leader, readiness, warnings, machines, details, extensions, deployment };
             dashboard.show(parts::overview(&facts, experts, &history));
         } else {
             // Old figures are not shown to the next who looks.

@@ -3,8 +3,9 @@
 //! | part | what it says |
 //! |---|---|
 //! | `health` | which node speaks, who leads, whether requests are served, the replica and precision settings |
-//! | `words` | the names of model and machines, warnings, what is waited for, `moves` with names; for key holders only |
+//! | `words` | the names of model, machines and devices, warnings, what is waited for, `moves` with names; for key holders only |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens a second, round trips |
+//! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
 //! | `use/N` | how often each expert is chosen, in tenths of the layer's average |
 //! | `event/N` | what happened |
@@ -23,7 +24,7 @@ use serde_json::json;
 use super::history::History;
 use super::stats::{ExpertStats, NodeStats, Tier};
 use crate::budget::Offer;
-use crate::monitor::status::{MoveStatus, NodeAllowance, PlacementDetails};
+use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
 use crate::placement::model_to_serve;
 use coel_api::service::{Audience, Overview, Readiness};
 
@@ -76,11 +77,12 @@ pub struct Facts {
     pub machines: BTreeMap<NodeId, Machine>,
     pub details: PlacementDetails,
     pub extensions: Arc<Extensions>,
+    pub deployment: DeploymentStatus,
 }
 
 /// Puts the overview together. `experts` are the parts that [`experts`] gives.
 pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview {
-    let Facts { node, state, leader, readiness, warnings, machines, details, extensions } = facts;
+    let Facts { node, state, leader, readiness, warnings, machines, details, extensions, deployment } = facts;
     let mut overview = experts;
     let health = json!({
         "self": node,
@@ -91,7 +93,15 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
     });
     overview.put("moves", Audience::Anyone, &moves(extensions, &BTreeMap::new()));
     overview.put("health", Audience::Anyone, &health);
+    let mut nameless = deployment.clone();
+    let mut devices = BTreeMap::new();
+    for HopStatus { node, name, device, device_name, .. } in nameless.hops_mut() {
+        name.clear();
+        devices.extend(device_name.take().map(|name| (format!("{node}/{device}"), name)));
+    }
+    overview.put("deployment", Audience::Anyone, &nameless);
     let words = json!({
+        "devices": devices,
         "model": model_to_serve(state).map(|(_, model)| &model.name),
         "names": history.names(),
         "warnings": warnings,
@@ -264,7 +274,11 @@ mod tests {
             busy: true,
             critical: false,
         };
+        let hop = json!({"node": 1, "name": "desk", "device": 1, "device_name": "cuda:1", "layers": [0, 4], "trunk": "q4",
+                         "trunk_wanted": "q4", "state": "running"});
+        let pending = json!({"revision": 1, "stages": [hop], "fetched": [], "waiting": [1]});
         Facts {
+            deployment: serde_json::from_value(json!({"stages": [hop], "route": [hop], "pending": pending})).unwrap(),
             details: PlacementDetails { allowances: vec![busy], ..PlacementDetails::default() },
             extensions: Arc::new(extensions),
             node: A,
@@ -303,6 +317,8 @@ mod tests {
         assert_eq!((&told["node/1"]["load"], &told["node/2"]["load"]), (&json!("busy"), &Value::Null));
         assert_eq!(told["words"]["names"], json!({ "1": "desk", "2": "attic" }));
         assert_eq!(told["words"]["model"], "tiny");
+        assert_eq!(told["words"]["devices"], json!({ "1/1": "cuda:1" }));
+        assert_eq!(told["deployment"]["route"][0]["layers"], json!([0, 4]));
         let desk = &told["node/1"];
         assert_eq!(
             (&desk["memory"]["trunk"], &desk["tokens_s"], &desk["round_trip_ms"]),
@@ -330,7 +346,7 @@ mod tests {
     #[test]
     fn without_the_key_there_are_figures_only() {
         let told = told(&facts(), &BTreeMap::new(), Audience::Anyone).to_string();
-        for private in ["desk", "attic", "tiny", "10.0.0.7", "anna"] {
+        for private in ["desk", "attic", "tiny", "10.0.0.7", "anna", "cuda"] {
             assert!(!told.contains(private), "{private} in {told}");
         }
         assert!(told.contains("round_trip_ms"));

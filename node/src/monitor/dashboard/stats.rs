@@ -2,7 +2,7 @@
 //!
 //! Owns [`NodeStats`] and its protocol. What a peer says is only shown, never acted on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use coel_gossip::{Incoming, Protocol};
 use coel_model::serve::ledger::Ledger;
 use coel_store::{ExpertId, NodeId, cbor};
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::time::timeout;
@@ -19,6 +20,7 @@ use crate::base::metrics::Metrics;
 use crate::deployment::hosting::Loaded;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, now_ms, questions};
+use crate::monitor::status::total_ledger;
 
 /// Longest answer: two bytes for each of 500 experts in a thousand layers.
 const BYTES_MAX: usize = 1 << 20;
@@ -108,7 +110,7 @@ pub struct OwnStats {
 impl OwnStats {
     /// The stats now.
     pub async fn now(&self, with_experts: bool) -> NodeStats {
-        let ledger = self.loaded.model().map(|model| model.engine.memory());
+        let ledger = total_ledger(&self.loaded);
         let experts = if with_experts { Some(self.experts().await) } else { None };
         NodeStats {
             tokens: self.metrics.tokens.get(),
@@ -122,17 +124,14 @@ impl OwnStats {
     }
 
     async fn experts(&self) -> ExpertStats {
-        let on_gpu = match self.loaded.model() {
-            // Where the engine has ended, nothing is. Where it is busy for long, people see the rest.
-            Some(model) => {
-                timeout(ENGINE_DEADLINE, model.engine.on_gpu()).await.map(Result::unwrap_or_default).unwrap_or_default()
-            }
-            None => BTreeSet::new(),
-        };
+        let engines = self.loaded.engines();
+        let on_gpu = join_all(engines.iter().map(|model| timeout(ENGINE_DEADLINE, model.engine.on_gpu()))).await;
+        // An engine that has stopped, or stays busy, is left out.
+        let on_gpu = on_gpu.into_iter().flatten().flatten().flatten();
         let paged = self.loaded.paged();
         let tiers = paged.iter().map(|&expert| (expert, Tier::Disk));
         // One on disk may have a copy on the GPU.
-        let tiers = tiers.chain(on_gpu.into_iter().map(|expert| (ids::to_store(expert), Tier::Gpu)));
+        let tiers = tiers.chain(on_gpu.map(|expert| (ids::to_store(expert), Tier::Gpu)));
         ExpertStats::new(&self.traffic.uses(), tiers)
     }
 }

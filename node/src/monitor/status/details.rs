@@ -131,7 +131,7 @@ fn has_shed_memory(extensions: &Extensions, node: NodeId) -> bool {
     causes.rfind(|cause| matches!(cause, Cause::MemoryPressure | Cause::LoadEnded)) == Some(Cause::MemoryPressure)
 }
 
-/// Updates the metrics on outside load, mesh settings and moves.
+/// Updates the metrics on outside load, mesh settings, stages and moves.
 pub(crate) fn update_metrics(view: &MeshView, loaded: &Loaded, metrics: &Metrics) {
     let details = PlacementDetails::of(view);
     let LoadMetrics {
@@ -151,7 +151,12 @@ pub(crate) fn update_metrics(view: &MeshView, loaded: &Loaded, metrics: &Metrics
     let released = loaded.released();
     metrics.load.paged_bytes.inner().store(released.paged_bytes, Ordering::Relaxed);
     metrics.load.prefix_cache_bytes.inner().store(released.prefix_cache_bytes, Ordering::Relaxed);
-    metrics.note_moves(&view.extensions().move_totals);
+    let extensions = view.extensions();
+    metrics.note_moves(&extensions.move_totals);
+    let deployment = model_to_serve(&view.state()).map(|(model, _)| extensions.deployment(model));
+    metrics.layers.set(loaded.stages().iter().map(|(_, model)| model.engine.layers().len() as i64).sum());
+    metrics.stages.set(deployment.map_or(0, |deployment| deployment.stages.len() as i64));
+    metrics.layout_pending.set(deployment.is_some_and(|deployment| deployment.pending.is_some()).into());
 }
 
 #[cfg(test)]

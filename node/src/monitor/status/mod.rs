@@ -3,10 +3,13 @@
 //! Owns the document ([`Status`]), how it is put together ([`StatusView`]), and whether a request would be served ([`ReadinessView`]).
 //! Fields of the document are only ever added, with a default. New ones go into [`StatusDetails`].
 
+mod deployment;
 mod details;
+mod devices;
 mod extended;
 mod lag;
 mod moves;
+mod paging;
 mod report;
 mod warnings;
 
@@ -19,8 +22,12 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::compat::in_status::*;
 pub use crate::deployment::readiness::ReadinessView;
+pub(crate) use deployment::OwnRoute;
+pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
 pub(crate) use details::update_metrics;
 pub use details::{NodeAllowance, PlacementDetails};
+pub use devices::DeviceStatus;
+pub(crate) use devices::total_ledger;
 pub use extended::Extended;
 pub use moves::{Handover, MoveStatus};
 pub use report::StatusView;
@@ -44,6 +51,9 @@ pub struct StatusDetails {
     /// Settings, load and moves.
     #[serde(flatten)]
     pub placement: PlacementDetails,
+    /// Stages and the route.
+    #[serde(default)]
+    pub deployment: DeploymentStatus,
 }
 
 /// A node's own figures that [`OwnStatus`] does not have.
@@ -51,8 +61,10 @@ pub struct StatusDetails {
 #[serde(default)]
 #[non_exhaustive]
 pub struct OwnDetails {
-    /// Tokens that the KV pool holds, once the trunk is loaded.
+    /// Tokens that its smallest KV pool holds, once it has loaded layers.
     pub kv_tokens: Option<usize>,
+    /// Its devices that run layers.
+    pub devices: Vec<DeviceStatus>,
     /// How this node rounds its expert calls, and what that costs.
     pub wire: WireStatus,
     /// Experts that this node has moved to disk on its own under memory pressure, since it started.
@@ -98,7 +110,7 @@ pub struct Status {
     pub preference: Preference,
     /// Share of its experts with a ready replica on a live node, as this node sees it. For a dense model, 1 once this node has loaded it.
     pub coverage: f64,
-    /// Fewest such replicas of any expert. For a dense model, the live nodes that have loaded it.
+    /// Fewest such replicas of any expert. For a dense model, the fewest live nodes that have loaded any layer.
     pub replicas_min: usize,
     /// Why there is no placement, or only a partial one; from the leader only.
     pub planner: Option<String>,
@@ -175,7 +187,7 @@ pub struct NodeStatus {
     pub precisions: Counts,
     /// Their bytes, as far as the node asked knows the model.
     pub expert_bytes: Option<u64>,
-    /// At which precision it holds the trunk.
+    /// At which precision it holds the trunk of its layers; the lowest if its stages differ. `None` if it runs no layers.
     pub trunk: Option<Precision>,
     /// The release of coel that it runs.
     pub version: Option<String>,
@@ -254,7 +266,7 @@ pub struct OwnStatus {
     pub blobs_repaired: u64,
     /// The ledger: trunk, experts, KV cache and buffers, as reserved.
     pub memory_bytes: u64,
-    /// What it consists of, once the trunk is loaded.
+    /// What it consists of, summed over devices, once an engine runs.
     #[serde(default)]
     pub ledger: Option<Ledger>,
     /// Resident memory of the process after its start, before it knew a model.

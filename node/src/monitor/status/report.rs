@@ -8,10 +8,12 @@ use std::time::Instant;
 use coel_gossip::{Liveness, Path, PeerView};
 use coel_store::{Blobs, Member, NodeId, Placement, State, cbor};
 
+use super::devices::{devices, total_ledger};
+use super::paging::StagedNode;
 use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
 use super::{
-    Ages, Counts, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnStatus, PlacementDetails, ReadinessView,
-    ReplicaStatus, Status, StatusDetails, WireStatus, expert_key,
+    Ages, Counts, DeploymentStatus, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnRoute, OwnStatus,
+    PlacementDetails, ReadinessView, ReplicaStatus, Status, StatusDetails, WireStatus, expert_key,
 };
 use crate::base::ids;
 use crate::base::metrics::Metrics;
@@ -58,17 +60,31 @@ pub struct StatusView {
 impl StatusView {
     /// The whole status document, now.
     pub(crate) fn full(&self) -> FullStatus {
+        let (deployment, devices) = (self.deployment(), devices(&self.loaded));
         let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
         let own = OwnDetails {
             pressure_paged_experts: self.loaded.released().paged_experts,
-            kv_tokens: self.loaded.model().map(|model| model.engine.kv_tokens()),
+            kv_tokens: devices.iter().map(|device| device.kv_tokens).min(),
+            devices,
             wire: WireStatus {
                 mode,
                 kl_nats: costs.map(|costs| costs.nats(mode)),
                 costs: costs.map(|costs| costs.to_map()).unwrap_or_default(),
             },
         };
-        Extended { base: self.now(), extra: StatusDetails { own, placement: PlacementDetails::of(&self.view) } }
+        let base = self.released(&deployment);
+        Extended { base, extra: StatusDetails { own, placement: PlacementDetails::of(&self.view), deployment } }
+    }
+
+    /// The stages and this node's route, now.
+    pub(crate) fn deployment(&self) -> DeploymentStatus {
+        DeploymentStatus::of(&self.view, self.route())
+    }
+
+    fn route(&self) -> Option<OwnRoute> {
+        let whole = self.loaded.whole()?;
+        let layers = 0..whole.engine.layers().end as u16;
+        Some((vec![(coel_store::Slot::new(self.view.node(), 0), layers)], whole.engine.kv_tokens() as u64))
     }
 
     /// A proposal together with the settings, load and moves behind the current placement.
@@ -78,13 +94,20 @@ impl StatusView {
 
     /// The node's view, now.
     pub fn now(&self) -> Status {
+        self.released(&self.deployment())
+    }
+
+    fn released(&self, deployment: &DeploymentStatus) -> Status {
         let (log, state) = (self.view.log(), self.view.state());
         let readiness = self.readiness.now();
         let placement = state.placement.as_ref();
         let leader_report = self.readiness.leader_report();
         let held = self.loaded.held();
         let live = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
-        let whole_replicas = |placement: &Placement| placement.trunk_ready.difference(&self.view.down()).count();
+        let dense_replicas = |placement: &Placement| match deployment.stages.is_empty() {
+            true => placement.trunk_ready.difference(&self.view.down()).count(),
+            false => deployment.replicas_min(),
+        };
         let info = |id: &coel_store::ModelId| {
             state.models.get(id).map(|model| ModelInfo { id: id.to_string(), name: model.name.clone() })
         };
@@ -116,13 +139,13 @@ impl StatusView {
             precisions: state.precisions,
             preference: state.preference,
             coverage: readiness.coverage,
-            replicas_min: live.into_values().min().unwrap_or_else(|| placement.map_or(0, whole_replicas)),
+            replicas_min: live.into_values().min().unwrap_or_else(|| placement.map_or(0, dense_replicas)),
             planner: leader_report.problem,
             awaited: leader_report.awaited.into_iter().collect(),
             warnings: self.warnings(&state),
             importing: self.readiness.imports.progress(),
             readiness,
-            nodes: self.members(&state),
+            nodes: self.members(&state, deployment),
             own: self.own(),
             placement: table.collect::<BTreeMap<_, _>>(),
         }
@@ -162,15 +185,24 @@ impl StatusView {
             .collect()
     }
 
-    fn members(&self, state: &State) -> Vec<NodeStatus> {
+    fn members(&self, state: &State, deployment: &DeploymentStatus) -> Vec<NodeStatus> {
         let (peers, voters) = (self.view.peers(), self.view.log().settled_voters());
         let placement = state.placement.as_ref();
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
-        let (other_releases, allowances) = (self.view.other_releases(), self.view.context().allowances);
+        let (other_releases, context) = (self.view.other_releases(), self.view.context());
         let each = state.members.iter().map(|(&node_id, member)| {
             let view = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let allowed_bytes = allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
+            let allowed_bytes = context.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
             let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
+            if !deployment.stages.is_empty() {
+                status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
+                let known = placement.zip(meta.as_deref()).zip(self.view.offer_of(node_id, view));
+                status.paged_bytes =
+                    known.zip(context.stage_offers.get(&node_id)).and_then(|(((placement, meta), offer), devices)| {
+                        let node = StagedNode { id: node_id, offer: &offer, devices, allowed_bytes };
+                        node.paged_bytes(&meta.sizes, placement, deployment)
+                    });
+            }
             if let Some(other) = other_releases.get(&node_id) {
                 (status.liveness, status.version) = ("incompatible".into(), Some(other.release.clone()));
             }
@@ -266,7 +298,7 @@ impl StatusView {
             bytes_fetched: metrics.bytes_fetched.get(),
             blobs_repaired: metrics.blobs_repaired.get(),
             memory_bytes: self.loaded.ledger_bytes(),
-            ledger: self.loaded.model().map(|model| model.engine.memory()),
+            ledger: total_ledger(&self.loaded),
             rss_before_bytes: self.rss_before_bytes,
             memory_budget_bytes: limits.memory_bytes,
             host_budget_bytes: limits.host_bytes(),

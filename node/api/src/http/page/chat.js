@@ -1,7 +1,8 @@
 // A conversation over the API that every client uses.
 
+import { layerRange } from "./route.js";
 import { ask, events } from "./stream.js";
-import { element } from "./text.js";
+import { count, element } from "./text.js";
 
 const section = document.querySelector("#chat");
 const [log, form, question] = ["[role=log]", "form", "textarea"].map((what) => section.querySelector(what));
@@ -90,5 +91,8 @@ function summary(usage, ms, finish) {
   if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} tokens/s`);
   if (usage.coel?.precisions) said.push(usage.coel.precisions.join(" and "));
   if (finish === "length") said.push("token limit reached");
+  const { route = [], failovers } = usage.coel ?? {};
+  if (route.length > 1) said.push(`via ${route.map(({ node, layers }) => `${node} ${layerRange(layers)}`).join(" → ")}`);
+  if (failovers) said.push(count(failovers, "failover"));
   return said.join(", ");
 }

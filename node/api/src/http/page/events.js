@@ -9,6 +9,7 @@ const SENTENCES = {
   back: (event, name) => `${name} is back`,
   leads: (event, name) => `${name} became leader`,
   placed: ({ added, removed }) => `Placement updated: ${list([added && `${count(added, "replica")} added`, removed && `${count(removed, "replica")} removed`].filter(Boolean)) || "no replicas moved"}`,
+  split: ({ stages }) => (stages ? `The layers were divided into ${count(stages, "stage")}` : "Each node runs all layers again"),
   move: ({ text }) => text,
   loaded: ({ experts }, name) => `${name} loaded ${count(experts, "expert")}`,
   fetched: ({ bytes: fetched }, name) => `${name} fetched ${bytes(fetched)}`,

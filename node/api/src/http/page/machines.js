@@ -1,6 +1,6 @@
 // Which machines there are, how far from one another, and what their memory holds.
 
-import { precisions } from "./mesh.js";
+import { between, precisions } from "./mesh.js";
 import { bytes, element, milliseconds, renew, shape } from "./text.js";
 
 const KINDS = { trunk: "trunk", experts: "experts", cache: "expert cache", kv: "KV cache", buffers: "buffers", loading: "loading" };
@@ -32,7 +32,7 @@ function fillRow(row, machine, mesh, isSelected) {
   const [button, notes] = who.children;
   button.textContent = machine.name;
   button.setAttribute("aria-pressed", isSelected);
-  const said = [PRESENCE[machine.presence], machine.id === mesh.leader && "leader", machine.stores_only && "storage only", machine.leaving && "leaving", machine.load];
+  const said = [PRESENCE[machine.presence], machine.id === mesh.leader && "leader", machine.stores_only && "storage only", mesh.deployment.entry_only.includes(machine.id) && "no layers", machine.leaving && "leaving", machine.load];
   notes.textContent = said.filter(Boolean).join(", ");
   row.className = machine.presence;
   row.classList.toggle("loaded", Boolean(machine.load));
@@ -65,12 +65,6 @@ function showMemory(mesh, selected) {
 function span(held) {
   const present = ["q4", "q8", "exact"].filter((precision) => held[precision]);
   return [...new Set([present.at(0), present.at(-1)])].filter(Boolean).join(" to ");
-}
-
-/** Milliseconds between two machines that are there, as either of them measured. */
-function between(mesh, one, other) {
-  const [a, b] = [one, other].map((id) => mesh.machines.find((machine) => machine.id === id && machine.presence !== "down"));
-  return a && b && (a.round_trip_ms?.[other] ?? b.round_trip_ms?.[one]);
 }
 
 function showGraph(mesh, selected, select) {

@@ -38,6 +38,7 @@ export function read(parts) {
   const moves = (words.moves ?? parts.moves ?? []).map((move) => ({ kind: "move", ...move }));
   return {
     ...parts.health,
+    deployment: parts.deployment ?? { layers: 0, stages: [], entry_only: [], route: [] },
     words,
     name,
     machines: [...machines.values()],
@@ -53,4 +54,10 @@ export function read(parts) {
 export function precisions(held) {
   const present = ["exact", "q8", "q4"].filter((precision) => held[precision]);
   return present.map((precision) => `${held[precision]} ${precision}`).join(", ") || "none";
+}
+
+/** Milliseconds between two machines that are there, as either of them measured. */
+export function between(mesh, one, other) {
+  const [a, b] = [one, other].map((id) => mesh.machines.find((machine) => machine.id === id && machine.presence !== "down"));
+  return a && b && (a.round_trip_ms?.[other] ?? b.round_trip_ms?.[one]);
 }

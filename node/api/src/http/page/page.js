@@ -5,8 +5,9 @@ import { showEvents } from "./events.js";
 import { showExperts } from "./experts.js";
 import { showMachines } from "./machines.js";
 import { read } from "./mesh.js";
+import { showRoute } from "./route.js";
 import { ask, events, setKey } from "./stream.js";
-import { element, list, prose, renew } from "./text.js";
+import { count, element, list, prose, renew } from "./text.js";
 
 /** Heartbeats come more often, so that silence means a broken connection. */
 const SILENCE_MS = 20_000;
@@ -22,6 +23,7 @@ function show() {
   document.title = words.names[mesh.self] ? `${words.names[mesh.self]} – coel` : "coel";
   say(mesh.ready ? "good" : "bad", health());
   renew(find("#warnings"), ...words.warnings.map((warning) => element("li", {}, ...prose(warning))));
+  showRoute(mesh, selected);
   showMachines(mesh, selected, select);
   showExperts(mesh, selected);
   showEvents(mesh);
@@ -37,6 +39,13 @@ function health() {
   const down = mesh.machines.filter(({ presence }) => presence === "down").map(({ name }) => name);
   const away = down.length ? `${list(down)} ${down.length === 1 ? "is" : "are"} down. ` : "";
   if (!mesh.ready) return [away, "Not serving", ...(mesh.words.waiting_for ? [": ", ...prose(mesh.words.waiting_for)] : ["."])];
+  const { layers, stages } = mesh.deployment;
+  const covering = (layer) => stages.filter(({ state, layers: [start, end] }) => state === "running" && start <= layer && layer < end).length;
+  const layerCopies = stages.length && layers ? Math.min(...Array.from({ length: layers }, (_, layer) => covering(layer))) : Infinity;
+  if (stages.length && (!mesh.experts.length || layerCopies <= mesh.copies)) {
+    const copies = layerCopies > 1 ? `Every layer has at least ${count(layerCopies, "replica")}.` : "Some layers have only one replica.";
+    return [`Ready. ${away}The model is split by layers. ${copies}${mesh.precision_frozen ? " Precision is frozen." : ""}`];
+  }
   if (!mesh.experts.length) return [`Ready. ${away}The model is dense, so each node that serves it holds all of it.`];
   const alone = mesh.experts.filter(({ replicas }) => replicas.length === 1).length, all = mesh.experts.length;
   const copies = alone ? `${alone === all ? "Every expert has" : `${alone} of ${all} experts have`} only one replica.` : `Every expert has at least ${mesh.copies} replicas.`;

@@ -1,0 +1,112 @@
+//! The parts of a model that one node holds or is to hold, when it may run only some of the layers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use coel_model::budget::inventory::range_needs;
+use coel_model::weights::config::ModelSpec;
+use coel_model::weights::parts::PartKind;
+use coel_store::{ExpertId, Manifest, Precision, Slice, Stage};
+
+use super::parts::{Assigned, ModelPart, PartName};
+
+/// Parts with their precisions. A part can have several: two stages may share the embedding table, and a node keeps
+/// what it serves while it downloads its next layout.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Share(BTreeMap<PartName, BTreeSet<Precision>>);
+
+impl Share {
+    /// Only the files that describe the model, which every node has.
+    pub fn files(manifest: &Manifest) -> Self {
+        Self(manifest.files.iter().map(|file| (PartName::File(file.name.clone()), [Precision::Exact].into())).collect())
+    }
+
+    /// The share of a node that runs all layers.
+    pub fn whole(manifest: &Manifest, assigned: &Assigned) -> Self {
+        let mut share = Self::files(manifest);
+        share.add_trunk(manifest, assigned.trunk);
+        share.add_experts(assigned.experts.clone());
+        share
+    }
+
+    /// Adds every part of the trunk.
+    pub fn add_trunk(&mut self, manifest: &Manifest, precision: Precision) {
+        manifest.trunk.iter().for_each(|part| self.add(PartName::Trunk(part.name.clone()), precision));
+    }
+
+    /// Adds the parts of the trunk that a stage loads.
+    pub fn add_stage(&mut self, manifest: &Manifest, spec: &ModelSpec, stage: &Stage) {
+        let layers: Range<usize> = stage.layers.start.into()..stage.layers.end.into();
+        for part in &manifest.trunk {
+            if range_needs(spec, &layers, &PartKind::Trunk { name: part.name.clone() }) {
+                self.add(PartName::Trunk(part.name.clone()), stage.trunk);
+            }
+        }
+    }
+
+    pub fn add_experts(&mut self, experts: impl IntoIterator<Item = (ExpertId, Precision)>) {
+        experts.into_iter().for_each(|(expert, precision)| self.add(PartName::Expert(expert), precision));
+    }
+
+    fn add(&mut self, part: PartName, precision: Precision) {
+        self.0.entry(part).or_default().insert(precision);
+    }
+
+    /// The highest precision of a part, if the share has it.
+    pub fn precision(&self, part: &PartName) -> Option<Precision> {
+        self.0.get(part)?.last().copied()
+    }
+
+    /// Whether the share includes this slice of a part.
+    pub fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
+        let mut precisions = self.0.get(&part.name).into_iter().flatten();
+        precisions.any(|precision| part.at(*precision).any(|(one, _)| one == slice))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use coel_store::PartEntry;
+    use serde_json::json;
+
+    use super::super::parts::slice_name;
+    use super::super::parts::tests::manifest;
+    use super::*;
+
+    /// A model with the two layers of [`manifest`].
+    pub fn spec(is_head_tied: bool) -> ModelSpec {
+        let config = json!({
+            "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 64, "intermediate_size": 64,
+            "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2, "vocab_size": 64,
+            "max_position_embeddings": 64, "rms_norm_eps": 1e-5, "rope_theta": 1e4, "hidden_act": "silu",
+            "torch_dtype": "bfloat16", "tie_word_embeddings": is_head_tied,
+        });
+        ModelSpec::parse(&config.to_string()).unwrap()
+    }
+
+    /// The slices that a node with these stages holds.
+    fn slices(is_head_tied: bool, stages: &[(Range<u16>, Precision)]) -> Vec<String> {
+        let mut manifest = manifest();
+        manifest.trunk.insert(0, PartEntry { name: "embeddings".into(), ..manifest.trunk[0].clone() });
+        let mut share = Share::files(&manifest);
+        for (layers, trunk) in stages {
+            share.add_stage(&manifest, &spec(is_head_tied), &Stage::new(layers.clone(), *trunk));
+        }
+        let parts = ModelPart::all(&manifest);
+        let slices = parts.iter().flat_map(|part| part.blobs.iter().map(move |(slice, _)| (part, *slice)));
+        let held = slices.filter(|(part, slice)| share.has(part, *slice));
+        held.map(|(part, slice)| format!("{} {}", part.name, slice_name(slice))).skip(1).collect()
+    }
+
+    #[test]
+    fn a_stage_holds_its_layers_and_its_end_of_the_model() {
+        use Precision::{Exact, Q4};
+        assert_eq!(slices(false, &[]), [""; 0]);
+        assert_eq!(slices(false, &[(0..1, Q4)]), ["embeddings base", "layer.0 base"]);
+        assert_eq!(slices(false, &[(1..2, Exact)]), ["layer.1 exact", "head exact"]);
+        assert_eq!(
+            slices(true, &[(0..1, Q4), (1..2, Exact)]),
+            ["embeddings exact", "embeddings base", "layer.0 base", "layer.1 exact", "head exact"]
+        );
+    }
+}

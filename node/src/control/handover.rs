@@ -1,0 +1,71 @@
+//! When the other nodes have taken over from one that leaves. Pure.
+
+use std::collections::BTreeSet;
+
+use coel_store::{Deployment, NodeId, Placement};
+
+/// The leaving node's view of the model.
+pub(super) struct Handover<'a> {
+    pub node: NodeId,
+    pub placement: &'a Placement,
+    pub deployment: &'a Deployment,
+}
+
+impl Handover<'_> {
+    /// Whether the node has experts or a stage, now or in a pending layout.
+    pub fn is_assigned(&self) -> bool {
+        let Self { node, placement, deployment } = self;
+        let is_pending = deployment.pending.iter().any(|pending| pending.layout.nodes().any(|other| other == *node));
+        is_pending || placement.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some()
+    }
+
+    /// Whether other nodes that are not `down` have loaded all `layers`. Until then the node may have the only copy of
+    /// a part of the trunk.
+    pub fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
+        let is_other = |node: &NodeId| *node != self.node && !down.contains(node);
+        if !self.deployment.is_staged() {
+            return self.placement.trunk_ready.iter().any(is_other);
+        }
+        let running = self.deployment.running.iter().filter(|(slot, _)| is_other(&slot.node));
+        let ranges: BTreeSet<_> = running.map(|(_, one)| (one.stage.layers.start, one.stage.layers.end)).collect();
+        let mut reached = BTreeSet::from([0]);
+        for (start, end) in ranges {
+            if reached.contains(&usize::from(start)) {
+                reached.insert(end.into());
+            }
+        }
+        reached.contains(&layers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Epoch, ModelId, Precision, RunningStage, Slot, Stage};
+
+    use super::*;
+
+    /// Whether node 1 is assigned and covered in a dense model of 8 layers, where node 9 is down.
+    fn check(trunk_ready: &[u64], stages: &[(u64, u16, u16, bool)]) -> (bool, bool) {
+        let trunk_ready = trunk_ready.iter().copied().map(NodeId).collect();
+        let placement = Placement { epoch: Epoch(1), model: ModelId([0; 32]), replicas: [].into(), trunk_ready };
+        let mut deployment = Deployment::default();
+        for &(node, start, end, runs) in stages {
+            let (slot, stage) = (Slot::new(NodeId(node), 0), Stage::new(start..end, Precision::Q4));
+            deployment.running.extend(runs.then(|| (slot, RunningStage::new(stage.clone(), 64))));
+            deployment.stages.insert(slot, stage);
+        }
+        let handover = Handover { node: NodeId(1), placement: &placement, deployment: &deployment };
+        (handover.is_assigned(), handover.is_covered(8, &[NodeId(9)].into()))
+    }
+
+    #[test]
+    fn a_stage_is_handed_over_once_a_route_runs_without_it() {
+        assert_eq!(check(&[], &[(1, 0, 4, true), (2, 4, 8, true)]), (true, false));
+        assert_eq!(check(&[], &[(3, 0, 4, false), (2, 4, 8, true)]), (false, false), "still loading");
+        assert_eq!(check(&[], &[(9, 0, 4, true), (2, 4, 8, true)]), (false, false), "down");
+        assert_eq!(check(&[], &[(3, 0, 5, true), (2, 4, 8, true)]), (false, false), "overlapping is no route");
+        assert_eq!(check(&[], &[(3, 0, 4, true), (2, 4, 8, true)]), (false, true));
+        assert_eq!(check(&[1, 9], &[]), (false, false));
+        assert_eq!(check(&[2], &[]), (false, true));
+    }
+}

@@ -1,0 +1,100 @@
+//! Which parts of the model each node is assigned and which it holds, whether or not the model is split by layers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_model::weights::config::ModelSpec;
+use coel_store::{Deployment, NodeId, Precision, Stage, Stages};
+
+use super::Stock;
+use crate::base::system::run_blocking;
+use crate::catalog::inventory::copies::Holders;
+use crate::catalog::inventory::share::Share;
+
+/// The model's deployment as the weight tools see it.
+#[derive(Clone)]
+pub(super) struct Shares {
+    deployment: Deployment,
+    /// `None` on a stopped node that cannot read the model's configuration.
+    spec: Option<ModelSpec>,
+    /// The members that are known to be too small for the whole trunk.
+    too_small: BTreeSet<NodeId>,
+}
+
+impl Shares {
+    /// The shares in the mesh of `stock`. A stopped node goes by `logged`, the deployment in its log.
+    pub async fn of(stock: &Stock, logged: Deployment) -> Self {
+        let Some(running) = &stock.running else {
+            let (config, blobs) = (stock.manifest.file("config.json").cloned(), stock.blobs.clone());
+            let spec = run_blocking(move || {
+                ModelSpec::parse(std::str::from_utf8(&blobs.read_verified(&config?).ok()?).ok()?).ok()
+            });
+            return Self { deployment: logged, spec: spec.await, too_small: BTreeSet::new() };
+        };
+        Self {
+            deployment: running.view.extensions().deployment(stock.model).clone(),
+            spec: Some(running.meta.sizes.spec().clone()),
+            too_small: running.view.too_small_for_trunk(),
+        }
+    }
+
+    /// What this node is to have, including its part of a pending layout.
+    pub fn own(&self, stock: &Stock) -> Share {
+        let assigned = stock.assigned();
+        let stores_only = stock.running.as_ref().is_some_and(|running| running.offer.get().store_only);
+        match stock.node.filter(|_| !stores_only) {
+            Some(node) => self.assigned(stock, node, assigned.trunk),
+            None => Share::whole(&stock.manifest, &assigned),
+        }
+    }
+
+    /// What `node` is to have, if it holds the trunk at `whole` when it runs all layers.
+    pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> Share {
+        let mut share = Share::files(&stock.manifest);
+        let mut add_layers = |stages: &Stages| {
+            if stages.is_empty() && !self.too_small.contains(&node) {
+                share.add_trunk(&stock.manifest, whole);
+            }
+            let own = stages.iter().filter(|(slot, _)| slot.node == node);
+            own.for_each(|(_, stage)| self.add_stage(&mut share, stock, stage));
+        };
+        add_layers(&self.deployment.stages);
+        if let Some(pending) = &self.deployment.pending {
+            add_layers(&pending.layout.stages);
+            let replicas = pending.layout.replicas.iter();
+            share.add_experts(replicas.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
+        }
+        share.add_experts(stock.placed(node));
+        share
+    }
+
+    /// What this node cannot do without: what it is to have, and what it has loaded.
+    pub fn needed(&self, stock: &Stock) -> Share {
+        let mut share = self.own(stock);
+        share.add_experts(stock.serves());
+        for (_, loaded) in stock.running.iter().flat_map(|running| running.loaded.stages()) {
+            let layers = loaded.engine.layers();
+            self.add_stage(&mut share, stock, &Stage::new(layers.start as u16..layers.end as u16, loaded.trunk));
+        }
+        share
+    }
+
+    /// The other members' disks.
+    pub fn holders<'a>(&self, stock: &'a Stock) -> Holders<'a> {
+        let mut stages = BTreeMap::new();
+        if let Some(spec) = &self.spec {
+            for (slot, running) in &self.deployment.running {
+                let share = stages.entry(slot.node).or_insert_with(|| Share::files(&stock.manifest));
+                share.add_stage(&stock.manifest, spec, &running.stage);
+            }
+        }
+        Holders { copies: stock.copies(), stages: self.deployment.is_staged().then_some(stages) }
+    }
+
+    /// Adds a stage to what a node needs. Without the configuration, any part of the trunk could belong to it.
+    fn add_stage(&self, share: &mut Share, stock: &Stock, stage: &Stage) {
+        match &self.spec {
+            Some(spec) => share.add_stage(&stock.manifest, spec, stage),
+            None => share.add_trunk(&stock.manifest, stage.trunk),
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! How the model is divided: its stages, this node's route through them, and the layout that is being prepared.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use coel_store::{Deployment, NodeId, Precision, Slot, Split, Stages, State};
+use serde::{Deserialize, Serialize};
+
+use crate::budget::StageOffer;
+use crate::mesh::MeshView;
+use crate::placement::model_to_serve;
+
+/// The deployment of the served model, as one node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DeploymentStatus {
+    /// The setting of `--split`.
+    pub split: Split,
+    /// The model's layers; 0 until this node knows the model.
+    pub layers: usize,
+    /// The stages in the order of their layers. Empty if the model is not split by layers.
+    pub stages: Vec<StageStatus>,
+    /// The members that take requests but run no layers.
+    pub entry_only: Vec<NodeId>,
+    /// The stages that a new request to this node would pass through. Empty while there is no route.
+    pub route: Vec<HopStatus>,
+    /// The smallest KV pool on that route, in tokens.
+    pub kv_tokens: Option<u64>,
+    /// The layout that nodes are downloading while this one serves.
+    pub pending: Option<PendingStatus>,
+}
+
+/// A range of layers on one device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HopStatus {
+    /// The node's id.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// The device's position in that node's `--device` list.
+    pub device: u8,
+    /// The device's name, such as `cuda:1`, if the node has announced it.
+    pub device_name: Option<String>,
+    /// The first layer, and the one after the last.
+    pub layers: [u16; 2],
+}
+
+impl HopStatus {
+    /// The layers.
+    pub fn range(&self) -> Range<u16> {
+        self.layers[0]..self.layers[1]
+    }
+
+    /// The layers for people: `0-11`, or `7`.
+    pub(crate) fn layers_text(&self) -> String {
+        match [self.layers[0], self.layers[1].saturating_sub(1)] {
+            [first, last] if first == last => first.to_string(),
+            [first, last] => format!("{first}-{last}"),
+        }
+    }
+}
+
+/// An assigned stage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StageStatus {
+    /// Its device and layers.
+    #[serde(flatten)]
+    pub hop: HopStatus,
+    /// The precision at which its trunk is loaded, or else will be.
+    pub trunk: Precision,
+    /// The assigned precision.
+    pub trunk_wanted: Precision,
+    /// Whether a route can use it.
+    pub state: StageState,
+    /// The size of its KV pool, once it is loaded.
+    pub kv_tokens: Option<u64>,
+}
+
+/// Whether a route can use a stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum StageState {
+    /// Its node is fetching or loading it.
+    Loading,
+    /// It serves.
+    Running,
+    /// Its node is down or no longer a member.
+    Down,
+}
+
+impl StageState {
+    /// Its name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Loading => "loading",
+            Self::Running => "running",
+            Self::Down => "down",
+        }
+    }
+}
+
+/// A layout that is being downloaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PendingStatus {
+    /// Distinguishes it from earlier ones.
+    pub revision: u64,
+    /// Its stages. Empty if every node will run all layers.
+    pub stages: Vec<HopStatus>,
+    /// The nodes that have downloaded their part of it.
+    pub fetched: Vec<NodeId>,
+    /// The nodes that have not yet.
+    pub waiting: Vec<NodeId>,
+}
+
+/// A route's stages and its smallest KV pool.
+pub(crate) type OwnRoute = (Vec<(Slot, Range<u16>)>, u64);
+
+/// What a [`DeploymentStatus`] is made from.
+struct Facts<'a> {
+    state: &'a State,
+    deployment: &'a Deployment,
+    devices: &'a BTreeMap<NodeId, Arc<StageOffer>>,
+    /// Members that have no room for the whole trunk.
+    too_small: BTreeSet<NodeId>,
+    down: BTreeSet<NodeId>,
+}
+
+impl DeploymentStatus {
+    /// The deployment as this node sees it now.
+    pub(crate) fn of(view: &MeshView, route: Option<OwnRoute>) -> Self {
+        let (state, context) = (view.state(), view.context());
+        let split = context.extensions.split;
+        let Some((model, _)) = model_to_serve(&state) else { return Self { split, ..Self::default() } };
+        let facts = Facts {
+            state: &state,
+            deployment: context.extensions.deployment(model),
+            devices: &context.stage_offers,
+            too_small: view.too_small_for_trunk(),
+            down: view.down(),
+        };
+        let layers = view.model_meta(model).map_or(0, |meta| meta.config.num_hidden_layers);
+        Self { split, layers, ..facts.status(route) }
+    }
+
+    /// The stages of one node.
+    pub(crate) fn stages_of(&self, node: NodeId) -> impl Iterator<Item = &StageStatus> {
+        self.stages.iter().filter(move |stage| stage.hop.node == node)
+    }
+
+    /// Every place that names a node and a device.
+    pub(crate) fn hops_mut(&mut self) -> impl Iterator<Item = &mut HopStatus> {
+        let pending = self.pending.iter_mut().flat_map(|pending| &mut pending.stages);
+        self.stages.iter_mut().map(|stage| &mut stage.hop).chain(&mut self.route).chain(pending)
+    }
+
+    /// The fewest running stages of any layer.
+    pub(crate) fn replicas_min(&self) -> usize {
+        let running = || self.stages.iter().filter(|stage| stage.state == StageState::Running);
+        let layers = 0..self.stages.iter().map(|stage| stage.hop.layers[1]).max().unwrap_or(0);
+        layers.map(|layer| running().filter(|stage| stage.hop.range().contains(&layer)).count()).min().unwrap_or(0)
+    }
+}
+
+impl Facts<'_> {
+    fn status(&self, route: Option<OwnRoute>) -> DeploymentStatus {
+        let deployment = self.deployment;
+        let stage = |hop: HopStatus| {
+            let slot = Slot::new(hop.node, hop.device);
+            let (trunk_wanted, running) = (deployment.stages[&slot].trunk, deployment.running.get(&slot));
+            let state = match running {
+                _ if self.down.contains(&hop.node) || !self.state.members.contains_key(&hop.node) => StageState::Down,
+                Some(_) => StageState::Running,
+                None => StageState::Loading,
+            };
+            let trunk = running.map_or(trunk_wanted, |running| running.stage.trunk);
+            StageStatus { hop, trunk, trunk_wanted, state, kv_tokens: running.map(|running| running.kv_tokens) }
+        };
+        let is_entry_only = |node: &NodeId| match deployment.is_staged() {
+            true => deployment.stages_of(*node).next().is_none(),
+            false => self.too_small.contains(node),
+        };
+        let computing = || self.devices.keys().copied();
+        let pending = deployment.pending.as_ref().map(|pending| {
+            let mut nodes: BTreeSet<_> = pending.layout.nodes().collect();
+            if pending.layout.stages.is_empty() {
+                nodes.extend(computing().filter(|node| !self.too_small.contains(node) && !self.down.contains(node)));
+            }
+            let (fetched, waiting) = nodes.into_iter().partition(|node| pending.fetched.contains(node));
+            PendingStatus { revision: pending.revision, stages: self.hops(&pending.layout.stages), fetched, waiting }
+        });
+        let (hops, kv_tokens) = route.unzip();
+        DeploymentStatus {
+            stages: self.hops(&deployment.stages).into_iter().map(stage).collect(),
+            entry_only: computing().filter(is_entry_only).collect(),
+            route: hops.iter().flatten().map(|(slot, layers)| self.hop(*slot, layers)).collect(),
+            kv_tokens,
+            pending,
+            ..DeploymentStatus::default()
+        }
+    }
+
+    fn hops(&self, stages: &Stages) -> Vec<HopStatus> {
+        let mut hops: Vec<_> = stages.iter().map(|(slot, stage)| self.hop(*slot, &stage.layers)).collect();
+        hops.sort_by_key(|hop| hop.layers);
+        hops
+    }
+
+    fn hop(&self, Slot { node, device, .. }: Slot, layers: &Range<u16>) -> HopStatus {
+        let offer = self.devices.get(&node).and_then(|offer| offer.devices.get(usize::from(device)));
+        HopStatus {
+            node,
+            name: self.state.members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone()),
+            device,
+            device_name: offer.map(|offer| offer.name.clone()),
+            layers: [layers.start, layers.end],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Member, RunningStage, Stage};
+    use serde_json::json;
+
+    use super::*;
+
+    /// The status of a mesh of nodes 1 to 5. Node 3 is down, node 4 is small, and node 5 only stores weights.
+    fn status(deployment: &Deployment) -> DeploymentStatus {
+        let member = |id| (NodeId(id), Member { name: format!("n{id}"), ..Member::default() });
+        let state = State { members: (1..=5).map(member).collect(), ..State::default() };
+        let devices = (1..=4).map(|id| (NodeId(id), Arc::default())).collect();
+        let (too_small, down) = ([NodeId(4)].into(), [NodeId(3)].into());
+        Facts { state: &state, deployment, devices: &devices, too_small, down }.status(None)
+    }
+
+    #[test]
+    fn stages_are_listed_by_layer_with_their_state() {
+        let mut deployment = Deployment::default();
+        assert_eq!(status(&deployment).entry_only, [NodeId(4)]);
+        for (node, layers, runs) in [(1, 4..8, true), (3, 0..4, true), (4, 0..4, false), (9, 4..8, false)] {
+            let slot = Slot::new(NodeId(node), 0);
+            deployment.stages.insert(slot, Stage::new(layers.clone(), Precision::Q8));
+            deployment.running.extend(runs.then(|| (slot, RunningStage::new(Stage::new(layers, Precision::Q4), 64))));
+        }
+        let found = status(&deployment);
+        let stages = found.stages.iter().map(|one| format!("{} {} {}", one.hop.name, one.state.name(), one.trunk));
+        assert_eq!(stages.collect::<Vec<_>>(), ["n3 down q4", "n4 loading q8", "n1 running q4", "node 9 down q8"]);
+        assert_eq!((&found.entry_only[..], found.replicas_min()), (&[NodeId(2)][..], 0));
+        let expected = json!({"node": 1, "name": "n1", "device": 0, "device_name": null, "layers": [4, 8], "trunk": "q4",
+                              "trunk_wanted": "q8", "state": "running", "kv_tokens": 64});
+        assert_eq!(serde_json::to_value(&found.stages[2]).unwrap(), expected);
+        assert_eq!(serde_json::from_value::<DeploymentStatus>(json!(found)).unwrap(), found);
+
+        let loaded = RunningStage::new(Stage::new(0..4, Precision::Q8), 64);
+        deployment.running.insert(Slot::new(NodeId(4), 0), loaded);
+        assert_eq!(status(&deployment).replicas_min(), 1);
+    }
+
+    #[test]
+    fn a_pending_layout_names_the_nodes_that_it_waits_for() {
+        let pending = json!({"revision": 3, "layout": {"stages": {}, "replicas": {}}, "fetched": [1, 4]});
+        let deployment = serde_json::from_value(json!({ "pending": pending })).unwrap();
+        let PendingStatus { fetched, waiting, .. } = status(&deployment).pending.unwrap();
+        assert_eq!((fetched, waiting), (vec![NodeId(1)], vec![NodeId(2)]));
+    }
+}

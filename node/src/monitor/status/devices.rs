@@ -1,0 +1,46 @@
+//! This node's memory, summed over its devices and for each of them.
+
+use coel_model::serve::ledger::Ledger;
+use serde::{Deserialize, Serialize};
+
+use crate::deployment::hosting::Loaded;
+
+/// A device of this node that runs layers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DeviceStatus {
+    /// Its position in the `--device` list.
+    pub device: u8,
+    /// Its kernel class.
+    pub class: String,
+    /// The first layer, and the one after the last.
+    pub layers: [usize; 2],
+    /// Tokens that its KV pool holds.
+    pub kv_tokens: usize,
+    /// What it has reserved.
+    pub ledger: Ledger,
+}
+
+pub(super) fn devices(loaded: &Loaded) -> Vec<DeviceStatus> {
+    let each = loaded.stages().into_iter().map(|(device, model)| DeviceStatus {
+        device,
+        class: model.engine.class().to_string(),
+        layers: [model.engine.layers().start, model.engine.layers().end],
+        kv_tokens: model.engine.kv_tokens(),
+        ledger: model.engine.memory(),
+    });
+    each.collect()
+}
+
+/// The sum of all engines' ledgers; `None` while there is no engine.
+pub(crate) fn total_ledger(loaded: &Loaded) -> Option<Ledger> {
+    loaded.engines().iter().map(|model| model.engine.memory()).reduce(|sum, one| Ledger {
+        trunk_bytes: sum.trunk_bytes + one.trunk_bytes,
+        expert_bytes: sum.expert_bytes + one.expert_bytes,
+        disk_cache_bytes_reserved: sum.disk_cache_bytes_reserved + one.disk_cache_bytes_reserved,
+        disk_cache_bytes_promoted: sum.disk_cache_bytes_promoted + one.disk_cache_bytes_promoted,
+        kv_bytes_reserved: sum.kv_bytes_reserved + one.kv_bytes_reserved,
+        buffer_bytes: sum.buffer_bytes + one.buffer_bytes,
+        cpu_offload_bytes: sum.cpu_offload_bytes + one.cpu_offload_bytes,
+    })
+}

@@ -1,0 +1,40 @@
+//! How much of its experts a node has to page when the model is split by layers. Pure.
+
+use coel_model::kernels::kv::KvPrecision;
+use coel_store::{NodeId, Placement, Precision};
+
+use super::DeploymentStatus;
+use crate::budget::{ModelSizes, Offer, StageOffer};
+
+/// A member of a mesh that has stages.
+pub(super) struct StagedNode<'a> {
+    pub id: NodeId,
+    pub offer: &'a Offer,
+    pub devices: &'a StageOffer,
+    /// The memory that other programs leave it.
+    pub allowed_bytes: Option<u64>,
+}
+
+impl StagedNode<'_> {
+    /// By how many bytes its experts exceed the memory that its devices in use have left. `None` if its stages do not
+    /// match its offer or the model.
+    pub fn paged_bytes(&self, sizes: &ModelSizes, placement: &Placement, deployment: &DeploymentStatus) -> Option<u64> {
+        let stages =
+            deployment.stages_of(self.id).map(|stage| (stage.hop.device, stage.hop.range(), stage.trunk_wanted));
+        let mut stages: Vec<_> = stages.collect();
+        if stages.iter().all(|(device, ..)| *device != 0) {
+            stages.push((0, 0..0, Precision::Exact));
+        }
+        let (mut memory_bytes, mut fixed_bytes) = (0u64, 0u64);
+        for (device, layers, trunk) in stages {
+            let layers = usize::from(layers.start)..usize::from(layers.end);
+            let sizes = (layers.end <= sizes.spec().layers().len()).then(|| sizes.of_range(layers))?;
+            let kv = self.offer.kv.unwrap_or(KvPrecision::F32);
+            fixed_bytes = fixed_bytes.saturating_add(sizes.fixed_bytes_with(self.offer.kv_tokens as usize, kv, trunk));
+            memory_bytes = memory_bytes.saturating_add(self.devices.devices.get(usize::from(device))?.memory_bytes);
+        }
+        let free_bytes = memory_bytes.min(self.allowed_bytes.unwrap_or(u64::MAX)).saturating_sub(fixed_bytes);
+        let experts = placement.of(self.id).map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision));
+        Some(experts.sum::<u64>().saturating_sub(free_bytes))
+    }
+}
