@@ -4,16 +4,16 @@
 //! stops instead of going on without it; an address that is announced is being listened on.
 
 mod open;
+pub(crate) mod service;
 mod wiring;
 
 use std::fs::{File, TryLockError};
-use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_gossip::{Access, Handle, Identity, Incoming, PeerId, Protocol, StartError};
+use coel_gossip::{Access, Handle, Identity, PeerId, StartError};
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
@@ -31,24 +31,23 @@ pub use crate::compat::in_runtime::*;
 use crate::config::{Config, Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
-use crate::deployment::experts::host::{self, HostHandles};
-use crate::deployment::experts::wire;
-use crate::deployment::generation::Generator;
-use crate::deployment::hosting::budget::Request;
-use crate::deployment::hosting::{self, Loaded, repair};
-use crate::http;
+use crate::deployment::hosting::budget::{self, Request};
+use crate::deployment::hosting::repair;
 use crate::import::pull::{helper, wire as pull_wire};
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
+use crate::mesh::api_address::ApiAddress;
+use crate::mesh::calls::{BoxTask, Calls};
 use crate::mesh::identity::{self, IdentityError};
 use crate::mesh::readmission::{self, Readmitted};
 use crate::mesh::{self, advert, exclusion, leader, members, original, raft_network, reports, suspicion};
 use crate::monitor::dashboard::{self, stats};
 use crate::perception::{self, PerceptionHandles};
-use crate::weights::derive::Deriver;
-use crate::weights::serve::ServeHandles;
-use crate::weights::uploads::Uploads;
-use crate::weights::{self, wire as weight_wire};
+use coel_api::http;
+use coel_transfer::derive::Deriver;
+use coel_transfer::serve::ServeHandles;
+use coel_transfer::uploads::Uploads;
+use coel_transfer::{self as weights, wire as weight_wire};
 
 use open::{open, open_log};
 use wiring::{Node, wire_up};
@@ -59,8 +58,6 @@ const PORT_PATIENCE: Duration = Duration::from_secs(1);
 /// handshake after 10 s.
 const OWN_PORT_PATIENCE: Duration = Duration::from_secs(15);
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
-/// How often the compute thread is checked.
-const ENGINE_PERIOD: Duration = Duration::from_millis(250);
 /// Longest path of a Unix socket that every system accepts.
 const SOCKET_PATH_MAX: usize = 100;
 
@@ -185,11 +182,11 @@ pub(crate) async fn run_until(
     let _lock = lock(&data)?;
     raise_open_files();
     drop_ballast(&data);
-    let request = Request::of(&config);
+    let (request, devices) = (Request::of(&config), config.devices().to_vec());
     let limits = match config.store_only {
         true => config.limits,
         false => tokio::select! {
-            limits = run_blocking(move || limits_on_device(request)) => limits?,
+            limits = run_blocking(move || limits_on_devices(request, &devices)) => limits?,
             () = signals.received() => return Ok(()),
         },
     };
@@ -227,6 +224,12 @@ pub(crate) async fn run_until(
         (origin, kept) = (Origin::Existing, Some(blobs));
     }
     Ok(())
+}
+
+/// The limits of all `devices` together.
+fn limits_on_devices(request: Request, devices: &[Device]) -> Result<Limits, RunError> {
+    let each = devices.iter().map(|device| limits_on_device(request.on(*device))).collect::<Result<Vec<_>, _>>()?;
+    Ok(each.into_iter().reduce(budget::sum).unwrap_or(request.limits))
 }
 
 /// Selects and checks the device, which takes seconds on a GPU, and derives the limits from its free memory.
@@ -389,6 +392,9 @@ async fn serve(
     let socket = socket_path(&data);
     let mut control = Listener::bind(&socket).map_err(io(format!("the control socket {}", socket.display())))?;
     let parts = wire_up(&node, api_url);
+    if let Some(address) = api[0].local_addr().ok().filter(|_| !node.config.store_only) {
+        parts.offer.set_api(ApiAddress::own(address));
+    }
     let Node { config, limits, gossip, log, blobs, lifecycle, .. } = node;
     let mut tasks = JoinSet::new();
     let mut task = |name: &'static str, task: BoxTask| {
@@ -403,10 +409,9 @@ async fn serve(
         sheds: config.sheds() && !config.store_only,
         gossip: gossip.clone(),
         offer: parts.offer.clone(),
-        loaded: parts.loaded.clone(),
+        loaded: parts.deployment.loaded.clone(),
     };
     task("perception", Box::pin(perception::run(perception)));
-    task("engine", Box::pin(watch_engine(parts.loaded.clone(), lifecycle.clone())));
     task("suspicion", Box::pin(suspicion::follow(parts.view.clone())));
     task("progress", Box::pin(readmission::hear_others(parts.view.clone())));
     task("readmission", Box::pin(readmission::follow(parts.view.clone(), data.clone(), lifecycle.clone())));
@@ -421,10 +426,7 @@ async fn serve(
     task("pull", calls.serve(pull_wire::PROTOCOL, Access::Members, |calls| helper::serve(calls, helper)));
     task("admission", calls.serve(protocol::PROTOCOL, Access::Anyone, move |calls| protocol::serve(calls, join_view)));
     let uploads = Uploads::new(config.upload_limit.map(|rate| rate.0));
-    let experts =
-        HostHandles { loaded: parts.loaded.clone(), metrics: parts.metrics.clone(), uploads: uploads.clone() };
-    task("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve(calls, experts)));
-    let metrics = parts.metrics;
+    parts.deployment_tasks.start(&calls, uploads.clone(), &mut task);
     let deriver = Deriver::start(blobs.clone());
     let fetcher = parts.commands.importer.fetcher.clone();
     let serving = ServeHandles {
@@ -434,7 +436,7 @@ async fn serve(
         fetcher,
         uploads,
         damaged: parts.commands.complain.clone(),
-        metrics,
+        metrics: parts.metrics.clone(),
     };
     let serve_weights = |calls| weights::serve::serve(calls, serving);
     task("downloads", Box::pin(parts.downloads.run()));
@@ -442,15 +444,10 @@ async fn serve(
     task("weights", calls.serve(weight_wire::PROTOCOL, Access::Members, serve_weights));
     let pushed = parts.commands.clone();
     task("pushes", calls.serve(pushing::PROTOCOL, Access::Members, |calls| pushing::serve(calls, pushed)));
-    if config.is_gate_biased() {
-        task("gate bias", Box::pin(hosting::gate_bias::follow(parts.loaded.clone(), config.gate_bias.clone())));
-    }
     if let Some(split) = config.split {
         task("split", Box::pin(mesh::split::set(parts.view.clone(), split).then(|()| std::future::pending())));
     }
-    task("flips", Box::pin(mesh::flips::follow(parts.view.clone(), parts.hosting.metrics.clone())));
-    task("claims", Box::pin(hosting::claims::follow(parts.view.clone(), parts.loaded)));
-    task("hosting", Box::pin(hosting::run_as(parts.hosting, Request::of(&config))));
+    task("flips", Box::pin(mesh::flips::follow(parts.view.clone(), parts.metrics.clone())));
     let (name, announced) = (config.name.clone(), config.announce.clone());
     let departure = parts.commands.departure.clone();
     let own = ids::peer_key(gossip.local_peer_id());
@@ -468,7 +465,7 @@ async fn serve(
     task("leader", Box::pin(leader::run(parts.view, parts.leader_report)));
     task("offer", Box::pin(advert::publish(gossip.clone(), parts.offer, log.clone(), config.announce.clone())));
 
-    let generator = Arc::new(Generator::new(parts.generator));
+    let generator = Arc::new(parts.generator);
     let stopping = lifecycle.stopping().clone();
     let mut web = tokio::spawn(http::serve(api, generator, config.http.clone(), stopping.clone().cancelled_owned()));
 
@@ -504,36 +501,6 @@ async fn serve(
     served.map_err(|error| RunError::Fatal(error.to_string()))
 }
 
-/// What serves the calls of other nodes needs.
-struct Calls {
-    gossip: Handle,
-    lifecycle: Lifecycle,
-}
-
-impl Calls {
-    /// Serves a protocol until the swarm stops. Not before it is known that this process is the node: a call that reaches a copy
-    /// must not be answered there.
-    fn serve<F: Future<Output = ()> + Send>(
-        &self,
-        protocol: Protocol,
-        access: Access,
-        serve: impl FnOnce(Incoming) -> F + Send + 'static,
-    ) -> BoxTask {
-        let (gossip, lifecycle) = (self.gossip.clone(), self.lifecycle.clone());
-        Box::pin(async move {
-            if gossip.confirmed().await.is_err() {
-                return;
-            }
-            match gossip.serve(protocol, access) {
-                Ok(incoming) => serve(incoming).await,
-                Err(error) => lifecycle.fail(error.to_string()),
-            }
-        })
-    }
-}
-
-type BoxTask = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
-
 /// What asks this process to end. One that comes while nobody waits for it, as a node starts anew, is not lost.
 struct Signals {
     interrupt: Option<Signal>,
@@ -565,17 +532,6 @@ fn socket_path(data: &Path) -> PathBuf {
     }
     let hash = blake3::hash(beside.as_os_str().as_encoded_bytes()).to_hex();
     std::env::temp_dir().join(format!("coel-{}.sock", &hash[..16]))
-}
-
-/// Ends the node when the compute thread has stopped.
-async fn watch_engine(loaded: Loaded, lifecycle: Lifecycle) {
-    loop {
-        if let Some(engine) = loaded.model().map(|model| model.engine).filter(|engine| engine.is_stopped()) {
-            let why = engine.fault().unwrap_or_else(|| "it has stopped, see the log".into());
-            lifecycle.fail(format!("the compute thread: {why}; restart the node"));
-        }
-        tokio::time::sleep(ENGINE_PERIOD).await;
-    }
 }
 
 #[cfg(test)]

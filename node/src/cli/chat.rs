@@ -4,12 +4,14 @@
 //! control characters escaped.
 
 mod api;
+mod failover;
 mod input;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 use clap::Args;
+use coel_api::service::RouteUsage;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -17,7 +19,8 @@ use super::console::{note, printable};
 use super::provision::{served_model, status};
 use super::{Failure, interruptible, until_ctrl_c};
 use crate::config::NodeArgs;
-use api::{ChatApi, Delta, ReplyError};
+use api::{ChatApi, Delta, Finished, Node, ReplyError};
+use failover::Failover;
 use input::{Line, LineEditor};
 
 const HELP: &str = "/clear  start a new conversation\n/exit   quit (or Ctrl-D)\nCtrl-C  stop the reply\n\
@@ -41,6 +44,11 @@ pub struct ChatArgs {
     /// `coel run` does so by default, unless stdin is a terminal or stays silent for 3 s.
     #[arg(long, requires = "prompt")]
     stdin: bool,
+    /// Another node's API, to continue on if this one is lost; may be repeated.
+    ///
+    /// It gets the API key. The mesh's other nodes are tried after it, if their APIs can be reached from here.
+    #[arg(long, value_name = "URL", value_parser = Node::parse)]
+    fallback: Vec<Node>,
     /// Whether piped text is used without `--stdin`. Not in `coel chat`, which scripts call in `while read` loops.
     #[arg(skip)]
     pub detects_stdin: bool,
@@ -48,17 +56,34 @@ pub struct ChatArgs {
 
 /// Chats with the model of the node on `data`.
 pub async fn chat(data: &Path, args: ChatArgs, api_key: Option<String>) -> Result<(), Failure> {
-    let status = interruptible(async { Ok(status(data).await?) }).await?;
-    let no_model = || Failure::new("no model is registered in this mesh; start one with `coel run MODEL`");
-    let model = served_model(&status).ok_or_else(no_model)?;
-    let mut request = json!({ "model": model.id, "stream": true, "temperature": args.temperature });
+    let status = match interruptible(async { Ok(status(data).await) }).await? {
+        Err(error) if !args.fallback.is_empty() => {
+            note(format_args!("({error}. Using --fallback.)"));
+            None
+        }
+        status => Some(status?),
+    };
+    let mut request =
+        json!({ "stream": true, "stream_options": { "include_usage": true }, "temperature": args.temperature });
     if let Some(max_tokens) = args.max_tokens {
         request["max_tokens"] = max_tokens.into();
     }
-    let api = ChatApi::new(&status.api, api_key.or_else(|| NodeArgs::api_key_on(data)), request)?;
-    let mut conversation = Conversation { api, messages: Vec::new() };
+    let (mut model_name, mut local) = ("the mesh's model", None);
+    if let Some(status) = &status {
+        let no_model = || Failure::new("no model is registered in this mesh; start one with `coel run MODEL`");
+        let model = served_model(status).ok_or_else(no_model)?;
+        (model_name, request["model"]) = (&model.name, model.id.as_str().into());
+        local = Some(Node { name: format!("node {}", status.name), url: status.api.clone() });
+    }
+    let api = ChatApi::new(api_key.or_else(|| NodeArgs::api_key_on(data)))?;
+    let mut nodes = Failover::new(api, request, local, args.fallback.clone()).expect("a local node or a fallback");
+    if args.prompt.is_none() {
+        // The node may be lost before the first message.
+        nodes.learn_nodes().await;
+    }
+    let mut conversation = Conversation { nodes, messages: Vec::new(), route: None };
     if args.prompt.is_none() && io::stdin().is_terminal() {
-        note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model.name));
+        note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model_name));
         let mut terminate = signal(SignalKind::terminate())?;
         // Dropping the chat restores the terminal.
         return tokio::select! {
@@ -122,7 +147,7 @@ async fn interactive(conversation: &mut Conversation, data: &Path) -> Result<(),
                 Err(ReplyError::ContextFull(why)) => {
                     note(format_args!("error: {why}\n/clear starts a new conversation."))
                 }
-                Err(ReplyError::Refused(why)) => note(format_args!("error: {why}")),
+                Err(ReplyError::Refused(why) | ReplyError::Unavailable(why)) => note(format_args!("error: {why}")),
                 Err(error) => return Err(error.into()),
             },
         }
@@ -134,8 +159,10 @@ async fn read_input<T>(read: impl Future<Output = io::Result<T>>) -> Result<T, R
 }
 
 struct Conversation {
-    api: ChatApi,
+    nodes: Failover,
     messages: Vec<Value>,
+    /// The route of the previous reply.
+    route: Option<RouteUsage>,
 }
 
 impl Conversation {
@@ -144,7 +171,7 @@ impl Conversation {
     async fn send(&mut self, message: &str) -> Result<(), ReplyError> {
         self.messages.push(json!({ "role": "user", "content": message }));
         let mut reply = ReplyPrinter::default();
-        let streamed = until_ctrl_c(self.api.stream(&self.messages, |delta| reply.print(delta))).await;
+        let streamed = until_ctrl_c(self.nodes.stream(&self.messages, |delta| reply.print(delta))).await;
         let streamed = streamed.unwrap_or(Err(ReplyError::Interrupted));
         let ended = reply.end(matches!(streamed, Ok(_) | Err(ReplyError::Interrupted)));
         if streamed.is_ok() || !reply.content.is_empty() {
@@ -152,11 +179,18 @@ impl Conversation {
         } else {
             self.messages.pop();
         }
-        let was_cut_off = streamed?;
+        let Finished { was_cut_off, route } = streamed?;
         ended.map_err(ReplyError::Output)?;
         if was_cut_off && io::stderr().is_terminal() {
             note("(The reply reached its token limit.)");
         }
+        let is_notable = |route: &&RouteUsage| route.route.len() > 1 || route.failovers > 0;
+        if let Some(route) = route.as_ref().filter(is_notable).filter(|route| Some(*route) != self.route.as_ref())
+            && io::stderr().is_terminal()
+        {
+            note(format_args!("(Route: {route}.)"));
+        }
+        self.route = route;
         Ok(())
     }
 }

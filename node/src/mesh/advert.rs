@@ -15,6 +15,7 @@ use tracing::warn;
 
 use super::admission::formats;
 use super::admission::handshake::ADDRESSES_MAX;
+use super::api_address::ApiAddress;
 use super::members::{own_addresses, parse_addresses};
 use crate::budget::{Holdings, Offer, StageOffer};
 use crate::config::Limits;
@@ -48,6 +49,9 @@ pub struct Facts {
     /// Absent until it has measured its devices, and if it only stores weights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stage_offer: Option<StageOffer>,
+    /// Absent if it takes no requests, and from older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    api: Option<ApiAddress>,
 }
 
 /// What a member says for people to read. Nothing is planned by it.
@@ -100,6 +104,11 @@ pub(crate) fn stage_offer_of(view: &PeerView) -> Option<Arc<StageOffer>> {
     decode(view)?.stage_offer.map(Arc::new)
 }
 
+/// Where a peer's API listens.
+pub(super) fn api_of(view: &PeerView) -> Option<ApiAddress> {
+    decode(view)?.api
+}
+
 /// Which node's log a peer has, and how far it has got; `None` until it has said so.
 pub fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
     decode(view)?.log
@@ -143,6 +152,7 @@ pub struct OwnOffer {
     trunk_bounds: Bounds,
     stage_offer: Arc<watch::Sender<Option<Arc<StageOffer>>>>,
     is_trunk_fixed: Arc<AtomicBool>,
+    api: Arc<OnceLock<ApiAddress>>,
 }
 
 impl OwnOffer {
@@ -164,6 +174,7 @@ impl OwnOffer {
             trunk_bounds: limits.trunk,
             stage_offer: Arc::default(),
             is_trunk_fixed: Arc::default(),
+            api: Arc::default(),
         }
     }
 
@@ -212,6 +223,11 @@ impl OwnOffer {
         }
     }
 
+    /// Sets where the API listens. Call it before [`publish`].
+    pub(crate) fn set_api(&self, api: ApiAddress) {
+        self.api.get_or_init(|| api);
+    }
+
     /// At which precision this node holds the trunk, once it has decided.
     pub fn trunk(&self) -> Option<Precision> {
         self.offer.borrow().trunk
@@ -226,6 +242,11 @@ impl OwnOffer {
     /// Sets that precision.
     pub fn set_trunk(&self, trunk: Precision) {
         self.change(|offer| offer.trunk = Some(trunk));
+    }
+
+    /// Says that the whole trunk does not fit this node.
+    pub(crate) fn clear_trunk(&self) {
+        self.change(|offer| offer.trunk = None);
     }
 
     /// Sets that precision for as long as this process runs.
@@ -325,6 +346,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             allowance: Some(allowance).filter(|allowance| *allowance != Allowance::default()),
             trunk_accepts: own.trunk_accepts(),
             stage_offer: own.stage_offer().as_deref().cloned(),
+            api: own.api.get().copied(),
         });
         if let Err(error) = gossip.set_facts(encoded, is_urgent) {
             warn!(%error, "this node's advertisement is too large to gossip");

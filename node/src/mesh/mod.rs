@@ -5,6 +5,8 @@
 //! - [`identity`]: this node's key on disk.
 //! - [`members`]: keeps gossip's members equal to the log's, and this node's own entry true.
 //! - [`advert`]: a node's offer as gossip carries it, and this node's own.
+//! - `api_address`: where clients can reach the other members.
+//! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
 //! - [`updates`]: reads and updates the log's extensions through the view.
 //! - `releases`: members that run another release.
@@ -24,6 +26,8 @@
 
 pub mod admission;
 pub mod advert;
+pub(crate) mod api_address;
+pub(crate) mod calls;
 pub mod exclusion;
 pub mod flips;
 pub mod identity;
@@ -41,6 +45,7 @@ pub(crate) mod routing;
 pub(crate) mod split;
 pub mod standing;
 pub mod suspicion;
+mod too_small;
 pub mod updates;
 pub mod view;
 pub mod welcome;

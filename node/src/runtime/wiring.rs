@@ -6,32 +6,32 @@ use coel_gossip::Handle;
 use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::{mpsc, watch};
 
+use super::service::Generator;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
 use crate::base::system::resident_bytes;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
-use crate::config::{Limits, NodeConfig, Priority};
+use crate::config::{Limits, NodeConfig};
 use crate::control::commands::CommandHandles;
-use crate::deployment::experts::caller::{Caller, CallerHandles};
-use crate::deployment::experts::wire;
-use crate::deployment::generation::{AnswerGate, GeneratorHandles};
+use crate::deployment::generation::AnswerGate;
+use crate::deployment::hosting::PartStore;
 use crate::deployment::hosting::repair::RepairHandles;
-use crate::deployment::hosting::{HostingHandles, Loaded, PartStore};
+use crate::deployment::{self, Deployment, DeploymentHandles};
 use crate::import::pull::helper::HelperHandles;
 use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
 use crate::mesh::members::Departure;
-use crate::mesh::reports::{OwnMeasurements, OwnTraffic};
+use crate::mesh::reports::OwnMeasurements;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::dashboard::stats::OwnStats;
-use crate::monitor::status::{ReadinessView, StatusView};
+use crate::monitor::status::StatusView;
 use crate::placement::{LeaderReport, SpeedReport};
-use crate::weights::derive::Derived;
-use crate::weights::downloads::Downloads;
-use crate::weights::fetch::Fetcher;
-use crate::weights::serve::FindSlice;
+use coel_transfer::derive::Derived;
+use coel_transfer::downloads::Downloads;
+use coel_transfer::fetch::Fetcher;
+use coel_transfer::serve::FindSlice;
 
 /// Blobs that were found damaged and that wait to be looked at.
 const COMPLAINTS_MAX: usize = 64;
@@ -52,14 +52,14 @@ pub(super) struct Node {
 pub(super) struct Parts {
     pub offer: OwnOffer,
     pub view: MeshView,
-    pub loaded: Loaded,
+    pub deployment: Deployment,
+    pub deployment_tasks: deployment::Tasks,
     pub metrics: Arc<Metrics>,
     pub leader_report: Arc<watch::Sender<LeaderReport>>,
     pub measurements: OwnMeasurements,
     pub stats: OwnStats,
     pub dashboard: Dashboard,
-    pub hosting: HostingHandles,
-    pub generator: GeneratorHandles,
+    pub generator: Generator,
     pub commands: CommandHandles,
     pub downloads: Downloads,
     pub repairs: RepairHandles,
@@ -73,7 +73,7 @@ pub(super) struct Parts {
 pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     let Node { config, limits, gossip, log, blobs, newcomer, lifecycle } = node;
     let limits = *limits;
-    let (metrics, loaded, imports) = (Arc::new(Metrics::default()), Loaded::new(config.quality), Imports::default());
+    let (metrics, imports, answers) = (Arc::new(Metrics::default()), Imports::default(), AnswerGate::default());
     let (offer, leader_report) = (OwnOffer::new(&limits), Arc::new(watch::Sender::new(LeaderReport::default())));
     if config.store_only {
         offer.set_store_only();
@@ -94,45 +94,36 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
         fetcher: fetcher.clone(),
         parts: parts.clone(),
     };
-    let traffic = OwnTraffic::default();
-    let caller = Arc::new(Caller::new(CallerHandles {
-        loaded: loaded.downgrade(),
+    let (deployment, deployment_tasks) = Deployment::new(DeploymentHandles {
+        config: config.clone(),
+        limits,
         view: view.clone(),
+        offer: offer.clone(),
+        registry: registry.clone(),
+        blobs: blobs.clone(),
+        fetcher: fetcher.clone(),
+        parts: parts.clone(),
+        cloud: cloud.clone(),
+        imports: imports.clone(),
+        leader_report: leader_report.clone(),
+        answers: answers.clone(),
         metrics: metrics.clone(),
-        wire: config.quality,
-    }));
+        lifecycle: lifecycle.clone(),
+        newcomer: *newcomer,
+    });
+    let Deployment { loaded, readiness, traffic, requests, .. } = &deployment;
     let measurements = OwnMeasurements {
         view: view.clone(),
         traffic: traffic.clone(),
         wire: config.quality,
         ways: Arc::new({
-            let caller = caller.clone();
-            move || caller.ways()
+            let deployment = deployment.clone();
+            move || deployment.ways()
         }),
         speed: Arc::new({
             let loaded = loaded.downgrade();
             move || loaded.upgrade()?.model()?.engine.speed().map(SpeedReport::from)
         }),
-    };
-    let hosting = HostingHandles {
-        limits,
-        device: config.device,
-        low_priority: config.priority == Priority::Low,
-        view: view.clone(),
-        registry: registry.clone(),
-        blobs: blobs.clone(),
-        fetcher: fetcher.clone(),
-        parts: parts.clone(),
-        offer: offer.clone(),
-        loaded: loaded.clone(),
-        imports: imports.clone(),
-        cloud: cloud.clone(),
-        traffic: traffic.clone(),
-        metrics: metrics.clone(),
-        lifecycle: lifecycle.clone(),
-        newcomer: *newcomer,
-        remote_experts: caller,
-        rows_max: wire::rows_max,
     };
     let pulled = PartPuller::new(blobs.clone());
     let helper = HelperHandles { cloud: cloud.clone(), parts: pulled.clone(), imports: imports.clone() };
@@ -150,8 +141,6 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
         pulled,
         stopping: lifecycle.stopping().clone(),
     };
-    let readiness =
-        ReadinessView { view: view.clone(), loaded: loaded.clone(), imports, leader_report: leader_report.clone() };
     let status = StatusView {
         name: config.name.clone(),
         data: config.data.clone(),
@@ -168,21 +157,8 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     };
     let stats =
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };
-    let (answers, dashboard) = (AnswerGate::default(), Dashboard::default());
-    let generator = GeneratorHandles {
-        traffic,
-        view: view.clone(),
-        loaded: loaded.clone(),
-        readiness,
-        answers: answers.clone(),
-        metrics: metrics.clone(),
-        dashboard: dashboard.clone(),
-        lifecycle: lifecycle.clone(),
-        gate_biased: config.is_gate_biased(),
-        quality: config.quality,
-        kv_tokens: limits.kv_tokens,
-        memory_bytes: limits.memory_bytes,
-    };
+    let dashboard = Dashboard::default();
+    let generator = Generator::with_requests(requests.clone(), dashboard.clone(), limits.memory_bytes);
     let (complain, damaged) = mpsc::channel(COMPLAINTS_MAX);
     let commands = CommandHandles {
         complain,
@@ -200,13 +176,13 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     Parts {
         offer,
         view,
-        loaded,
+        deployment,
+        deployment_tasks,
         metrics,
         leader_report,
         measurements,
         stats,
         dashboard,
-        hosting,
         generator,
         commands,
         downloads,

@@ -72,7 +72,7 @@ pub(super) async fn answer(
             sampling: asked.sampling,
             form: asked.form.clone(),
         };
-        let submitted = app.service.submit(request).await;
+        let submitted = app.service.submit_traced(request).await;
         receivers.extend(submitted.map_err(|error| refusal(app, dialect, &error))?);
     }
     // Prompts are repeated once for each answer, so they are accepted first.

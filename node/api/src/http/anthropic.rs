@@ -9,7 +9,7 @@ use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, outside, quote};
 use super::openai::tools::{Choice, Offered, Tools};
 use super::openai::{Asked, sampling};
-use crate::service::Prompt;
+use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 
 /// Fields that label a request, or that say how it is computed elsewhere.
 const LABELS: &[&str] = &[
@@ -47,6 +47,9 @@ pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     let mut tools = Tools::take(&mut fields, tool)?;
     (tools.choice, tools.several) = choice(&mut fields)?;
     let mut variables = Map::new();
+    if messages.last().is_some_and(|last| last.role == "assistant") {
+        variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
+    }
     if let Some(thinking) = fields.take("thinking") {
         variables.insert("enable_thinking".into(), (thinking["type"] != "disabled").into());
     }

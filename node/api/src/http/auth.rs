@@ -76,12 +76,7 @@ impl Auth {
     }
 
     fn check_host(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let host = headers.get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes())).unwrap_or_default();
-        let name = match host.rsplit_once(':') {
-            Some((name, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => name,
-            _ => &host,
-        };
-        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        let name = host_name(headers);
         // An address has no name that somebody else could let lead here. Browsers always tell what they ask.
         let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let is_own = name == "localhost" || name.ends_with(".localhost");
@@ -95,6 +90,23 @@ impl Auth {
         );
         Err(ApiError::refused(StatusCode::FORBIDDEN, message).code("unknown_host"))
     }
+}
+
+/// The `Host` header in lower case, without its port.
+fn host_name(headers: &HeaderMap) -> String {
+    let host = headers.get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes())).unwrap_or_default();
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => name,
+        _ => &host,
+    };
+    name.trim_end_matches('.').to_ascii_lowercase()
+}
+
+/// Whether the client used a name or address that only works on this machine.
+pub(super) fn is_addressed_locally(headers: &HeaderMap) -> bool {
+    let name = host_name(headers);
+    let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+    name == "localhost" || address.is_ok_and(|ip| ip.to_canonical().is_loopback() || ip.is_unspecified())
 }
 
 impl fmt::Debug for Auth {

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::extract::{Path, Request, State};
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::answer::{Dialect, answer, count, unknown_model};
-use super::auth::Auth;
+use super::auth::{Auth, is_addressed_locally};
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
 use super::{Options, anthropic, openai, page, responses};
@@ -82,6 +82,7 @@ pub(super) fn router(
         .route("/v1/responses", post(response))
         .route("/v1/messages", post(message))
         .route("/v1/messages/count_tokens", post(message_tokens))
+        .route("/v1/coel/nodes", get(other_nodes))
         .merge(page::routes())
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_route)
@@ -147,6 +148,15 @@ async fn ready(State(app): State<App>, Extension(audience): Extension<Audience>)
 
 async fn metrics(State(app): State<App>) -> Response {
     ([(CONTENT_TYPE, OPENMETRICS)], app.service.metrics()).into_response()
+}
+
+async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
+    // On another machine, a loopback address would lead the client, and its key, to some other program.
+    let is_local = is_addressed_locally(&headers);
+    let nodes = app.service.other_nodes().into_iter().filter(|node| is_local || !node.address.ip().is_loopback());
+    let nodes: Vec<_> =
+        nodes.map(|node| json!({ "name": node.name, "api": format!("http://{}", node.address) })).collect();
+    Json(json!({ "nodes": nodes })).into_response()
 }
 
 async fn models(State(app): State<App>) -> Response {

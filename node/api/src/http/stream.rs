@@ -8,21 +8,22 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Json;
 use axum::http::HeaderName;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse, Response};
+use coel_model::text::sequence::FinishReason;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt, stream};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::error::ApiError;
 use super::reply::{Chunk, Reply};
-use crate::service::{Event, ServiceError};
+use crate::service::{Event, RouteUsage, ServiceError, TracedAnswer, Usage};
 
 /// How long a stream's headers wait for the first event, so that a fault before the first token has a status of its
 /// own. If the prompt takes longer, the headers go out first, so that no client gives up on a silent connection.
@@ -34,14 +35,16 @@ pub(super) const UNBUFFERED: (HeaderName, &str) = (HeaderName::from_static("x-ac
 /// The events of several answers, each with the index of its answer.
 pub(super) struct Events {
     answers: SelectAll<BoxStream<'static, (usize, Event)>>,
+    routes: Vec<Arc<OnceLock<RouteUsage>>>,
     closing: CancellationToken,
 }
 
 impl Events {
     /// `closing` cuts the answers short.
-    pub fn new(answers: Vec<mpsc::Receiver<Event>>, closing: CancellationToken) -> Self {
-        let events = |(index, receiver): (usize, mpsc::Receiver<Event>)| {
-            let events = stream::unfold(Some(receiver), async |receiver| {
+    pub fn new(answers: Vec<TracedAnswer>, closing: CancellationToken) -> Self {
+        let routes = answers.iter().map(|answer| answer.route.clone()).collect();
+        let events = |(index, answer): (usize, TracedAnswer)| {
+            let events = stream::unfold(Some(answer.events), async |receiver| {
                 let mut receiver = receiver?;
                 let event = receiver.recv().await.unwrap_or_else(|| {
                     let silent =
@@ -53,7 +56,15 @@ impl Events {
             });
             events.map(move |event| (index, event)).boxed()
         };
-        Self { answers: stream::select_all(answers.into_iter().enumerate().map(events)), closing }
+        Self { answers: stream::select_all(answers.into_iter().enumerate().map(events)), routes, closing }
+    }
+
+    /// Ends an answer of `reply`. Returns whether it was the last.
+    fn finish(&self, reply: &mut dyn Reply, answer: usize, reason: FinishReason, usage: Usage) -> bool {
+        if let Some(route) = self.routes[answer].get() {
+            reply.add_route(route.clone());
+        }
+        reply.finish(answer, reason, usage)
     }
 
     /// The next event. A generation that is cut short ends with a failure event, like any other failure.
@@ -78,7 +89,7 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
             (answer, Event::Prompt(tokens)) => reply.prompt(answer, &tokens),
             (answer, Event::Token(emitted)) => reply.push(answer, &emitted),
             (answer, Event::Finished { reason, usage }) => {
-                if reply.finish(answer, reason, usage) {
+                if events.finish(&mut *reply, answer, reason, usage) {
                     return Ok(Json(reply.whole()).into_response());
                 }
             }
@@ -146,7 +157,7 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
                     self.ready.extend(reply.next(answer));
                 }
                 (answer, Event::Finished { reason, usage }) => {
-                    let last = reply.finish(answer, reason, usage);
+                    let last = self.events.finish(&mut **reply, answer, reason, usage);
                     self.ready.extend(reply.next(answer));
                     if last {
                         self.ready.extend(reply.closing());

@@ -6,6 +6,7 @@
 //! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`], and nothing after it.
 
 mod overview;
+mod prefill;
 mod route;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 pub use overview::{Audience, Overview};
+pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
 
 /// What to continue.

@@ -1,11 +1,50 @@
-//! A streaming client of the node's own chat completions endpoint.
+//! A streaming client of one node's chat completions endpoint.
 //!
-//! Invariant: prompts and the API key go to the node only, never through a proxy.
+//! Invariant: prompts and the API key go to the given node only, never through a proxy or a redirect.
 
 use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use futures::StreamExt;
+use coel_api::service::RouteUsage;
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
+use tokio::time::timeout;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stream sends a chunk at least every 5 s. A machine that loses power closes no connection.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node's API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Node {
+    /// For messages to the user.
+    pub name: String,
+    /// Without `/v1`.
+    pub url: String,
+}
+
+impl Node {
+    /// Parses a base URL, with or without `/v1`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let is_base = |url: &Url| {
+            ["http", "https"].contains(&url.scheme())
+                && (url.query(), url.fragment(), url.username(), url.password()) == (None, None, "", None)
+        };
+        let url = Url::parse(text).ok().filter(is_base).ok_or("expected a URL such as http://10.0.0.2:4680")?;
+        let url = url.as_str().trim_end_matches('/').trim_end_matches("/v1");
+        Ok(Self { name: url.to_owned(), url: url.to_owned() })
+    }
+}
+
+/// How a reply ended.
+#[derive(Debug, Default)]
+pub struct Finished {
+    /// Whether it reached a token limit.
+    pub was_cut_off: bool,
+    pub route: Option<RouteUsage>,
+}
 
 /// A piece of a reply.
 #[derive(Debug, PartialEq)]
@@ -20,6 +59,9 @@ pub enum ReplyError {
     /// The conversation does not fit the context.
     #[error("{0}")]
     ContextFull(String),
+    /// The node cannot serve it now, but may later.
+    #[error("{0}")]
+    Unavailable(String),
     /// The node returned another error.
     #[error("{0}")]
     Refused(String),
@@ -35,48 +77,81 @@ pub enum ReplyError {
 
 pub struct ChatApi {
     client: reqwest::Client,
-    url: String,
     api_key: Option<String>,
-    /// The request body, without its messages.
-    request: Value,
+}
+
+/// A reply that a node has begun.
+pub struct ReplyStream {
+    response: Response,
+    silence_max: Duration,
 }
 
 impl ChatApi {
-    pub fn new(api: &str, api_key: Option<String>, request: Value) -> reqwest::Result<Self> {
-        // The node closes idle connections, and users pause for longer than that.
-        let client = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).build()?;
-        Ok(Self { client, url: format!("{api}/v1/chat/completions"), api_key, request })
+    pub fn new(api_key: Option<String>) -> reqwest::Result<Self> {
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            // The node closes idle connections, and users pause for longer than that.
+            .pool_max_idle_per_host(0);
+        Ok(Self { client: client.build()?, api_key })
     }
 
-    /// Streams the reply to `messages`. Returns whether it was cut off at a token limit. Dropping the future cancels the reply.
-    pub async fn stream(
-        &self,
-        messages: &[Value],
-        mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>,
-    ) -> Result<bool, ReplyError> {
-        let mut body = self.request.clone();
-        body["messages"] = messages.into();
-        let mut request = self.client.post(&self.url).json(&body);
-        if let Some(key) = &self.api_key {
-            request = request.bearer_auth(key.trim());
+    fn request(&self, method: Method, node: &Node, path: &str) -> RequestBuilder {
+        let request = self.client.request(method, format!("{}{path}", node.url));
+        match &self.api_key {
+            Some(key) => request.bearer_auth(key.trim()),
+            None => request,
         }
-        let response = request.send().await.map_err(lost)?;
-        if response.status() == reqwest::StatusCode::UNAUTHORIZED {
+    }
+
+    /// The other nodes of `node`'s mesh, if it lists them.
+    pub async fn other_nodes(&self, node: &Node) -> Option<Vec<Node>> {
+        let response = self.request(Method::GET, node, "/v1/coel/nodes").timeout(LISTING_TIMEOUT).send().await.ok()?;
+        let listing: Value = response.json().await.ok()?;
+        let parse = |entry: &Value| {
+            let address: SocketAddr = entry["api"].as_str()?.strip_prefix("http://")?.parse().ok()?;
+            Some(Node { name: format!("node {}", entry["name"].as_str()?), url: format!("http://{address}") })
+        };
+        Some(listing["nodes"].as_array()?.iter().filter_map(parse).collect())
+    }
+
+    /// Starts a streamed reply. A silent node counts as lost only if `has_alternative`.
+    pub async fn send(&self, node: &Node, body: &Value, has_alternative: bool) -> Result<ReplyStream, ReplyError> {
+        let silence_max = if has_alternative { SILENCE_TIMEOUT } else { Duration::MAX };
+        let response =
+            unless_silent(silence_max, self.request(Method::POST, node, "/v1/chat/completions").json(body).send())
+                .await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
             return Err(ReplyError::Refused(
                 "the API key is missing or wrong; pass --api-key or set COEL_API_KEY".into(),
             ));
         }
         if !response.status().is_success() {
-            return Err(refusal(&response.json().await.map_err(lost)?));
+            return Err(refusal(&unless_silent(silence_max, response.json()).await?));
         }
-        let (mut events, mut chunks) = (EventReader::default(), response.bytes_stream());
-        while let Some(chunk) = chunks.next().await {
-            if events.read(&chunk.map_err(lost)?, &mut on_delta)? {
-                return Ok(events.was_cut_off);
+        Ok(ReplyStream { response, silence_max })
+    }
+}
+
+impl ReplyStream {
+    /// Reads the reply to its end. Dropping the future cancels the reply.
+    pub async fn read(mut self, mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>) -> Result<Finished, ReplyError> {
+        let mut events = EventReader::default();
+        loop {
+            let chunk = unless_silent(self.silence_max, self.response.chunk()).await;
+            match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {
+                Ok(chunk) if !events.read(&chunk, &mut on_delta)? => {}
+                // Only the usage is missing after the finish reason.
+                Err(error) if !events.has_finish_reason => return Err(error),
+                _ => return Ok(events.finished),
             }
         }
-        Err(lost("the reply ended early"))
     }
+}
+
+async fn unless_silent<T>(limit: Duration, read: impl Future<Output = reqwest::Result<T>>) -> Result<T, ReplyError> {
+    timeout(limit, read).await.map_err(|_| lost(format!("silent for {} s", limit.as_secs())))?.map_err(lost)
 }
 
 fn lost(why: impl ToString) -> ReplyError {
@@ -86,9 +161,10 @@ fn lost(why: impl ToString) -> ReplyError {
 fn refusal(body: &Value) -> ReplyError {
     let message =
         body["error"]["message"].as_str().unwrap_or("the node returned an error without a message").to_owned();
-    match body["error"]["code"] == "context_length_exceeded" {
-        true => ReplyError::ContextFull(message),
-        false => ReplyError::Refused(message),
+    match body["error"]["code"].as_str() {
+        Some("context_length_exceeded") => ReplyError::ContextFull(message),
+        Some("not_ready" | "rate_limit_exceeded") => ReplyError::Unavailable(message),
+        _ => ReplyError::Refused(message),
     }
 }
 
@@ -96,7 +172,8 @@ fn refusal(body: &Value) -> ReplyError {
 #[derive(Default)]
 struct EventReader {
     pending: Vec<u8>,
-    was_cut_off: bool,
+    has_finish_reason: bool,
+    finished: Finished,
 }
 
 impl EventReader {
@@ -118,7 +195,11 @@ impl EventReader {
                 return Err(refusal(&event));
             }
             let choice = &event["choices"][0];
-            self.was_cut_off |= choice["finish_reason"] == "length";
+            self.has_finish_reason |= choice["finish_reason"].is_string();
+            self.finished.was_cut_off |= choice["finish_reason"] == "length";
+            if let Some(usage) = event["usage"].get("coel") {
+                self.finished.route = serde_json::from_value(usage.clone()).ok();
+            }
             let text = |field: &str| choice["delta"][field].as_str().filter(|text| !text.is_empty());
             let deltas = [text("reasoning_content").map(Delta::Reasoning), text("content").map(Delta::Content)];
             deltas.into_iter().flatten().try_for_each(&mut *on_delta).map_err(ReplyError::Output)?;
@@ -143,8 +224,18 @@ mod tests {
             Ok(())
         };
         let end = stream.bytes().position(|byte| reader.read(&[byte], &mut on_delta).unwrap());
-        assert_eq!((end, reader.was_cut_off), (Some(stream.len() - 1), true));
+        assert_eq!((end, reader.finished.was_cut_off), (Some(stream.len() - 1), true));
         assert_eq!(seen, ["Reasoning(\"Hm\")", "Content(\"Köln\")"]);
+    }
+
+    #[test]
+    fn a_fallback_is_a_base_url() {
+        for text in ["http://tower:4680", "http://tower:4680/", "http://tower:4680/v1/"] {
+            assert_eq!(Node::parse(text).unwrap().url, "http://tower:4680");
+        }
+        for text in ["tower:4680", "ftp://tower", "http://tower/?a", "http://me:secret@tower", ""] {
+            assert!(Node::parse(text).is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -10,12 +10,11 @@ use coel_model::text::grammar::{Allowed, Constraint, Form, GrammarError};
 use coel_model::text::sequence::Emitted;
 
 use super::End;
-use super::prompt::Encoding;
+use super::prompt::{Encoding, THOUGHTS_END};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use coel_api::service::ServiceError;
 
-const THOUGHTS_END: &str = "</think>";
 /// Forms up to this length compile in some milliseconds; longer ones may take seconds.
 const SHORT_BYTES: usize = 8 << 10;
 

@@ -26,10 +26,8 @@ use coel_model::serve::expert_source::SourceError;
 use coel_model::serve::session::Session;
 use coel_model::text::sequence::{self, FinishReason, Sequence, SequenceError};
 use coel_store::Precision;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::{Instrument, info, info_span, warn};
 
 pub use answers::{AnswerGate, Answering};
@@ -44,11 +42,13 @@ pub use crate::budget::RUNNING_MAX;
 use crate::deployment::experts::class;
 use crate::deployment::experts::wait::{ExpertWait, wait};
 use crate::deployment::hosting::{Loaded, LoadedModel};
+use crate::deployment::readiness::ReadinessView;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, routing};
-use crate::monitor::dashboard::Dashboard;
-use crate::monitor::status::ReadinessView;
-use crate::service::{Event, GenerateRequest, ModelInfo, Overview, Prompt, Readiness, Service, ServiceError, Usage};
+use coel_api::service::{
+    Event, GenerateRequest, ModelInfo, Prompt, Readiness, ServiceError, TracedAnswer, Usage, take_final_message,
+    take_prefill,
+};
 use driver::NodeDriver;
 use form::Guide;
 use prompt::{Encoded, Encoding};
@@ -61,8 +61,8 @@ const EVENTS_BEHIND_MAX: usize = 4096;
 const DROPPED_RETRIES_MAX: usize = 64;
 
 /// Takes generations and runs them.
-pub struct Generator {
-    node: GeneratorHandles,
+pub(crate) struct Requests {
+    node: RequestHandles,
     queue: Arc<Queue>,
     admitted: Arc<Semaphore>,
     /// The same for prompts that are scored, which wait longer.
@@ -72,7 +72,7 @@ pub struct Generator {
 
 /// What a generator needs of the node.
 #[derive(Clone)]
-pub struct GeneratorHandles {
+pub(crate) struct RequestHandles {
     /// The mesh.
     pub view: MeshView,
     /// What is loaded here.
@@ -85,8 +85,6 @@ pub struct GeneratorHandles {
     pub traffic: OwnTraffic,
     /// What this node counts.
     pub metrics: Arc<Metrics>,
-    /// Where the mesh is seen at a glance.
-    pub dashboard: Dashboard,
     /// How the node ends.
     pub lifecycle: Lifecycle,
     /// Routers prefer experts that this node holds.
@@ -95,8 +93,6 @@ pub struct GeneratorHandles {
     pub quality: WireMode,
     /// KV cache that was configured, in tokens.
     pub kv_tokens: usize,
-    /// Memory for models that was configured, in bytes.
-    pub memory_bytes: u64,
 }
 
 /// What generations wait for.
@@ -108,7 +104,7 @@ struct Queue {
 
 /// One generation on its way.
 struct Generation {
-    node: GeneratorHandles,
+    node: RequestHandles,
     model: LoadedModel,
     usage: Usage,
     waits: ExpertWait,
@@ -157,9 +153,9 @@ impl From<SequenceError> for End {
     }
 }
 
-impl Generator {
+impl Requests {
     /// A generator for the node.
-    pub fn new(node: GeneratorHandles) -> Self {
+    pub fn new(node: RequestHandles) -> Self {
         let queue = Queue { running: Semaphore::new(RUNNING_MAX), scoring: Semaphore::new(1) };
         Self {
             node,
@@ -190,7 +186,7 @@ impl Generator {
         Ok(LoadedModel { meta: self.node.view.model_meta(named).unwrap_or(model.meta), ..model })
     }
 
-    async fn begin(&self, request: GenerateRequest) -> Result<Vec<mpsc::Receiver<Event>>, ServiceError> {
+    async fn begin(&self, mut request: GenerateRequest) -> Result<Vec<mpsc::Receiver<Event>>, ServiceError> {
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
         let model = self.model(&request.model)?;
@@ -203,8 +199,12 @@ impl Generator {
                  or ask another node"
             ))
         })?;
-        let starts_text = matches!(request.prompt, Prompt::Chat(_)) && request.form.is_none();
-        let Encoded { tokens: prompt, thinking } = self.encoding.encode(model.meta.clone(), request.prompt).await?;
+        let prefill = take_prefill(&mut request)?;
+        let starts_text = matches!(request.prompt, Prompt::Chat(_))
+            && request.form.is_none()
+            && prefill.as_ref().is_none_or(|message| message.content.is_empty());
+        let Encoded { tokens: prompt, thinking } =
+            self.encoding.encode(model.meta.clone(), request.prompt, prefill).await?;
         let pool = model.engine.kv_tokens();
         let context = model.meta.config.max_position_embeddings;
         if prompt.len() < context && prompt.len() >= pool {
@@ -243,7 +243,7 @@ impl Generator {
         let mut receivers = Vec::new();
         for sequence in sequences {
             let (events, receiver) = mpsc::channel(EVENTS_BEHIND_MAX);
-            let GeneratorHandles { gate_biased, quality, .. } = self.node;
+            let RequestHandles { gate_biased, quality, .. } = self.node;
             let usage = Usage { gate_biased, quality: self.node.view.resolve_wire(quality), ..Usage::default() };
             let (node, waits) = (self.node.clone(), ExpertWait::default());
             let span = info_span!("request", prompt_tokens = sequence.prompt().len());
@@ -263,7 +263,7 @@ impl Generator {
     }
 }
 
-impl Generator {
+impl Requests {
     /// Answers that were taken and are not being written: they wait for one of the places, or for pages of the KV cache.
     fn waiting(&self, model: &LoadedModel) -> usize {
         let running = RUNNING_MAX - self.queue.running.available_permits();
@@ -432,8 +432,12 @@ fn internal(error: &dyn std::fmt::Display) -> ServiceError {
     ServiceError::Internal(error.to_string())
 }
 
-impl Service for Generator {
-    fn models(&self) -> Vec<ModelInfo> {
+impl Requests {
+    pub fn node(&self) -> &RequestHandles {
+        &self.node
+    }
+
+    pub fn models(&self) -> Vec<ModelInfo> {
         let state = self.node.view.state();
         state.models.iter().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
     }
@@ -442,49 +446,33 @@ impl Service for Generator {
         self.node.readiness.now()
     }
 
-    fn max_model_len(&self, model: &str) -> Option<usize> {
+    pub fn max_model_len(&self, model: &str) -> Option<usize> {
         let meta = self.node.view.model_meta(self.node.view.state().model(model)?.0)?;
         let configured = || meta.sizes.kv_tokens(self.node.kv_tokens);
         let pool = self.node.loaded.model().map_or_else(configured, |model| model.engine.kv_tokens());
         Some(pool.min(meta.config.max_position_embeddings))
     }
 
-    fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
-        self.begin(request).boxed()
+    pub async fn submit(&self, request: GenerateRequest) -> Result<Vec<TracedAnswer>, ServiceError> {
+        Ok(self.begin(request).await?.into_iter().map(Into::into).collect())
     }
 
-    fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        let model = self.model(model);
-        async move { Ok(self.encoding.encode(model?.meta, prompt).await?.tokens.len()) }.boxed()
+    pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
+        let prefill = if let Prompt::Chat(chat) = &mut prompt { take_final_message(chat)? } else { None };
+        Ok(self.encoding.encode(self.model(model)?.meta, prompt, prefill).await?.tokens.len())
     }
 
-    fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
-        let named = self.node.view.state().model(model).map(|(id, _)| id);
-        let loaded = self.node.loaded.model().filter(|model| Some(model.meta.id) == named);
-        loaded.map(|model| model.meta.text.tokenizer.token_bytes(token).to_vec()).unwrap_or_default()
+    pub fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
+        let meta = self.node.view.state().model(model).and_then(|(id, _)| self.node.view.model_meta(id));
+        meta.map(|meta| meta.text.tokenizer.token_bytes(token).to_vec()).unwrap_or_default()
     }
 
-    fn metrics(&self) -> String {
-        let node = &self.node;
-        let (metrics, state) = (&node.metrics, node.view.state());
-        metrics.epoch.set(state.epoch().0 as i64);
-        metrics.nodes_up.set(state.members.len() as i64 - node.view.down().len() as i64);
-        metrics.coverage.set(self.readiness().coverage);
-        metrics.memory_bytes.set(node.loaded.ledger_bytes() as i64);
-        metrics
-            .memory_budget_bytes
-            .set(node.loaded.granted().map_or(node.memory_bytes, |limits| limits.memory_bytes) as i64);
-        if let Some(model) = node.loaded.model() {
-            metrics.note_engine(model.engine.activity());
-            metrics.sessions_waiting.set(self.waiting(&model) as i64);
-            metrics.note_offload(&model.engine.offload_stats());
+    pub fn update_metrics(&self) {
+        if let Some(model) = self.node.loaded.model() {
+            self.node.metrics.note_engine(model.engine.activity());
+            self.node.metrics.sessions_waiting.set(self.waiting(&model) as i64);
+            self.node.metrics.note_offload(&model.engine.offload_stats());
         }
-        crate::monitor::status::update_metrics(&node.view, &node.loaded, metrics);
-        metrics.text()
-    }
-
-    fn overview(&self) -> watch::Receiver<Arc<Overview>> {
-        self.node.dashboard.watch()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coel_model::text::chat::Conversation;
+use coel_model::text::chat::{Conversation, Message};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::internal;
@@ -22,6 +22,7 @@ const BYTES_PER_TOKEN_MAX: usize = 16;
 
 /// What templates of models that always think end a prompt with. It is the beginning of the answer.
 pub(super) const THOUGHTS_BEGIN: &str = "<think>";
+pub(super) const THOUGHTS_END: &str = "</think>";
 
 /// A prompt as the model reads it.
 #[derive(Debug)]
@@ -52,27 +53,36 @@ impl Encoding {
     }
 
     /// The prompt's tokens: at least one, and no more than the model's context.
-    pub async fn encode(&self, meta: Arc<ModelMeta>, prompt: Prompt) -> Result<Encoded, ServiceError> {
-        let turn = self.turn(bytes(&prompt) <= SHORT_BYTES).await?;
+    /// `prefill` is the beginning of the reply to a chat.
+    pub async fn encode(
+        &self,
+        meta: Arc<ModelMeta>,
+        prompt: Prompt,
+        prefill: Option<Message>,
+    ) -> Result<Encoded, ServiceError> {
+        let turn = self.turn(bytes(&prompt, prefill.as_ref()) <= SHORT_BYTES).await?;
         // It takes a while, which must not hold up the tasks that move bytes.
         run_blocking(move || {
             let _turn = turn;
-            encode(&meta, prompt)
+            encode(&meta, prompt, prefill.as_ref())
         })
         .await
     }
 }
 
 /// The text that was sent, apart from tools and labels.
-fn bytes(prompt: &Prompt) -> usize {
-    match prompt {
-        Prompt::Chat(conversation) => conversation.messages.iter().map(|message| message.content.len()).sum(),
-        Prompt::Text(text) => text.len(),
-        Prompt::Tokens(_) => 0,
-    }
+fn bytes(prompt: &Prompt, prefill: Option<&Message>) -> usize {
+    let prefilled =
+        prefill.map_or(0, |message| message.content.len() + message.reasoning.as_ref().map_or(0, String::len));
+    prefilled
+        + match prompt {
+            Prompt::Chat(conversation) => conversation.messages.iter().map(|message| message.content.len()).sum(),
+            Prompt::Text(text) => text.len(),
+            Prompt::Tokens(_) => 0,
+        }
 }
 
-fn encode(meta: &ModelMeta, prompt: Prompt) -> Result<Encoded, ServiceError> {
+fn encode(meta: &ModelMeta, prompt: Prompt, prefill: Option<&Message>) -> Result<Encoded, ServiceError> {
     let fault = |param, message: String| ServiceError::Invalid { param: Some(param), message };
     let context = meta.config.max_position_embeddings;
     if let Prompt::Chat(Conversation { messages, .. }) = &prompt
@@ -83,8 +93,8 @@ fn encode(meta: &ModelMeta, prompt: Prompt) -> Result<Encoded, ServiceError> {
             messages.len()
         )));
     }
-    fits(bytes(&prompt), meta)?;
-    let (param, text, add_special) = match prompt {
+    fits(bytes(&prompt, prefill), meta)?;
+    let (param, mut text, add_special) = match prompt {
         Prompt::Tokens(tokens) => {
             return match tokens.iter().find(|&&token| token as usize >= meta.config.vocab_size) {
                 Some(token) => Err(beyond_vocabulary("prompt", *token, meta)),
@@ -100,6 +110,10 @@ fn encode(meta: &ModelMeta, prompt: Prompt) -> Result<Encoded, ServiceError> {
             ("messages", rendered, false)
         }
     };
+    let mut thinking = !add_special && text.trim_end().ends_with(THOUGHTS_BEGIN);
+    if let Some(message) = prefill {
+        thinking = append_prefill(&mut text, thinking, message, |text| meta.text.tokenizer.plain(text));
+    }
     let tokens = meta.text.tokenizer.encode_prompt(&text, add_special, context);
     let tokens = tokens.map_err(|error| fault(param, error.to_string()))?;
     if tokens.len() > context {
@@ -107,7 +121,25 @@ fn encode(meta: &ModelMeta, prompt: Prompt) -> Result<Encoded, ServiceError> {
             "the prompt has more than {context} tokens, which is the model's context: shorten the prompt"
         )));
     }
-    Ok(Encoded { tokens, thinking: !add_special && text.trim_end().ends_with(THOUGHTS_BEGIN) })
+    Ok(Encoded { tokens, thinking })
+}
+
+/// Appends the beginning of a reply to a rendered chat, as the model would have written it. `thinking` is whether the template
+/// has opened the reasoning, and the result is whether it is open now. `plain` disables control tokens.
+fn append_prefill(text: &mut String, mut thinking: bool, message: &Message, plain: impl Fn(&str) -> String) -> bool {
+    if let Some(reasoning) = &message.reasoning {
+        if !std::mem::replace(&mut thinking, true) {
+            text.extend([THOUGHTS_BEGIN, "\n"]);
+        }
+        text.push_str(&plain(reasoning));
+    }
+    if !message.content.is_empty() {
+        if std::mem::take(&mut thinking) {
+            text.extend(["\n", THOUGHTS_END, "\n\n"]);
+        }
+        text.push_str(&plain(&message.content));
+    }
+    thinking
 }
 
 /// Refuses a text that cannot fit the context before more is done with it.
@@ -126,4 +158,25 @@ fn fits(text_bytes: usize, meta: &ModelMeta) -> Result<(), ServiceError> {
 pub(super) fn beyond_vocabulary(param: &'static str, token: u32, meta: &ModelMeta) -> ServiceError {
     let message = format!("token {token} is beyond the vocabulary of {}", meta.config.vocab_size);
     ServiceError::Invalid { param: Some(param), message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefill_continues_the_reasoning_or_follows_it() {
+        let append = |rendered: &str, reasoning: Option<&str>, content: &str| {
+            let message = Message { reasoning: reasoning.map(Into::into), ..Message::new("assistant", content) };
+            let mut text = rendered.to_owned();
+            let thinking = append_prefill(&mut text, rendered.contains(THOUGHTS_BEGIN), &message, str::to_uppercase);
+            (text, thinking)
+        };
+        assert_eq!(append("A:", None, "hi"), ("A:HI".into(), false));
+        assert_eq!(append("A:", Some("hm"), ""), ("A:<think>\nHM".into(), true));
+        assert_eq!(append("A:", Some("hm"), "hi"), ("A:<think>\nHM\n</think>\n\nHI".into(), false));
+        assert_eq!(append("A:<think>\n", Some("hm"), ""), ("A:<think>\nHM".into(), true));
+        assert_eq!(append("A:<think>\n", None, "hi"), ("A:<think>\n\n</think>\n\nHI".into(), false));
+        assert_eq!(append("A:<think>\n", None, ""), ("A:<think>\n".into(), true));
+    }
 }

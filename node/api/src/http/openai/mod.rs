@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, outside, quote};
-use crate::service::Prompt;
+use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 use tools::Tools;
 
 /// OpenAI's own limits.
@@ -110,7 +110,12 @@ pub struct Asked {
 pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     let mut fields = Fields::parse(body)?;
     let messages = messages::messages(&mut fields)?;
-    let variables = template_variables(&mut fields)?;
+    let mut variables = template_variables(&mut fields)?;
+    if fields.boolean(CONTINUE_FINAL_MESSAGE)? == Some(true) {
+        variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
+        // vLLM's clients send both.
+        fields.unsupported("add_generation_prompt", |value| *value == false)?;
+    }
     let mut tools = Tools::take(&mut fields, tools::function)?;
     tools.choice = tools::choice(&mut fields)?;
     tools.several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);

@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::error::ApiError;
-use crate::service::{ScoredToken, Usage};
+use crate::service::{RouteUsage, ScoredToken, Usage};
 
 pub(super) use anthropic::Message;
 pub(super) use openai::{Completion, Shape, Spell, Wishes};
@@ -48,6 +48,9 @@ pub(super) trait Reply: Send {
 
     /// Adds the output of one step of an answer.
     fn push(&mut self, answer: usize, emitted: &Emitted);
+
+    /// Adds the route of an answer that is about to end, where the dialect shows it.
+    fn add_route(&mut self, _route: RouteUsage) {}
 
     /// Ends an answer. Returns whether it was the last.
     fn finish(&mut self, answer: usize, reason: FinishReason, usage: Usage) -> bool;

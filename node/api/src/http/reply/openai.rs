@@ -11,8 +11,8 @@ use serde_json::Value;
 use super::logprobs::{ChatToken, Listed, TextTokens, characters, chat_token};
 use super::{Answer, Block, Callable, Chunk, Reply};
 use crate::http::error::ApiError;
-use crate::service::{ScoredToken, Usage};
-use wire::{Choice, Delta, Envelope, Head, Message, Remarks, Said, ToolCall, UsageField, chunk_object};
+use crate::service::{RouteUsage, ScoredToken, Usage};
+use wire::{Choice, Delta, Envelope, Head, Message, Remarks, Said, ToolCall, UsageCounts, UsageField, chunk_object};
 
 pub use wire::Shape;
 
@@ -77,6 +77,7 @@ pub struct Completion {
     answers: Vec<(Answer, Tokens)>,
     answers_per_prompt: usize,
     usage: Usage,
+    route: Option<RouteUsage>,
 }
 
 impl Completion {
@@ -96,7 +97,11 @@ impl Completion {
         };
         let answers = (0..prompts * answers_per_prompt).map(answer).collect();
         let head = Head::new(shape, model, entropy, created);
-        Self { head, spell, wishes, answers, answers_per_prompt, usage: Usage::default() }
+        Self { head, spell, wishes, answers, answers_per_prompt, usage: Usage::default(), route: None }
+    }
+
+    fn usage(&self) -> UsageField {
+        UsageField::Counts(UsageCounts::new(self.usage.clone(), self.route.clone()))
     }
 
     fn remarks(&self) -> Option<Remarks> {
@@ -154,6 +159,10 @@ impl Reply for Completion {
         tokens.push(self.head.shape, emitted, &*self.spell);
     }
 
+    fn add_route(&mut self, route: RouteUsage) {
+        self.route.get_or_insert_default().add(route);
+    }
+
     fn finish(&mut self, answer: usize, reason: FinishReason, mut usage: Usage) -> bool {
         // The prompt is one, however many answers it has.
         if !answer.is_multiple_of(self.answers_per_prompt) {
@@ -179,7 +188,7 @@ impl Reply for Completion {
             Choice { index, said, logprobs, finish_reason: reason(answer) }
         };
         let choices = self.answers.iter_mut().enumerate().map(choice).collect();
-        let usage = UsageField::Counts(self.usage.clone().into());
+        let usage = self.usage();
         let envelope = Envelope { coel: self.remarks(), ..self.head.envelope(object, choices, usage) };
         // It holds strings and finite numbers.
         serde_json::to_value(envelope).expect("a reply is valid JSON")
@@ -251,7 +260,7 @@ impl Reply for Completion {
     }
 
     fn closing(&mut self) -> Vec<Chunk> {
-        let usage = UsageField::Counts(self.usage.clone().into());
+        let usage = self.usage();
         let usage =
             self.wishes.include_usage.then(|| self.head.envelope(chunk_object(self.head.shape), Vec::new(), usage));
         let done = Chunk { event: None, data: "[DONE]".into() };

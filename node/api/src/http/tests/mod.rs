@@ -13,6 +13,7 @@ mod limits;
 mod manners;
 mod page;
 mod requests;
+mod routes;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,8 +23,8 @@ use coel_model::text::grammar::Form;
 use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -32,7 +33,10 @@ use tokio::task::JoinHandle;
 
 use super::connections::Limits;
 use super::{Auth, Options, Patience, serve_with};
-use crate::service::{Event, GenerateRequest, ModelInfo, Overview, Prompt, Readiness, Service, ServiceError, Usage};
+use crate::service::{
+    Event, GenerateRequest, ModelInfo, NodeApi, Overview, Prompt, Readiness, RouteUsage, Service, ServiceError,
+    TracedAnswer, Usage,
+};
 
 const HANG: Duration = Duration::from_secs(60);
 
@@ -52,6 +56,8 @@ struct Script {
     /// Notified once the receiver of a held channel is dropped.
     cancelled: Arc<Notify>,
     overview: watch::Sender<Arc<Overview>>,
+    route: Option<RouteUsage>,
+    nodes: Vec<NodeApi>,
 }
 
 impl Default for Script {
@@ -72,6 +78,8 @@ impl Default for Script {
             asked: Mutex::default(),
             cancelled: Arc::default(),
             overview: watch::Sender::default(),
+            route: None,
+            nodes: Vec::new(),
         }
     }
 }
@@ -126,6 +134,16 @@ impl Service for Script {
             Ok((0..answers).map(answer).collect())
         }
         .boxed()
+    }
+
+    fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        let route = || Arc::new(self.route.clone().map(Into::into).unwrap_or_default());
+        let traced = move |events| TracedAnswer { events, route: route() };
+        self.submit(request).map_ok(move |receivers| receivers.into_iter().map(traced).collect()).boxed()
+    }
+
+    fn other_nodes(&self) -> Vec<NodeApi> {
+        self.nodes.clone()
     }
 
     fn count(&self, _: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::http::reply::Call;
 use crate::http::reply::logprobs::Listed;
-use crate::service::Usage;
+use crate::service::{RouteUsage, Usage};
 
 /// The endpoint that answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,14 +115,16 @@ pub struct CoelUsage {
     /// What travelled to peers and back was rounded.
     #[serde(skip_serializing_if = "is_exact")]
     pub quality: WireMode,
+    #[serde(flatten)]
+    pub route: Option<RouteUsage>,
 }
 
 fn is_exact(precision: &WireMode) -> bool {
     *precision == WireMode::EXACT
 }
 
-impl From<Usage> for UsageCounts {
-    fn from(usage: Usage) -> Self {
+impl UsageCounts {
+    pub fn new(usage: Usage, route: Option<RouteUsage>) -> Self {
         let batch_invariant = usage.is_batch_invariant();
         let Usage { prompt_tokens, cached_tokens, completion_tokens, .. } = usage;
         let Usage { rows_local, rows_remote, precisions, other_classes, gate_biased, quality, .. } = usage;
@@ -139,6 +141,7 @@ impl From<Usage> for UsageCounts {
                 batch_invariant,
                 gate_biased,
                 quality,
+                route,
             },
         }
     }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use coel_store::{ExpertId, State};
 use tokio::sync::watch;
 
+use crate::catalog::imports::Imports;
 use crate::deployment::experts::dispatch::MissingExperts;
 use crate::deployment::hosting::{LoadProgress, Loaded};
-use crate::import::Imports;
 use crate::mesh::MeshView;
 use crate::placement::LeaderReport;
-use crate::service::Readiness;
+use coel_api::service::Readiness;
 
 /// What readiness follows from. Cloning is cheap.
 #[derive(Clone)]

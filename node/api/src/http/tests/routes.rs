@@ -1,0 +1,56 @@
+//! What clients need to follow a request across nodes: its route, the other nodes, and assistant prefill.
+
+use super::*;
+use crate::service::{CONTINUE_FINAL_MESSAGE, RouteStage};
+
+fn staged() -> Script {
+    let route = vec![RouteStage::new("a".into(), 0, 0..2), RouteStage::new("b".into(), 1, 2..3)];
+    Script { route: Some(RouteUsage::new(route, 1)), ..Script::default() }
+}
+
+#[tokio::test]
+async fn usage_has_the_route_and_the_failovers_of_all_completions() {
+    let server = Server::start(staged()).await;
+    let route = json!([{"node": "a", "device": 0, "layers": [0, 2]}, {"node": "b", "device": 1, "layers": [2, 3]}]);
+    let whole = json_of(server.post(CHAT, &chat_body(json!({"n": 3}))).await).await;
+    assert_eq!((&whole["usage"]["coel"]["route"], &whole["usage"]["coel"]["failovers"]), (&route, &json!(3)));
+    let body = text_body(json!({"stream": true, "stream_options": {"include_usage": true}}));
+    let streamed = chunks(&server.post(TEXT, &body).await.text().await.unwrap()).pop().unwrap();
+    assert_eq!((&streamed["usage"]["coel"]["route"], &streamed["usage"]["coel"]["failovers"]), (&route, &json!(1)));
+    assert_eq!(staged().route.unwrap().to_string(), "a (layers 0-1) -> b (device 1, layer 2), 1 failover");
+}
+
+#[tokio::test]
+async fn other_nodes_need_the_key_and_loopback_addresses_a_local_client() {
+    let nodes = [("near", "127.0.0.1:1"), ("far", "[fd00::2]:2")];
+    let nodes = nodes.map(|(name, address)| NodeApi::new(name.into(), address.parse().unwrap())).into();
+    let server = Server::guarded(Script { nodes, ..Script::default() }, Some("key")).await;
+    assert_eq!(server.get("/v1/coel/nodes").await.status(), 401);
+    let listed = async |host: &str| {
+        let request = server.request(Method::GET, "/v1/coel/nodes").bearer_auth("key").header("host", host);
+        json_of(request.send().await.unwrap()).await["nodes"].clone()
+    };
+    let near = json!({"name": "near", "api": "http://127.0.0.1:1"});
+    let far = json!({"name": "far", "api": "http://[fd00::2]:2"});
+    for host in ["127.0.0.1:9", "localhost:9", "[::1]:9", "0.0.0.0:9"] {
+        assert_eq!(listed(host).await, json!([near, far]), "{host}");
+    }
+    for host in ["10.0.0.1:9", "tower"] {
+        assert_eq!(listed(host).await, json!([far]), "{host}");
+    }
+}
+
+#[tokio::test]
+async fn a_final_assistant_message_is_continued_on_request_or_in_anthropics_dialect() {
+    let server = Server::start(Script::default()).await;
+    let is_continued = async |path: &str, more: Value| {
+        assert_eq!(server.post(path, &chat_body(more)).await.status(), 200);
+        let Prompt::Chat(chat) = server.asked().prompt else { panic!("a chat") };
+        chat.variables.get(CONTINUE_FINAL_MESSAGE) == Some(&json!(true))
+    };
+    let begun = json!([{"role": "user", "content": "Capital of France?"}, {"role": "assistant", "content": "It is"}]);
+    assert!(is_continued(CHAT, json!({"messages": begun, "continue_final_message": true})).await);
+    assert!(!is_continued(CHAT, json!({"messages": begun})).await);
+    assert!(is_continued("/v1/messages", json!({"messages": begun})).await);
+    assert!(!is_continued("/v1/messages", json!({})).await);
+}

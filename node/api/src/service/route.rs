@@ -1,0 +1,104 @@
+//! Which nodes computed a completion, and which others a client can turn to.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::Event;
+
+/// One stage of a route.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RouteStage {
+    /// The node's name.
+    pub node: String,
+    /// The device's position in that node's `--device` list.
+    pub device: u8,
+    /// The first layer, and the one after the last.
+    pub layers: [u16; 2],
+}
+
+impl RouteStage {
+    /// A stage over a range of layers that is not empty.
+    pub fn new(node: String, device: u8, layers: Range<u16>) -> Self {
+        Self { node, device, layers: [layers.start, layers.end] }
+    }
+}
+
+/// The part of a usage record that [`Usage`](super::Usage) does not have.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RouteUsage {
+    /// The stages that computed the last token, in order.
+    pub route: Vec<RouteStage>,
+    /// How often the request lost its route and continued.
+    pub failovers: u32,
+}
+
+impl RouteUsage {
+    /// A completion that ended on `route`.
+    pub fn new(route: Vec<RouteStage>, failovers: u32) -> Self {
+        Self { route, failovers }
+    }
+
+    /// Adds a completion of the same request that ended later.
+    pub fn add(&mut self, later: Self) {
+        *self = Self { route: later.route, failovers: self.failovers.saturating_add(later.failovers) };
+    }
+}
+
+/// `a (layers 0-11) -> b (device 1, layers 12-23), 1 failover`
+impl fmt::Display for RouteUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, RouteStage { node, device, layers: [first, end] }) in self.route.iter().enumerate() {
+            write!(f, "{}{node} (", if index == 0 { "" } else { " -> " })?;
+            if *device > 0 {
+                write!(f, "device {device}, ")?;
+            }
+            let last = end.saturating_sub(1);
+            if *first == last { write!(f, "layer {first})")? } else { write!(f, "layers {first}-{last})")? }
+        }
+        match self.failovers {
+            0 => Ok(()),
+            1 => f.write_str(", 1 failover"),
+            count => write!(f, ", {count} failovers"),
+        }
+    }
+}
+
+/// The events of one completion, and its route.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct TracedAnswer {
+    /// Dropping the receiver cancels the completion.
+    pub events: mpsc::Receiver<Event>,
+    /// Set before [`Event::Finished`] is sent, if the service knows the route.
+    pub route: Arc<OnceLock<RouteUsage>>,
+}
+
+impl From<mpsc::Receiver<Event>> for TracedAnswer {
+    fn from(events: mpsc::Receiver<Event>) -> Self {
+        Self { events, route: Arc::default() }
+    }
+}
+
+/// The API of another node of the mesh.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeApi {
+    /// The node's name.
+    pub name: String,
+    /// Where this node's machine can reach it.
+    pub address: SocketAddr,
+}
+
+impl NodeApi {
+    /// The API of the node `name`.
+    pub fn new(name: String, address: SocketAddr) -> Self {
+        Self { name, address }
+    }
+}

@@ -1,0 +1,177 @@
+//! Continues a reply on another node when the one that was serving it is lost.
+//!
+//! Invariant: requests, and with them the API key, go only to the local node, to addresses that the user listed, and to those
+//! that the local node reports for its mesh. No other node can add an address.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use coel_api::service::CONTINUE_FINAL_MESSAGE;
+use serde_json::{Value, json};
+
+use super::api::{ChatApi, Delta, Finished, Node, ReplyError};
+use crate::cli::console::note;
+use crate::deployment::experts::wait::WAIT_MAX;
+
+/// The pause before nodes that are not ready are asked again.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Sends each message to the node that served the last one, or else to the first other node that replies.
+pub struct Failover {
+    api: ChatApi,
+    /// The request body, without its messages.
+    request: Value,
+    local: Option<Node>,
+    listed: Vec<Node>,
+    learned: Vec<Node>,
+    current: Node,
+}
+
+impl Failover {
+    /// `None` if there is no node to ask.
+    pub fn new(api: ChatApi, request: Value, local: Option<Node>, listed: Vec<Node>) -> Option<Self> {
+        let current = local.as_ref().or(listed.first())?.clone();
+        Some(Self { api, request, local, listed, learned: Vec::new(), current })
+    }
+
+    /// Updates the list of the mesh's nodes, while the local node is in use.
+    pub async fn learn_nodes(&mut self) {
+        if self.local.as_ref() == Some(&self.current)
+            && let Some(nodes) = self.api.other_nodes(&self.current).await
+        {
+            self.learned = nodes;
+        }
+    }
+
+    /// Every known node once, in the order in which they are asked.
+    fn nodes(&self) -> Vec<Node> {
+        let mut nodes = vec![self.current.clone()];
+        for node in self.listed.iter().chain(&self.learned).chain(&self.local) {
+            if nodes.iter().all(|known| known.url != node.url) {
+                nodes.push(node.clone());
+            }
+        }
+        nodes
+    }
+
+    /// Streams the reply to `messages`. Dropping the future cancels the reply.
+    pub async fn stream(
+        &mut self,
+        messages: &[Value],
+        mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>,
+    ) -> Result<Finished, ReplyError> {
+        self.learn_nodes().await;
+        let (nodes, mut partial) = (self.nodes(), PartialReply::default());
+        // The first error, and when a node was last lost.
+        let (mut cause, mut lost_at, mut has_noted_wait) = (None::<ReplyError>, None, false);
+        loop {
+            let (mut not_ready, mut refused) = (None, None);
+            for node in &nodes {
+                let Some(body) = partial.request(&self.request, messages) else {
+                    return Ok(Finished { was_cut_off: true, route: None });
+                };
+                let error = match self.api.send(node, &body, nodes.len() > 1).await {
+                    Err(error) => error,
+                    Ok(response) => {
+                        if *node != self.current {
+                            let (old, new) = (&self.current.name, &node.name);
+                            let line_break = if partial.deltas > 0 { "\n" } else { "" };
+                            note(format_args!("{line_break}({old} is unavailable; continuing on {new}.)"));
+                            self.current = node.clone();
+                        }
+                        let before = partial.deltas;
+                        let record = |delta: Delta<'_>| {
+                            partial.push(&delta);
+                            on_delta(delta)
+                        };
+                        let error = match response.read(record).await {
+                            Ok(finished) => return Ok(finished),
+                            Err(error) => error,
+                        };
+                        if partial.deltas > before {
+                            (cause, lost_at) = (None, Some(Instant::now()));
+                        }
+                        error
+                    }
+                };
+                let said = format!("{}: {error}", node.name);
+                match &error {
+                    ReplyError::Connection(_) => _ = lost_at.get_or_insert_with(Instant::now),
+                    ReplyError::Unavailable(_) => not_ready = Some(said),
+                    // Another node may have another key, or an older release.
+                    ReplyError::Refused(_) if *node != self.current => refused = Some(said),
+                    _ => return Err(error),
+                }
+                cause.get_or_insert(error);
+            }
+            // The others may have to take over the lost node's layers or experts first.
+            let may_wait = nodes.len() > 1 && lost_at.is_some_and(|at| at.elapsed() < WAIT_MAX);
+            match not_ready {
+                Some(why) if may_wait => {
+                    if !std::mem::replace(&mut has_noted_wait, true) {
+                        note(format_args!("\n(Waiting for a node to take over. {why})"));
+                    }
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
+                other => {
+                    if let Some(why) = other.or(refused).filter(|_| lost_at.is_some() && nodes.len() > 1) {
+                        note(format_args!("(No other node took over. {why})"));
+                    }
+                    return Err(cause.expect("every node has failed"));
+                }
+            }
+        }
+    }
+}
+
+/// What has arrived of a reply.
+#[derive(Default)]
+struct PartialReply {
+    reasoning: String,
+    content: String,
+    /// A lower bound on its tokens: a token that ends inside a character has no delta.
+    deltas: u64,
+}
+
+impl PartialReply {
+    fn push(&mut self, delta: &Delta<'_>) {
+        self.deltas += 1;
+        match delta {
+            Delta::Content(text) => self.content.push_str(text),
+            Delta::Reasoning(text) => self.reasoning.push_str(text),
+        }
+    }
+
+    /// The request for the rest of the reply; `None` if it has reached its token limit.
+    fn request(&self, base: &Value, messages: &[Value]) -> Option<Value> {
+        let (mut body, mut messages) = (base.clone(), messages.to_vec());
+        if self.deltas > 0 {
+            messages.push(json!({ "role": "assistant", "content": self.content, "reasoning_content": self.reasoning }));
+            body[CONTINUE_FINAL_MESSAGE] = true.into();
+            if let Some(limit) = base["max_tokens"].as_u64() {
+                body["max_tokens"] = limit.checked_sub(self.deltas).filter(|left| *left > 0)?.into();
+            }
+        }
+        body["messages"] = messages.into();
+        Some(body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rest_of_a_reply_is_requested_within_the_original_limit() {
+        let (base, question) = (json!({ "max_tokens": 3 }), json!({ "role": "user", "content": "Hi" }));
+        let (mut partial, messages) = (PartialReply::default(), [question.clone()]);
+        assert_eq!(partial.request(&base, &messages), Some(json!({ "max_tokens": 3, "messages": messages })));
+        partial.push(&Delta::Reasoning("Hm"));
+        partial.push(&Delta::Content("Hel"));
+        let begun = json!({ "role": "assistant", "content": "Hel", "reasoning_content": "Hm" });
+        let rest = json!({ "max_tokens": 1, "continue_final_message": true, "messages": [question, begun] });
+        assert_eq!(partial.request(&base, &messages), Some(rest));
+        partial.push(&Delta::Content("lo"));
+        assert_eq!(partial.request(&base, &messages), None);
+    }
+}

@@ -1,0 +1,37 @@
+//! Starts the tasks that serve other nodes' calls.
+
+use coel_gossip::{Access, Handle, Incoming, Protocol};
+use futures::future::BoxFuture;
+
+use crate::base::lifecycle::Lifecycle;
+
+/// A task of a node. It runs until the node stops.
+pub(crate) type BoxTask = BoxFuture<'static, ()>;
+
+/// Registers protocols with the swarm.
+pub(crate) struct Calls {
+    pub gossip: Handle,
+    pub lifecycle: Lifecycle,
+}
+
+impl Calls {
+    /// Serves a protocol until the swarm stops. It starts once this process is known to be the node, so that a copy of the
+    /// node never answers a call.
+    pub fn serve<F: Future<Output = ()> + Send>(
+        &self,
+        protocol: Protocol,
+        access: Access,
+        serve: impl FnOnce(Incoming) -> F + Send + 'static,
+    ) -> BoxTask {
+        let (gossip, lifecycle) = (self.gossip.clone(), self.lifecycle.clone());
+        Box::pin(async move {
+            if gossip.confirmed().await.is_err() {
+                return;
+            }
+            match gossip.serve(protocol, access) {
+                Ok(incoming) => serve(incoming).await,
+                Err(error) => lifecycle.fail(error.to_string()),
+            }
+        })
+    }
+}
