@@ -13,8 +13,10 @@
 //! | [`load`] | other programs that use a machine's CPU and memory |
 //! | [`slow`] | slow links, slow disks and large entries |
 //! | [`model`], [`answers`] | a model without tensors, and answers made with it |
+//! | [`stages`] | the stage protocol, in a world of its own |
 //!
 //! `COEL_HISTORIES` sets how many histories run, `COEL_SEED` the first one; `COEL_SLOW_HISTORIES` how many run under each slow condition.
+//! `COEL_STAGE_HISTORIES` sets how many run for the stage protocol.
 
 mod answers;
 mod checker;
@@ -26,6 +28,7 @@ mod network;
 mod node;
 mod scenarios;
 mod slow;
+mod stages;
 mod world;
 
 use std::collections::BTreeMap;
