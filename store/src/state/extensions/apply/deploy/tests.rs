@@ -1,1 +1,143 @@
 //! The rules of the updates of a deployment.
+
+use std::ops::Range;
+
+use super::*;
+use crate::ids::{BlobId, ExpertId};
+use crate::precision::Precision::Q8;
+use crate::state::command::Origin;
+use crate::state::extensions::apply::apply_update;
+use crate::state::extensions::{Stage, Update};
+use crate::state::{Member, Model};
+
+const MODEL: ModelId = ModelId([1; 32]);
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+
+#[derive(Clone, Debug, PartialEq)]
+struct Mesh(State, Extensions);
+
+impl Mesh {
+    /// Two members, of which `A` leads, and a model of four layers with one expert each.
+    fn new() -> Self {
+        let members = [A, B].map(|node| (node, Member::default())).into();
+        let models = [(MODEL, Model { popularity: vec![vec![1]; 4], ..Model::default() })].into();
+        Self(State { members, models, ..State::default() }, Extensions::default())
+    }
+
+    /// Also checks that a refusal or a repetition changes nothing.
+    fn update(&mut self, author: NodeId, update: Update) -> Step {
+        let (origin, before) = (Some(Origin { author, leader: A }), self.clone());
+        let first = apply_update(&mut self.0, &mut self.1, &update, origin);
+        let expected = if first.is_ok() { self.clone() } else { before };
+        let _ = apply_update(&mut self.0, &mut self.1, &update, origin);
+        assert_eq!(*self, expected, "{update:?}");
+        first
+    }
+
+    fn deploy(&mut self, layout: Layout) -> Step {
+        self.update(A, Update::Deploy { expect: self.0.epoch(), model: MODEL, layout })
+    }
+
+    fn report(&mut self, node: NodeId, layers: Range<u16>) {
+        let stages = [(0, RunningStage::new(Stage::new(layers.clone(), Q8), 64))].into();
+        self.update(node, Update::Running { model: MODEL, node, stages }).unwrap();
+        let experts = layers.map(|layer| (ExpertId::new(layer, 0), Q8)).collect();
+        let ready = Command::Ready { node, epoch: self.0.epoch(), experts, trunk: false };
+        assert_eq!(apply(&mut self.0, &ready, None), Outcome::Done);
+    }
+
+    fn running(&self) -> Vec<NodeId> {
+        self.1.deployment(MODEL).running.keys().map(|slot| slot.node).collect()
+    }
+
+    fn pending(&self) -> Option<(u64, Vec<NodeId>)> {
+        let pending = self.1.deployment(MODEL).pending.as_ref()?;
+        Some((pending.revision, pending.fetched.iter().copied().collect()))
+    }
+}
+
+fn layout(stages: &[(NodeId, u8, Range<u16>)]) -> Layout {
+    let mut layout = Layout::default();
+    for (node, device, layers) in stages {
+        layout.stages.insert(Slot::new(*node, *device), Stage::new(layers.clone(), Q8));
+        for layer in layers.clone() {
+            layout.replicas.entry(ExpertId::new(layer, 0)).or_default().insert(*node, Q8);
+        }
+    }
+    layout
+}
+
+#[test]
+fn a_new_layout_keeps_the_reports_of_nodes_whose_layers_stay() {
+    let mut mesh = Mesh::new();
+    mesh.deploy(layout(&[(A, 0, 0..2), (B, 0, 2..4)])).unwrap();
+    mesh.report(A, 0..2);
+    mesh.report(B, 1..4);
+    assert_eq!(mesh.running(), [A], "B reported other layers than its own");
+    mesh.report(B, 2..4);
+    assert_eq!((mesh.running(), mesh.0.placement.as_ref().unwrap().coverage()), (vec![A, B], 1.0));
+    mesh.deploy(layout(&[(A, 0, 0..2), (B, 0, 0..4)])).unwrap();
+    assert_eq!((mesh.running(), mesh.0.placement.as_ref().unwrap().coverage()), (vec![A], 0.5));
+    mesh.deploy(Layout { stages: Stages::new(), ..layout(&[(A, 0, 0..4)]) }).unwrap();
+    assert_eq!((mesh.0.epoch(), mesh.0.placement.as_ref().unwrap().coverage()), (Epoch(3), 0.0));
+    assert!(mesh.1.deployments.is_empty());
+}
+
+#[test]
+fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() {
+    let mut mesh = Mesh::new();
+    let (first, second) = (layout(&[(A, 0, 0..4)]), layout(&[(A, 0, 0..1), (B, 0, 1..4)]));
+    let prepare = |layout: &Layout| Update::Prepare { model: MODEL, layout: Some(layout.clone()) };
+    let fetched = |node, revision| Update::Fetched { model: MODEL, node, revision };
+    mesh.update(A, prepare(&first)).unwrap();
+    mesh.update(B, fetched(B, 1)).unwrap();
+    mesh.update(A, prepare(&first)).unwrap();
+    assert_eq!(mesh.pending(), Some((1, vec![B])));
+    mesh.update(A, prepare(&second)).unwrap();
+    mesh.update(B, fetched(B, 1)).unwrap();
+    mesh.update(A, fetched(A, 2)).unwrap();
+    assert_eq!(mesh.pending(), Some((2, vec![A])));
+    assert!(mesh.0.placement.is_none());
+    let mut without_b = mesh.clone();
+    without_b.0.members.remove(&B);
+    without_b.1.retain_members(&without_b.0);
+    assert_eq!(without_b.pending(), None);
+    mesh.deploy(second.clone()).unwrap();
+    assert_eq!((mesh.pending(), &mesh.1.deployment(MODEL).stages), (None, &second.stages));
+}
+
+#[test]
+fn invalid_layouts_and_wrong_authors_are_refused() {
+    let mut mesh = Mesh::new();
+    let mut why = |layout| mesh.deploy(layout).unwrap_err().to_string();
+    assert!(why(layout(&[(A, 0, 2..2)])).contains("empty range"));
+    assert!(why(layout(&[(A, 0, 0..3), (A, 1, 2..4)])).contains("overlap"));
+    assert!(why(layout(&[(A, 16, 0..4)])).contains("devices of a node"));
+    assert_eq!(why(layout(&[(NodeId(7), 0, 0..4)])), Refusal::NotAMember(NodeId(7)).to_string());
+    assert_eq!(why(layout(&[(A, 0, 0..5)])), Refusal::UnknownExpert(ExpertId::new(4, 0)).to_string());
+    let deploy = |expect| Update::Deploy { expect, model: MODEL, layout: layout(&[(A, 0, 0..2), (A, 1, 2..4)]) };
+    assert!(matches!(mesh.update(A, deploy(Epoch(5))), Err(UpdateRefusal::General(Refusal::StaleEpoch { .. }))));
+    assert!(matches!(mesh.update(B, deploy(Epoch(0))), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. }))));
+    mesh.update(A, deploy(Epoch(0))).unwrap();
+    let for_another = mesh.update(A, Update::Running { model: MODEL, node: B, stages: BTreeMap::new() });
+    assert!(matches!(for_another, Err(UpdateRefusal::General(Refusal::SpeaksForAnother { .. }))));
+}
+
+#[test]
+fn concurrent_changes_of_an_adapter_do_not_overwrite_each_other() {
+    let mut mesh = Mesh::new();
+    let [one, two, other] = [1, 2, 3].map(|byte| AdapterVersion::new(BlobId([byte; 32]), 10));
+    let set = |expect, versions: &[AdapterVersion]| Update::Adapter {
+        model: MODEL,
+        name: "facts".into(),
+        expect,
+        versions: versions.to_vec(),
+    };
+    mesh.update(B, set(None, &[one])).unwrap();
+    mesh.update(B, set(Some(one), &[one, two])).unwrap();
+    assert_eq!(mesh.update(A, set(Some(one), &[one, other])), Err(UpdateRefusal::AdapterChanged("facts".into())));
+    assert_eq!(mesh.1.deployment(MODEL).adapters["facts"], [one, two]);
+    mesh.update(A, set(Some(two), &[])).unwrap();
+    assert!(mesh.1.deployments.is_empty());
+}
