@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coel_gossip::{Handle, PeerId, PeerView};
+use coel_model::budget::inventory::range_needs;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
-use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, Slice, State};
+use coel_model::weights::parts::PartKind;
+use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, Slice, Slot, Stage, State};
 use tokio::sync::watch;
 
 use super::advert::{self, OwnOffer, offer_of};
@@ -30,6 +32,8 @@ const COMMIT_USUAL: Duration = Duration::from_millis(250);
 /// How long a voter may take to answer a person's command, besides two round trips, before it counts as silent.
 const ANSWER_PATIENCE: Duration = Duration::from_millis(500);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+/// What nodes take turns to read from the cloud, besides experts.
+const TRUNK: &str = "the trunk";
 
 /// Handles on what this node knows of the mesh. Cloning is cheap.
 #[derive(Clone)]
@@ -444,6 +448,42 @@ impl MeshView {
         sources
     }
 
+    /// Like [`Self::sources`], for a slice of a part. Where the model is split by layers, a part of the trunk is on the nodes whose
+    /// stages load it, and only those take turns to read it from the cloud.
+    pub(crate) fn part_sources(
+        &self,
+        state: &State,
+        meta: &ModelMeta,
+        part: &PartKind,
+        slice: Slice,
+    ) -> Vec<BlobSource> {
+        let extensions = self.extensions();
+        let deployment = extensions.deployment(meta.id);
+        let next = deployment.pending.iter().flat_map(|pending| &pending.layout.stages);
+        let mut stages = deployment.stages.iter().chain(next).peekable();
+        match part {
+            PartKind::Expert(expert) => return self.sources(state, meta.id, Some((ids::to_store(*expert), slice))),
+            PartKind::Trunk { .. } if stages.peek().is_none() => return self.sources(state, meta.id, None),
+            PartKind::Trunk { .. } => {}
+        }
+        let loads = |(slot, stage): (&Slot, &Stage)| {
+            let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
+            range_needs(meta.sizes.spec(), &layers, part).then_some(slot.node)
+        };
+        let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
+        let holders = &running.filter_map(loads).collect() | &serving(state, meta.id, None);
+        let peers: Vec<_> = holders.iter().filter_map(|node| ids::peer_id(&state.members.get(node)?.peer)).collect();
+        let mut sources = self.peer_sources(state, meta.id, None);
+        for known in &mut sources {
+            if matches!(&known.source, Source::Peer(peer) if peers.contains(peer)) {
+                known.likelihood = Likelihood::Serves;
+            }
+        }
+        let wanting: BTreeSet<_> = stages.filter_map(loads).collect();
+        sources.extend(self.cloud_turn(state, meta.id, TRUNK, &wanting - &holders));
+        sources
+    }
+
     /// The members that may have a blob: nodes that serve this slice of the expert or say that it lies on their disk, nodes that have the
     /// whole model, those that can make it of exact weights, and the others that are there.
     pub fn peer_sources(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Vec<BlobSource> {
@@ -480,8 +520,7 @@ impl MeshView {
 
     /// The cloud, where the model came from there, this is exact weights, and it is this node's turn to read them there.
     fn cloud_source(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Option<BlobSource> {
-        let location = state.models.get(&model)?.source.clone()?;
-        let members = self.members(state);
+        state.models.get(&model)?.source.as_ref()?;
         let placement = state.placement.as_ref().filter(|placement| placement.model == model);
         let (what, wanting): (_, BTreeSet<NodeId>) = match expert {
             Some((_, slice)) if slice != Slice::Exact => return None,
@@ -491,12 +530,24 @@ impl MeshView {
                 let wanting = nodes.into_iter().flatten().filter(|(_, replica)| !replica.is_settled());
                 (expert.to_string(), wanting.map(|(&node, _)| node).collect())
             }
-            None => ("the trunk".to_owned(), members.keys().copied().collect()),
+            None => {
+                let measured = self.context().stage_offers;
+                let may_load = |(node, facts): &(NodeId, MemberFacts)| {
+                    !measured.contains_key(node) || facts.offer.as_ref().is_some_and(|offer| offer.trunk.is_some())
+                };
+                (TRUNK.to_owned(), self.members(state).into_iter().filter(may_load).map(|(node, _)| node).collect())
+            }
         };
+        self.cloud_turn(state, model, &what, &wanting - &serving(state, model, expert))
+    }
+
+    /// The cloud, if it is this node's turn to read `what` there for those that are `lacking` it.
+    fn cloud_turn(&self, state: &State, model: ModelId, what: &str, lacking: BTreeSet<NodeId>) -> Option<BlobSource> {
+        let location = state.models.get(&model)?.source.clone()?;
+        let members = self.members(state);
         let is_there = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
-        let serves = serving(state, model, expert);
-        let lacking = wanting.into_iter().filter(|node| is_there(node) && !serves.contains(node)).chain([self.node()]);
-        (reads_cloud(&what, lacking, now_ms()) == Some(self.node())).then_some(BlobSource {
+        let lacking = lacking.into_iter().filter(is_there).chain([self.node()]);
+        (reads_cloud(what, lacking, now_ms()) == Some(self.node())).then_some(BlobSource {
             source: Source::Cloud(Place::ORIGIN),
             name: location,
             likelihood: Likelihood::Cloud,

@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use coel_gossip::Handle;
 use coel_model::serve::device::Device;
+use coel_model::serve::engine::Engine;
 use tracing::info;
 
 use super::estimate::{Estimator, Headroom, SAMPLE_PERIOD};
 use super::imposed::ImposedLoad;
-use super::readings::Usage;
+use super::readings::{Gpu, Usage};
 use super::sensor::Sensor;
 use crate::base::system::run_blocking;
 use crate::config::{Limits, Size};
@@ -35,9 +36,17 @@ enum Source {
 }
 
 impl Source {
-    fn sample(&mut self, usage: Usage, gpu: Option<Device>) -> Headroom {
+    fn sample(&mut self, usage: Usage, gpus: &[(Device, Usage)]) -> Headroom {
         match self {
-            Self::Measured(sensor, estimator) => estimator.observe(&sensor.read(gpu), usage),
+            Self::Measured(sensor, estimator) => {
+                let (readings, memories) = sensor.read(&gpus.iter().map(|(device, _)| *device).collect::<Vec<_>>());
+                let each = gpus.iter().zip(memories).map(|((_, usage), memory)| Gpu {
+                    memory,
+                    budget_bytes: usage.gpu_budget_bytes,
+                    bytes: usage.gpu_bytes,
+                });
+                estimator.observe_with(&readings, usage, &each.collect::<Vec<_>>())
+            }
             Self::Imposed(load) => load.read(),
         }
     }
@@ -51,35 +60,58 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let mut governor = Governor::default();
     let cpu_threads = std::thread::available_parallelism().map_or(1, usize::from);
     loop {
-        let limits = loaded.budget().map_or(limits, |budget| budget.net());
-        let (usage, gpu) = usage(&limits, &loaded, cpu_threads);
+        let (usage, gpus) = usage(limits, &loaded, cpu_threads);
+        let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let headroom;
-        (headroom, source) = run_blocking(move || (source.sample(usage, gpu), source)).await;
+        (headroom, source) = run_blocking(move || (source.sample(usage, &gpus), source)).await;
         let Headroom { status, critical } = headroom;
         if gossip.status() != Some(status) {
             gossip.set_status(status);
         }
         if sheds {
-            let allowance =
-                governor.observe(limits.memory_bytes, status.memory, status.compute, critical, Instant::now());
+            let allowance = governor.observe(budget_bytes, status.memory, status.compute, critical, Instant::now());
             if offer.set_allowance(allowance) {
-                log(allowance, limits.memory_bytes);
+                log(allowance, budget_bytes);
             }
         }
         tokio::time::sleep(SAMPLE_PERIOD).await;
     }
 }
 
-/// The node's budgets and ledger, and the GPU that its engine runs on.
-fn usage(limits: &Limits, loaded: &Loaded, cpu_threads: usize) -> (Usage, Option<Device>) {
-    let on_gpu = loaded.model().map(|model| model.engine);
-    let on_gpu = on_gpu.filter(|engine| matches!(engine.device(), Device::Cuda(_) | Device::Vulkan(_)));
-    if on_gpu.is_none() && limits.vram_bytes.is_none() {
-        return (Usage::new(limits.memory_bytes, loaded.ledger_bytes(), cpu_threads), None);
+/// The budgets and ledgers of the node's devices together, and of each GPU that an engine runs on.
+fn usage(configured: Limits, loaded: &Loaded, cpu_threads: usize) -> (Usage, Vec<(Device, Usage)>) {
+    let mut devices = loaded.in_use();
+    if devices.is_empty() {
+        devices.push((configured, None));
     }
-    let ledger = on_gpu.as_ref().map(|engine| engine.memory());
+    let (mut all, mut gpus) = (Usage::new(0, 0, 0), Vec::new());
+    for (limits, engine) in &devices {
+        let (usage, gpu) = device_usage(limits, engine.as_ref(), cpu_threads);
+        all.host_budget_bytes = all.host_budget_bytes.saturating_add(usage.host_budget_bytes);
+        all.gpu_budget_bytes = all.gpu_budget_bytes.saturating_add(usage.gpu_budget_bytes);
+        (all.host_bytes, all.gpu_bytes) = (all.host_bytes + usage.host_bytes, all.gpu_bytes + usage.gpu_bytes);
+        all.threads = (all.threads + usage.threads).min(cpu_threads);
+        gpus.extend(gpu.map(|gpu| (gpu, usage)));
+    }
+    if all.gpu_budget_bytes == 0 {
+        // With the weights that are being loaded.
+        all.host_bytes = loaded.ledger_bytes();
+    }
+    (all, gpus)
+}
+
+/// One device's budgets and ledger, and the GPU that its engine runs on.
+fn device_usage(limits: &Limits, engine: Option<&Engine>, cpu_threads: usize) -> (Usage, Option<Device>) {
+    let on_gpu = engine.filter(|engine| matches!(engine.device(), Device::Cuda(_) | Device::Vulkan(_)));
+    if on_gpu.is_none() && limits.vram_bytes.is_none() {
+        return (
+            Usage::new(limits.memory_bytes, engine.map_or(0, |engine| engine.memory().total()), cpu_threads),
+            None,
+        );
+    }
+    let ledger = on_gpu.map(|engine| engine.memory());
     // With CPU offload, the experts' share of the GPU is allocated before they are loaded.
-    let reserved = on_gpu.as_ref().map(|engine| engine.offload_stats().device);
+    let reserved = on_gpu.map(|engine| engine.offload_stats().device);
     let unfilled_bytes = reserved.map_or(0, |reserved| reserved.budget_bytes.saturating_sub(reserved.bytes));
     let host_budget_bytes = limits.offload_bytes.unwrap_or(0);
     let usage = Usage {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use coel_gossip::Status;
 
-use super::readings::{Memory, Readings, Usage};
+use super::readings::{Gpu, Memory, Readings, Usage};
 
 /// The time between samples that the smoothing assumes. CPU counters are too coarse for a shorter one.
 pub const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
@@ -51,8 +51,8 @@ pub struct Headroom {
 pub struct Estimator {
     memory: VecDeque<u8>,
     stalled_samples: usize,
-    /// The GPU memory that this process held at the last sample, and what was available then.
-    gpu: Option<(u64, u64)>,
+    /// Of each GPU, the memory that this process held at the last sample, and what was available then.
+    gpus: Vec<Option<(u64, u64)>>,
     compute: ComputeFilter,
 }
 
@@ -86,7 +86,13 @@ impl Usable {
 impl Estimator {
     /// Takes the next sample.
     pub fn observe(&mut self, readings: &Readings, usage: Usage) -> Headroom {
-        let (host, gpu) = (self.usable_on_host(readings, usage), self.usable_on_gpu(readings, usage));
+        let gpu = Gpu { memory: readings.gpu, budget_bytes: usage.gpu_budget_bytes, bytes: usage.gpu_bytes };
+        self.observe_with(readings, usage, &[gpu])
+    }
+
+    /// The same for a node with these `gpus`, of which `usage` has the sums.
+    pub(super) fn observe_with(&mut self, readings: &Readings, usage: Usage, gpus: &[Gpu]) -> Headroom {
+        let (host, gpu) = (self.usable_on_host(readings, usage), self.usable_on_gpus(gpus, usage.gpu_budget_bytes));
         let budget_bytes = usage.host_budget_bytes as f64 + usage.gpu_budget_bytes as f64;
         let memory = if budget_bytes > 0.0 { (host.bytes as f64 + gpu.bytes as f64) / budget_bytes } else { 1.0 };
         // A quota below one core is the size of the machine, not load.
@@ -113,15 +119,26 @@ impl Estimator {
         each.fold(Usable::unlimited(usage.host_budget_bytes), Usable::tighter)
     }
 
-    fn usable_on_gpu(&mut self, readings: &Readings, usage: Usage) -> Usable {
-        let budget = Usable::unlimited(usage.gpu_budget_bytes);
-        let Some(memory) = &readings.gpu else { return budget };
+    /// The tightest GPU counts for all, since they share an allowance in proportion to their budgets.
+    fn usable_on_gpus(&mut self, gpus: &[Gpu], budget_bytes: u64) -> Usable {
+        self.gpus.resize(gpus.len(), None);
+        let each = gpus.iter().zip(&mut self.gpus).map(|(gpu, last)| {
+            let usable = Self::usable_on_gpu(gpu, last);
+            let scaled = u128::from(usable.bytes) * u128::from(budget_bytes) / u128::from(gpu.budget_bytes.max(1));
+            Usable { bytes: scaled as u64, ..usable }
+        });
+        each.fold(Usable::unlimited(budget_bytes), Usable::tighter)
+    }
+
+    fn usable_on_gpu(gpu: &Gpu, last: &mut Option<(u64, u64)>) -> Usable {
+        let budget = Usable::unlimited(gpu.budget_bytes);
+        let Some(memory) = &gpu.memory else { return budget };
         // The allocator may keep memory that left the ledger. It is still this node's until it shows up as available.
         let available_bytes = memory.available_bytes();
         let kept_bytes =
-            self.gpu.map_or(0, |(held, available)| held.saturating_sub(available_bytes.saturating_sub(available)));
-        let held_bytes = usage.gpu_bytes.max(kept_bytes);
-        self.gpu = Some((held_bytes, available_bytes));
+            last.map_or(0, |(held, available)| held.saturating_sub(available_bytes.saturating_sub(available)));
+        let held_bytes = gpu.bytes.max(kept_bytes);
+        *last = Some((held_bytes, available_bytes));
         // A GPU is commonly filled almost completely, and has no page cache to protect.
         budget.tighter(Usable::of(memory, held_bytes, reserve_bytes(memory.limit_bytes) / 4, false))
     }
@@ -306,5 +323,17 @@ mod tests {
             let changes = compute_changes(100, noisy);
             assert!(changes.len() <= 1, "{percent} %: {changes:?}");
         }
+    }
+
+    #[test]
+    fn the_tightest_of_several_gpus_counts() {
+        let gpu = |used_bytes| Gpu { memory: Some(Memory::new(8000, used_bytes)), budget_bytes: 4000, bytes: 1000 };
+        let memory = |gpus: &[Gpu]| {
+            let usage = Usage { gpu_budget_bytes: 4000 * gpus.len() as u64, ..Usage::new(0, 0, 1) };
+            Estimator::default().observe_with(&Readings::default(), usage, gpus).status.memory
+        };
+        assert_eq!(memory(&[gpu(1000), gpu(1000)]), u8::MAX);
+        assert_eq!(memory(&[gpu(1000), gpu(6900)]), memory(&[gpu(6900)]));
+        assert_eq!(memory(&[gpu(6900)]), Status::from_shares(0.5, 1.0).memory);
     }
 }

@@ -76,3 +76,13 @@ impl Usage {
         Self { host_budget_bytes, host_bytes, gpu_budget_bytes: 0, gpu_bytes: 0, threads }
     }
 }
+
+/// One GPU of a node that may have several.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Gpu {
+    /// Its memory, if known.
+    pub memory: Option<Memory>,
+    pub budget_bytes: u64,
+    /// The ledger on it.
+    pub bytes: u64,
+}

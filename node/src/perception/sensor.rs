@@ -70,9 +70,9 @@ impl Rates {
 }
 
 impl Sensor {
-    /// Reads the machine, and the GPU that an engine runs on. Blocks. CPU use is the mean since the last call, which must be at
+    /// Reads the machine, and the memory of each of `gpus`. Blocks. CPU use is the mean since the last call, which must be at
     /// least [`SAMPLE_PERIOD`](super::SAMPLE_PERIOD) ago.
-    pub fn read(&mut self, gpu: Option<Device>) -> Readings {
+    pub fn read(&mut self, gpus: &[Device]) -> (Readings, Vec<Option<Memory>>) {
         if self.cgroups.found_at.is_none_or(|at| at.elapsed() >= CGROUPS_PERIOD) {
             self.cgroups = Cgroups {
                 memory: cgroup_folders("memory"),
@@ -85,12 +85,13 @@ impl Sensor {
         let mut memory = Vec::from_iter(machine);
         memory.extend(self.cgroup_memory(machine));
         memory.extend(EXTRA_LIMIT.get().and_then(|reading| reading()).map(|(limit, used)| Memory::new(limit, used)));
-        Readings {
+        let readings = Readings {
             memory,
             anonymous_bytes: anonymous_bytes(&status),
             cpu: self.cpu(allowed_cores(&status).as_deref()),
-            gpu: gpu.and_then(|device| self.gpu_memory(device, machine)),
-        }
+            gpu: None,
+        };
+        (readings, gpus.iter().map(|device| self.gpu_memory(*device, machine)).collect())
     }
 
     fn machine_memory(&mut self) -> Option<Memory> {
@@ -188,9 +189,9 @@ mod tests {
     #[test]
     fn this_machine_can_be_read() {
         let mut sensor = Sensor::default();
-        assert_eq!(sensor.read(None).cpu, [], "CPU use needs two samples");
+        assert_eq!(sensor.read(&[]).0.cpu, [], "CPU use needs two samples");
         std::thread::sleep(super::super::SAMPLE_PERIOD);
-        let readings = sensor.read(None);
+        let readings = sensor.read(&[]).0;
         let (machine, own) = (readings.memory[0], readings.anonymous_bytes.unwrap());
         assert!(0 < own && own < machine.limit_bytes && machine.used_bytes > 0, "{readings:?}");
         let cores = readings.cpu.last().unwrap();

@@ -5,6 +5,7 @@
 //! one outcome, unless the call is over first.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
-use coel_store::NodeId;
+use coel_store::{ExpertId, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -61,6 +62,13 @@ impl Caller {
         Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement: Arc::default(), runtime }
     }
 
+    /// The caller of an engine that runs these layers. It shares what is known of the hosts, but experts of other layers do not
+    /// affect its arrangement, and so leave its prefix cache valid.
+    pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
+        let (handles, hosts, runtime) = (self.handles.clone(), self.hosts.clone(), self.runtime.clone());
+        Self { handles, hosts, arrangement: Arc::new(KnownArrangement::new(layers)), runtime }
+    }
+
     /// What is known of the ways to the hosts.
     pub fn ways(&self) -> BTreeMap<NodeId, WayReport> {
         lock(&self.hosts).ways(Instant::now())
@@ -71,9 +79,9 @@ impl ExpertSource for Caller {
     fn ask(&self, request: ExpertRequest) {
         let (handles, hosts, arrangement) = (self.handles.clone(), self.hosts.clone(), self.arrangement.clone());
         self.runtime.spawn(async move {
-            // A node that is ending drops the request, which fails it.
+            // A node that is ending or changing its layers drops the request, which fails it.
             let Some(loaded) = handles.loaded.upgrade() else { return };
-            let Some(model) = loaded.model() else { return };
+            let Some(model) = loaded.engine_for(ExpertId { layer: request.call.layer, index: 0 }) else { return };
             drive(&handles, &loaded, &model, (&hosts, &arrangement), request).await;
         });
     }

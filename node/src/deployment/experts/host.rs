@@ -72,7 +72,8 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
     let span = debug_span!("experts", %peer, layer = call.layer);
     let asked: BTreeSet<_> =
         call.routes.iter().flatten().map(|route| ExpertId { layer: call.layer, index: route.expert }).collect();
-    let Some(serving) = handles.loaded.model().filter(|loaded| model_tag(loaded.meta.id) == model) else {
+    let engine = handles.loaded.engine_for(ExpertId { layer: call.layer, index: 0 });
+    let Some(serving) = engine.filter(|loaded| model_tag(loaded.meta.id) == model) else {
         return encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()));
     };
     let held = handles.loaded.held();
@@ -97,6 +98,8 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
         }
         Err(EngineError::RowsWanted(_)) => encode_reply(&ReplyHeader::RowsWanted),
         Err(EngineError::NotHeld(expert)) => encode_reply(&ReplyHeader::NotHeld(vec![ids::to_store(expert)])),
+        // The node is changing its layers.
+        Err(EngineError::Stopped) => encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect())),
         Err(error) => encode_reply(&ReplyHeader::Refused(error.to_string())),
     }
 }

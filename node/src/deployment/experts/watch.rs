@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -103,9 +104,18 @@ impl ReplicaWatch {
 /// Members that could be asked, and their smoothed round trips where measured.
 type LiveHosts = BTreeMap<NodeId, Option<Duration>>;
 
-/// Who computes the experts that other nodes have, and how exactly.
-#[derive(Default)]
-pub(super) struct KnownArrangement(Mutex<Known>);
+/// Who computes the experts of some layers that other nodes have, and how exactly.
+pub(super) struct KnownArrangement {
+    layers: Range<usize>,
+    known: Mutex<Known>,
+}
+
+impl Default for KnownArrangement {
+    /// Of all layers.
+    fn default() -> Self {
+        Self::new(0..usize::MAX)
+    }
+}
 
 #[derive(Default)]
 struct Known {
@@ -115,13 +125,17 @@ struct Known {
 }
 
 impl KnownArrangement {
+    pub fn new(layers: Range<usize>) -> Self {
+        Self { layers, known: Mutex::default() }
+    }
+
     /// The arrangement of this state, seen from `home`, with those that are live.
     pub fn of(&self, home: NodeId, state: &Arc<State>, live: &LiveHosts) -> Arrangement {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known =
             |(known, there): &(Arc<State>, Vec<NodeId>)| Arc::ptr_eq(known, state) && there.iter().eq(live.keys());
         if !known.from.as_ref().is_some_and(is_known) {
-            let id = arrangement(home, state, live);
+            let id = arrangement(home, &self.layers, state, live);
             known.arrangement.changes += u64::from(known.arrangement.id != id);
             known.arrangement.id = id;
             known.from = Some((state.clone(), live.keys().copied().collect()));
@@ -130,10 +144,11 @@ impl KnownArrangement {
     }
 }
 
-/// A number for who is asked for each expert, which is the same while nothing of that changes.
-fn arrangement(home: NodeId, state: &State, live: &LiveHosts) -> u64 {
+/// A number for who is asked for each expert of `layers`, which is the same while nothing of that changes.
+fn arrangement(home: NodeId, layers: &Range<usize>, state: &State, live: &LiveHosts) -> u64 {
     let mut hasher = DefaultHasher::new();
-    for (expert, replicas) in state.placement.iter().flat_map(|placement| &placement.replicas) {
+    let placed = state.placement.iter().flat_map(|placement| &placement.replicas);
+    for (expert, replicas) in placed.filter(|(expert, _)| layers.contains(&usize::from(expert.layer))) {
         let others = replicas.iter().filter(|(node, _)| **node != home && live.contains_key(node));
         let ready: Vec<_> = others.filter_map(|(node, replica)| Some((replica.ready?, *node))).collect();
         // Only the most exact ones are asked while all is well.
@@ -188,7 +203,7 @@ mod tests {
 
     #[test]
     fn an_arrangement_changes_with_who_is_asked_and_with_nothing_else() {
-        let number = |replicas: &[_], there: &[u64]| arrangement(NodeId(1), &state(replicas), &live(there));
+        let number = |replicas: &[_], there: &[u64]| arrangement(NodeId(1), &(2..3), &state(replicas), &live(there));
         let before = number(&[(2, Q4)], &[2]);
         for same in [&[(2, Q4), (1, EXACT)][..], &[(2, Q4), (3, None)], &[(2, Q4), (3, EXACT)]] {
             assert_eq!(number(same, &[2]), before, "{same:?}");
@@ -197,6 +212,12 @@ mod tests {
             assert_ne!(number(other, &[2, 3]), before, "{other:?}");
         }
         assert_ne!(number(&[(2, Q4)], &[]), before);
+    }
+
+    #[test]
+    fn a_stage_ignores_the_hosts_of_other_layers() {
+        let number = |there: &[u64]| arrangement(NodeId(1), &(0..2), &state(&[(2, Q4)]), &live(there));
+        assert_eq!(number(&[2]), number(&[]));
     }
 
     #[test]

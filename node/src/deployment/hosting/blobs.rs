@@ -18,12 +18,12 @@ use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tracing::{debug, info, warn};
 
 use super::slicing::make;
-use super::{HeldExperts, Hosting, HostingError, LoadedModel};
+use super::{HeldExperts, Hosted, Hosting, HostingError, HostingHandles, trunk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
-use crate::weights::fetch::{FetchError, Fetcher};
-use crate::weights::sources::{BlobSource, Priority, Source, SourceFault};
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 
 /// A part of the model at a precision.
 pub struct WantedPart<'a> {
@@ -103,7 +103,7 @@ impl Hosting {
         let blobs = wanted.blobs()?;
         let mut found: Vec<Option<T>> = blobs.iter().map(|_| None).collect();
         for _ in 0..2 {
-            self.hold(wanted, state, meta).await?;
+            self.node.hold(wanted, state, meta).await?;
             for ((_, entry), found) in blobs.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
                 *found = self.node.fetcher.held(&wanted.what, entry, read).await?;
             }
@@ -116,41 +116,16 @@ impl Hosting {
         found.into_iter().collect::<Option<_>>().ok_or_else(damaged)
     }
 
-    /// Gets to the disk what is missing of the part.
-    pub(super) async fn hold(
-        &self,
-        wanted: &WantedPart<'_>,
-        state: &State,
-        meta: &ModelMeta,
-    ) -> Result<(), HostingError> {
-        let _claim = self.node.parts.claim(&wanted.slices.exact.id).await;
-        let (mut missing, mut bytes) = (Vec::new(), 0);
-        for (slice, entry) in wanted.blobs()? {
-            if !self.node.parts.has(entry).await {
-                missing.push((slice, entry));
-                bytes += entry.bytes;
-            }
-        }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        if self.disk_is_tight(bytes) {
-            self.make_disk_room(meta, bytes).await;
-        }
-        let sources = |slice| self.node.view.sources(state, meta.id, wanted.expert.map(|expert| (expert, slice)));
-        Ok(self.node.parts.bring(wanted, &missing, &sources, self.priority(wanted, state)).await?)
-    }
-
     /// Gets again what should lie on the disk and does not, although it is loaded: other nodes ask for it, and this one needs it after a
     /// restart.
     pub(super) async fn restore_files(
         &self,
         state: &State,
-        model: &LoadedModel,
+        model: &Hosted,
         assigned: &HeldExperts,
     ) -> Result<(), HostingError> {
         let meta = &model.meta;
-        let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, model.trunk)));
+        let trunk = trunk::parts(meta, &model.role, model.trunk).into_iter().map(Ok);
         let experts = assigned.iter().map(|(&expert, &precision)| WantedPart::expert(meta, expert, precision));
         let parts = trunk.chain(experts).collect::<Result<Vec<_>, _>>()?;
         let blobs = parts.iter().map(|part| Ok(part.blobs()?.into_iter().map(|(_, entry)| entry.clone()).collect()));
@@ -161,14 +136,14 @@ impl Hosting {
         let gone = parts.iter().zip(gone).filter(|(_, is_gone)| *is_gone).map(|(part, _)| part);
         let fetches: Vec<_> = gone
             .map(|part| async {
-                let restored = self.hold(part, state, meta).await;
+                let restored = self.node.hold(part, state, meta).await;
                 restored.map_err(|error| HostingError::Gone { what: part.what.clone(), why: error.to_string() })?;
                 info!(part = part.what, "its weights were missing from the disk and have been restored");
                 Ok(())
             })
             .collect();
         // What nobody has any more keeps nothing else waiting.
-        let fetches = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect::<Vec<_>>();
+        let fetches = stream::iter(fetches).buffer_unordered(self.node.fetches_max()).collect::<Vec<_>>();
         tokio::select! {
             restored = fetches => {
                 let faults = restored.into_iter().filter_map(Result::err);
@@ -177,16 +152,54 @@ impl Hosting {
             () = self.outdated(state) => Ok(()),
         }
     }
+}
+
+impl HostingHandles {
+    /// Gets to the disk what is missing of the part.
+    pub(super) async fn hold(
+        &self,
+        wanted: &WantedPart<'_>,
+        state: &State,
+        meta: &ModelMeta,
+    ) -> Result<(), HostingError> {
+        self.hold_at(wanted, state, meta, self.priority(wanted, state)).await
+    }
+
+    /// The same at this priority.
+    pub(super) async fn hold_at(
+        &self,
+        wanted: &WantedPart<'_>,
+        state: &State,
+        meta: &ModelMeta,
+        priority: Priority,
+    ) -> Result<(), HostingError> {
+        let _claim = self.parts.claim(&wanted.slices.exact.id).await;
+        let (mut missing, mut bytes) = (Vec::new(), 0);
+        for (slice, entry) in wanted.blobs()? {
+            if !self.parts.has(entry).await {
+                missing.push((slice, entry));
+                bytes += entry.bytes;
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        if self.disk_is_tight(bytes) {
+            self.make_disk_room(meta, bytes).await;
+        }
+        let sources = |slice| self.view.part_sources(state, meta, &wanted.kind, slice);
+        Ok(self.parts.bring(wanted, &missing, &sources, priority).await?)
+    }
 
     /// How much hangs on a part: most where nobody serves it.
     fn priority(&self, wanted: &WantedPart<'_>, state: &State) -> Priority {
         let Some(expert) = wanted.expert else { return Priority::Unserved };
-        let down = self.node.view.down();
+        let down = self.view.down();
         let is_served = state
             .placement
             .as_ref()
             .is_some_and(|placement| placement.hosts(expert).any(|(host, _)| !down.contains(&host)));
-        match self.node.loaded.held().contains_key(&expert) {
+        match self.loaded.held().contains_key(&expert) {
             true => Priority::Finer,
             false if is_served => Priority::Placed,
             false => Priority::Unserved,
@@ -324,7 +337,7 @@ mod tests {
     use coel_gossip::PeerId;
 
     use super::*;
-    use crate::weights::sources::Likelihood;
+    use coel_transfer::sources::Likelihood;
 
     #[test]
     fn only_an_upgrade_waits_for_an_unresponsive_holder_instead_of_reading_the_cloud() {

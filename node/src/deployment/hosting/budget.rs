@@ -6,7 +6,7 @@ use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
 use coel_model::serve::device::Device;
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::serve::setup::ExecutorKind;
-use coel_store::Precision;
+use coel_store::{Precision, Split};
 
 use crate::budget::ModelSizes;
 use crate::config::{Limits, NodeConfig, Size};
@@ -19,6 +19,8 @@ pub(crate) struct Request {
     pub executor: ExecutorKind,
     pub memory_is_default: bool,
     pub kv_tokens_is_default: bool,
+    /// How many devices the node has.
+    pub devices: u64,
 }
 
 /// What a node may take on its device.
@@ -66,6 +68,17 @@ fn on_gpu(limits: Limits, vram: u64, host: Option<u64>) -> Limits {
     }
 }
 
+/// The limits of two devices of one node together.
+pub(crate) fn sum(one: Limits, other: Limits) -> Limits {
+    let add = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).reduce(u64::saturating_add);
+    Limits {
+        memory_bytes: one.memory_bytes.saturating_add(other.memory_bytes),
+        vram_bytes: add(one.vram_bytes, other.vram_bytes),
+        offload_bytes: add(one.offload_bytes, other.offload_bytes),
+        ..one
+    }
+}
+
 impl Request {
     pub fn of(config: &NodeConfig) -> Self {
         Self {
@@ -74,7 +87,24 @@ impl Request {
             executor: config.executor(),
             memory_is_default: config.memory_is_default(),
             kv_tokens_is_default: config.kv_tokens_is_default(),
+            devices: config.devices().len() as u64,
         }
+    }
+
+    /// The part of the node's request that applies to one of its devices: all of `--vram`, and an equal share of `--memory`.
+    pub fn on(&self, device: Device) -> Self {
+        let limits = match (self.limits.vram_bytes, self.limits.offload_bytes) {
+            (Some(vram), Some(host)) => on_gpu(self.limits, vram, Some(host / self.devices)),
+            (Some(_), None) => self.limits,
+            (None, _) => Limits { memory_bytes: self.limits.memory_bytes / self.devices, ..self.limits },
+        };
+        Self { limits, device, ..*self }
+    }
+
+    /// Whether the CPU replaces a GPU that is too small for the whole trunk. Otherwise the GPU is offered for a stage.
+    pub fn gives_up_gpu(&self, sizes: &ModelSizes, split: Split) -> bool {
+        let fits_cpu = || sizes.check_memory("", &self.budget(sizes, None).net()).is_ok();
+        self.may_use_cpu() && (split == Split::Experts || (split != Split::Layers && fits_cpu()))
     }
 
     /// Whether the CPU may replace a GPU that cannot run the model.
@@ -106,7 +136,9 @@ impl Request {
             scratch_bytes: overhead + executor_bytes(self.executor, sizes.spec(), kv_tokens),
         };
         let mut budget = with(limits, limits.kv_tokens);
-        if self.kv_tokens_is_default && limits.vram_bytes.is_some() {
+        // Several devices share the trunk, so none of them needs to shorten its context for all of it.
+        let may_resize_kv = self.kv_tokens_is_default && self.devices == 1;
+        if may_resize_kv && limits.vram_bytes.is_some() {
             for tokens in shorter_contexts(limits.kv_tokens) {
                 budget = with(limits, tokens);
                 if sizes.check_memory("", &budget.net()).is_ok() {
@@ -116,14 +148,14 @@ impl Request {
         }
         if self.limits.offload_bytes.is_none()
             && let Some(vram) = limits.vram_bytes
-            && !gains_from_offload(sizes, &budget.net())
+            && !gains_from_offload(sizes, &budget.net(), self.devices)
         {
             budget.granted = on_gpu(budget.granted, vram, None);
         }
         // burn's working memory grows with the KV cache, so both are sized here, from memory that no placement can need.
         let is_bounded =
             gpu.is_none() || (budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none());
-        if self.executor == ExecutorKind::Burn && self.kv_tokens_is_default && is_bounded {
+        if self.executor == ExecutorKind::Burn && may_resize_kv && is_bounded {
             let (trunk, experts) =
                 (sizes.trunk_bounds(&limits).highest(), sizes.experts_bytes(limits.experts.highest()));
             let longer = shorter_contexts(sizes.grown_kv_tokens(&budget.net(), trunk, experts));
@@ -161,11 +193,12 @@ fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
 }
 
 /// Offload reserves the GPU's whole budget at once and keeps the KV cache small, so it is not turned on without need.
-fn gains_from_offload(sizes: &ModelSizes, limits: &Limits) -> bool {
+fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool {
+    let together = on_gpu(*limits, limits.fixed_budget().1.saturating_mul(devices), None);
     let least = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());
     !sizes.experts().is_empty()
         && limits.offload_bytes.is_some_and(|host| host >= least)
-        && !holds_everything(sizes, limits)
+        && !holds_everything(sizes, &together)
 }
 
 #[cfg(test)]
@@ -200,7 +233,14 @@ mod tests {
             trunk: Bounds::AUTO,
         };
         let (device, executor) = (Device::Auto, ExecutorKind::Tuned);
-        Request { limits, device, executor, memory_is_default: memory.is_none(), kv_tokens_is_default: true }
+        Request {
+            limits,
+            device,
+            executor,
+            memory_is_default: memory.is_none(),
+            kv_tokens_is_default: true,
+            devices: 1,
+        }
     }
 
     /// A total of 0 leaves no headroom.
@@ -292,6 +332,36 @@ mod tests {
         let ample = burn(tight + 100 * MIB);
         assert!(ample.granted.kv_tokens > KV_TOKENS && holds_everything(&sizes, &ample.net()), "{ample:?}");
         assert_eq!(ample.scratch_bytes, scratch(ample.granted.kv_tokens));
+    }
+
+    #[test]
+    fn each_device_gets_all_of_vram_and_a_share_of_memory() {
+        let each = |vram: Option<u64>, memory: Option<u64>| {
+            let request = request(vram.map(|mib| mib * MIB), memory.map(|mib| mib * MIB));
+            Request { devices: 2, ..request }.on(Device::Cuda(1)).limits
+        };
+        assert_eq!(mib(each(Some(400), None)), (400, Some(400), None));
+        assert_eq!(mib(each(Some(400), Some(100))), (450, Some(400), Some(50)));
+        assert_eq!(mib(each(None, Some(100))), (50, None, None));
+        assert_eq!(mib(sum(each(Some(400), Some(100)), each(Some(400), Some(100)))), (900, Some(800), Some(100)));
+    }
+
+    #[test]
+    fn two_gpus_that_hold_the_model_together_do_not_offload() {
+        let sizes = sizes();
+        let whole = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + sizes.experts_bytes(Precision::Exact);
+        let offloads = |devices| {
+            let request = Request { devices, ..request(None, None) }.on(Device::Cuda(0));
+            request.budget(&sizes, Some(card(OVERHEAD + whole / 4 * 3))).granted.offload_bytes.is_some()
+        };
+        assert_eq!([1, 2].map(offloads), [true, false]);
+    }
+
+    #[test]
+    fn a_small_gpu_is_kept_for_a_stage_unless_the_cpu_can_run_the_model() {
+        let gives_up = |memory, split| request(None, Some(memory)).gives_up_gpu(&sizes(), split);
+        assert!(gives_up(HOST, Split::Auto) && gives_up(1, Split::Experts));
+        assert!(!gives_up(1, Split::Auto) && !gives_up(HOST, Split::Layers));
     }
 
     #[test]

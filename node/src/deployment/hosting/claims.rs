@@ -1,4 +1,4 @@
-//! Keeps what the log says of this node's replicas true: which are ready, and at which precision.
+//! Keeps what the log says of this node's replicas and stages true: which are ready, and at which precision.
 //!
 //! Owns [`follow`], a task of its own, so that loading never waits for the log: without a leader nothing can be reported, and what
 //! is held serves all the same. Decisions are in [`correction`], which is pure. Invariant: what is reported ready was held
@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_store::{Command, ExpertId, ModelId, NodeId, State};
+use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, State, Update};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::{HeldExperts, Loaded};
 use crate::mesh::{MeshView, ProposalError};
+use crate::placement::model_to_serve;
 
 /// How long to gather experts for one log entry. Others can use the first while the last are being loaded.
 const GATHER: Duration = Duration::from_millis(200);
@@ -24,10 +25,13 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Reports to the log until the node stops.
 pub async fn follow(view: MeshView, loaded: Loaded) {
     let (mut state, mut held, mut model) = (view.log().state(), loaded.held_changes(), loaded.model_changes());
+    let (mut extensions, mut running) = (view.log().extensions(), loaded.running());
     loop {
+        // Read before the experts, so that a stage is reported after the experts that it had loaded.
+        let stages = running.borrow_and_update().clone();
         let (agreed, now) = (state.borrow_and_update().clone(), held.borrow_and_update().clone());
         let serving = model.borrow_and_update().as_ref().map(|model| model.meta.id);
-        if let Some(command) = correction(&agreed, view.node(), &now, serving) {
+        if let Some(command) = correction_with(&agreed, view.node(), &now, serving, loaded.whole().is_some()) {
             match view.propose(command).await {
                 // This node's own copy of the state has it in a moment.
                 Ok(_) => {}
@@ -40,7 +44,18 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
                 }
             }
         }
+        let (node, deployed) = (view.node(), extensions.borrow_and_update().clone());
+        if let Some((model, _)) = model_to_serve(&agreed).filter(|_| agreed.members.contains_key(&node))
+            && let Some(stages) = stage_correction(deployed.deployment(model), node, stages)
+            && let Err(error) = view.update(Update::Running { model, node, stages }).await
+        {
+            debug!(%error, "the log cannot be told which stages run; trying again");
+            sleep(RETRY).await;
+            continue;
+        }
         let changed = tokio::select! {
+            changed = extensions.changed() => changed,
+            changed = running.changed() => changed,
             changed = state.changed() => changed,
             changed = held.changed() => changed,
             changed = model.changed() => changed,
@@ -57,6 +72,31 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
 /// What to tell the log where it is wrong about `node`, which holds these experts of the model that it serves. What is no longer held is
 /// taken back first, so that nobody asks in vain.
 pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Option<ModelId>) -> Option<Command> {
+    correction_with(state, node, held, serving, true)
+}
+
+/// The stages to report, if the log lists others for `node` than those of `running` that it is still assigned.
+fn stage_correction(
+    deployment: &Deployment,
+    node: NodeId,
+    mut running: BTreeMap<u8, RunningStage>,
+) -> Option<BTreeMap<u8, RunningStage>> {
+    running.retain(|device, running| {
+        deployment.stages_of(node).any(|(own, stage)| own == *device && stage.layers == running.stage.layers)
+    });
+    let listed = deployment.running.iter().filter(|(slot, _)| slot.node == node);
+    let is_told = listed.map(|(slot, stage)| (&slot.device, stage)).eq(&running);
+    (!is_told).then_some(running)
+}
+
+/// Like [`correction`], for a node that may lack the whole `trunk`.
+fn correction_with(
+    state: &State,
+    node: NodeId,
+    held: &HeldExperts,
+    serving: Option<ModelId>,
+    trunk: bool,
+) -> Option<Command> {
     // One that has left speaks for itself no more. Each word would be refused, and be one entry more in the log, which is news again.
     let placement = state.placement.as_ref().filter(|_| state.members.contains_key(&node))?;
     let serves = serving == Some(placement.model);
@@ -74,15 +114,15 @@ pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Opti
         (replica.ready != Some(now)).then_some((expert, now))
     });
     let experts: BTreeMap<_, _> = news.collect();
-    let is_told = experts.is_empty() && placement.trunk_ready.contains(&node);
-    (!is_told).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk: true })
+    let is_told = experts.is_empty() && (!trunk || placement.trunk_ready.contains(&node));
+    (!is_told).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk })
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use coel_store::{Epoch, Member, Peer, Placement, Precision, Replica};
+    use coel_store::{Epoch, Member, Peer, Placement, Precision, Replica, Slot, Stage};
 
     use super::*;
 
@@ -118,6 +158,29 @@ mod tests {
         assert_eq!(correction(&state, NODE, &held(&[]), None), back(&[0, 2]), "a restart");
         assert_eq!(correction(&state, NODE, &held(&[(1, Q4), (2, Q8)]), Some(MODEL)), back(&[0]));
         assert_eq!(correction(&state, NODE, &held(&[(0, Q8), (2, Q8)]), Some(ModelId([9; 32]))), back(&[0, 2]));
+    }
+
+    #[test]
+    fn a_node_without_the_whole_trunk_reports_only_its_experts() {
+        let (state, now) = (placed(&[(0, None)], false), held(&[(0, Precision::Q8)]));
+        let ready = Command::Ready { node: NODE, epoch: Epoch(3), experts: now.clone(), trunk: false };
+        assert_eq!(correction_with(&state, NODE, &now, Some(MODEL), false), Some(ready));
+        assert_eq!(correction_with(&state, NODE, &held(&[]), Some(MODEL), false), None);
+    }
+
+    #[test]
+    fn a_stage_is_reported_once_and_taken_back_after_a_restart() {
+        let running = |layers, kv_tokens| RunningStage::new(Stage::new(layers, Precision::Q8), kv_tokens);
+        let own = |layers, kv_tokens| BTreeMap::from([(1, running(layers, kv_tokens))]);
+        let mut deployment = Deployment::default();
+        deployment.stages.insert(Slot::new(NODE, 1), Stage::new(0..2, Precision::Q4));
+        deployment.running.insert(Slot::new(NodeId(9), 0), running(2..4, 16));
+        assert_eq!(stage_correction(&deployment, NODE, own(0..3, 16)), None, "it is the previous layout's");
+        assert_eq!(stage_correction(&deployment, NODE, own(0..2, 16)), Some(own(0..2, 16)));
+        deployment.running.insert(Slot::new(NODE, 1), running(0..2, 16));
+        assert_eq!(stage_correction(&deployment, NODE, own(0..2, 16)), None);
+        assert_eq!(stage_correction(&deployment, NODE, own(0..2, 32)), Some(own(0..2, 32)));
+        assert_eq!(stage_correction(&deployment, NODE, BTreeMap::new()), Some(BTreeMap::new()));
     }
 
     #[test]

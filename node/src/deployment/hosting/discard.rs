@@ -2,13 +2,18 @@
 //!
 //! Owns [`to_discard`]. Invariants: no blob goes that this node serves or was assigned, that another node is to fetch (or to slice) while
 //! nobody else serves it, or that every member needs; blobs that others have go before last copies. It sees ids and lengths and does not
-//! delete anything.
+//! delete anything. A pending layout counts like the present one, and the last copy of a trunk part never goes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{BlobEntry, BlobId, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slice, Slices};
+use coel_model::weights::config::ModelSpec;
+use coel_store::{
+    BlobEntry, BlobId, Deployment, ExpertId, Manifest, ModelId, NodeId, PartEntry, Placement, Precision, Slice, Slices,
+    Stage,
+};
 
 use super::HeldExperts;
+use super::roles::Role;
 
 /// What has to be known of a node and of the others to judge its blobs.
 pub struct DiskView<'a> {
@@ -18,10 +23,14 @@ pub struct DiskView<'a> {
     pub manifest: &'a Manifest,
     /// Who holds what.
     pub placement: Option<&'a Placement>,
+    /// Its layers.
+    pub spec: &'a ModelSpec,
+    /// Who runs which of them, now and next.
+    pub deployment: &'a Deployment,
     /// The node that needs room.
     pub node: NodeId,
-    /// At which precision it holds the trunk.
-    pub trunk: Precision,
+    /// At which precision it holds the whole trunk under a layout without stages; `None` if it is too small for that.
+    pub trunk: Option<Precision>,
     /// What it serves.
     pub held: &'a HeldExperts,
     /// The other members that are there.
@@ -78,19 +87,38 @@ impl DiskView<'_> {
             judge(file.blob.id, None);
         }
         for part in &self.manifest.trunk {
-            let held = part.slices.nearest(self.trunk).0;
             for (slice, blob) in slices_of(&part.slices) {
-                // At which precision others hold the trunk is not in the log.
-                let given_up = !slice.is_part_of(held) && self.complete;
-                judge(blob.id, given_up.then_some(Reason::Elsewhere));
+                judge(blob.id, self.of_trunk(part, slice));
             }
         }
+        let pending = self.deployment.pending.as_ref();
         for (expert, slices) in &self.manifest.experts {
+            let next = pending.and_then(|pending| pending.layout.replicas.get(expert));
             for (slice, blob) in slices_of(slices) {
-                judge(blob.id, self.of_expert(*expert, slice));
+                let is_own = next.and_then(|hosts| hosts.get(&self.node)).is_some_and(|at| slice.is_part_of(*at));
+                // Others may have to fetch a last copy, or have slices made of it.
+                let mut theirs = next.into_iter().flatten();
+                let is_awaited = theirs.any(|(_, at)| slice.is_part_of(*at) || slice == Slice::Exact);
+                let reason = self.of_expert(*expert, slice).filter(|_| !is_own);
+                judge(blob.id, reason.filter(|reason| *reason != Reason::Unused || !is_awaited));
             }
         }
         reasons
+    }
+
+    fn of_trunk(&self, part: &PartEntry, slice: Slice) -> Option<Reason> {
+        let is_in = |trunk| slice.is_part_of(part.slices.nearest(trunk).0);
+        let (spec, deployment) = (self.spec, self.deployment);
+        let loads = |stage: &Stage| is_in(stage.trunk) && Role::of(stage, spec).needs(spec, &part.name);
+        let running = || deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
+        let mut layouts = deployment.pending.iter().map(|next| &next.layout.stages).chain([&deployment.stages]);
+        let mut stages = layouts.clone().flatten().chain(running());
+        let is_needed = stages.any(|(slot, stage)| slot.node == self.node && loads(stage))
+            || (self.trunk.is_some_and(is_in) && layouts.any(BTreeMap::is_empty));
+        // At which precision others hold the whole trunk is not in the log, so they do not count.
+        let is_elsewhere =
+            self.complete || running().any(|(slot, stage)| self.there.contains(&slot.node) && loads(stage));
+        (!is_needed && is_elsewhere).then_some(Reason::Elsewhere)
     }
 
     fn of_expert(&self, expert: ExpertId, slice: Slice) -> Option<Reason> {
@@ -131,8 +159,9 @@ fn slices_of(slices: &Slices) -> impl Iterator<Item = (Slice, &BlobEntry)> {
 #[cfg(test)]
 mod tests {
     use coel_store::manifest::FORMAT;
-    use coel_store::{Epoch, PartEntry, Replica};
+    use coel_store::{Epoch, Layout, Replica, RunningStage};
 
+    use super::super::roles::tests::{pending, spec, stages};
     use super::*;
 
     fn blob(name: &str, bytes: u64) -> BlobEntry {
@@ -192,6 +221,11 @@ mod tests {
     }
 
     fn check(change: impl FnOnce(&mut DiskView<'_>), wanted_bytes: u64) -> Vec<String> {
+        check_with(&Deployment::default(), change, wanted_bytes)
+    }
+
+    fn check_with(deployment: &Deployment, change: impl FnOnce(&mut DiskView<'_>), wanted_bytes: u64) -> Vec<String> {
+        let spec = spec();
         let (manifest, placement) = (manifest(), placement());
         let held =
             HeldExperts::from([("0.0".parse().unwrap(), Precision::Q4), ("0.1".parse().unwrap(), Precision::Exact)]);
@@ -200,7 +234,9 @@ mod tests {
             manifest: &manifest,
             placement: Some(&placement),
             node: NodeId(1),
-            trunk: Precision::Q4,
+            spec: &spec,
+            deployment,
+            trunk: Some(Precision::Q4),
             held: &held,
             there: BTreeSet::from([NodeId(2)]),
             complete: false,
@@ -229,6 +265,42 @@ mod tests {
         for name in ["head base", "0.0 base", "0.0 refine", "0.1 exact", "0.2 base", "0.3 exact"] {
             assert!(!with_complete.contains(&name.to_owned()), "{name}: {with_complete:?}");
         }
+    }
+
+    #[test]
+    fn a_trunk_part_goes_only_if_another_node_has_it_and_no_layout_needs_it_here() {
+        let (last, mut deployment) = (spec().layers().len() as u16, Deployment::default());
+        let head = |deployment: &Deployment, change: fn(&mut DiskView<'_>)| {
+            let mut found = check_with(deployment, change, u64::MAX);
+            found.retain(|name| name.starts_with("head"));
+            found.join(", ")
+        };
+        assert_eq!(head(&deployment, |view| view.complete = true), "head exact, head refine", "it runs all layers");
+
+        deployment.stages = stages(&[(1, 0, 0..1, Precision::Q4), (2, 0, 1..last, Precision::Q8)]);
+        assert_eq!(head(&deployment, |_| ()), "", "the other stage has not loaded it yet");
+        assert_eq!(head(&deployment, |view| view.complete = true), "head exact, head base, head refine");
+        let running = deployment.stages.iter().map(|(slot, stage)| (*slot, RunningStage::new(stage.clone(), 16)));
+        deployment.running = running.collect();
+        assert_eq!(head(&deployment, |_| ()), "head base, head refine", "the exact weights are the last copy");
+        assert_eq!(head(&deployment, |view| view.there.clear()), "");
+
+        for next in [stages(&[(1, 0, 1..last, Precision::Q4)]), stages(&[])] {
+            deployment.pending = pending(Layout::new(next, BTreeMap::new()));
+            assert_eq!(head(&deployment, |_| ()), "head refine");
+        }
+    }
+
+    #[test]
+    fn experts_of_a_pending_layout_stay() {
+        let host = |node, precision| BTreeMap::from([(NodeId(node), precision)]);
+        let next = [("0.1", host(1, Precision::Q4)), ("0.3", host(2, Precision::Q4))];
+        let next = next.map(|(name, hosts)| (name.parse().unwrap(), hosts));
+        let mut deployment = Deployment::default();
+        deployment.pending = pending(Layout::new(stages(&[]), next.into()));
+        let (before, after) = (check(|_| (), u64::MAX), check_with(&deployment, |_| (), u64::MAX));
+        let kept: Vec<_> = before.into_iter().filter(|name| !after.contains(name)).collect();
+        assert_eq!(kept, ["0.1 base", "0.3 base"]);
     }
 
     #[test]

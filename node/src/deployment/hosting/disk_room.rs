@@ -1,9 +1,9 @@
 //! Keeps the disk within its budget: discards blobs that this node was not assigned, where it is to keep others.
 
-use coel_store::BlobError;
+use coel_store::{BlobError, Precision};
 use tracing::{info, warn};
 
-use super::Hosting;
+use super::HostingHandles;
 use super::discard::{DiskView, to_discard};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
@@ -13,37 +13,41 @@ use coel_transfer::fetch::FETCHES_MAX;
 /// Parts that are fetched at once where the disk has a bound: each needs room.
 const FETCHES_IN_ROOM_MAX: usize = 16;
 
-impl Hosting {
+impl HostingHandles {
     /// How many parts are fetched at once.
     pub(super) fn fetches_max(&self) -> usize {
-        if self.node.blobs.usage().budget_bytes.is_some() { FETCHES_IN_ROOM_MAX } else { FETCHES_MAX }
+        if self.blobs.usage().budget_bytes.is_some() { FETCHES_IN_ROOM_MAX } else { FETCHES_MAX }
     }
 
     /// Whether the disk has so little room that experts are to be fetched one by one, each making room for the next.
     pub(super) fn disk_is_tight(&self, bytes: u64) -> bool {
-        self.node.blobs.usage().room_bytes().is_some_and(|room| room < bytes * FETCHES_IN_ROOM_MAX as u64)
+        self.blobs.usage().room_bytes().is_some_and(|room| room < bytes * FETCHES_IN_ROOM_MAX as u64)
     }
 
     /// Makes room for `bytes` more, as far as something may be discarded. With 0 bytes, it makes room only where the blobs that lie here
     /// exceed the budget, because a smaller one was given.
     pub(super) async fn make_disk_room(&self, meta: &ModelMeta, bytes: u64) {
-        let usage = self.node.blobs.usage();
+        let usage = self.blobs.usage();
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
             return;
         };
         let (model, manifest) = (meta.id, meta.manifest.clone());
-        let (view, blobs, imports) = (self.node.view.clone(), self.node.blobs.clone(), self.node.imports.clone());
-        let (held, trunk) = (self.node.loaded.held(), self.node.offer.trunk());
+        let (view, blobs, imports) = (self.view.clone(), self.blobs.clone(), self.imports.clone());
+        let (held, sizes) = (self.loaded.held(), meta.sizes.clone());
+        // A node that has not made its offer yet may still load the whole trunk.
+        let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
         let under_pressure = !self.short_members(meta).is_empty();
         let freed = run_blocking(move || {
-            let state = view.state();
+            let (state, extensions) = (view.state(), view.extensions());
             let (there, complete) = view.others(model);
             let disk = DiskView {
                 model,
                 manifest: &manifest,
                 placement: state.placement.as_ref().filter(|placement| placement.model == model),
                 node: view.node(),
-                trunk: trunk.unwrap_or(coel_store::Precision::Exact),
+                spec: sizes.spec(),
+                deployment: extensions.deployment(model),
+                trunk,
                 held: &held,
                 there,
                 complete,

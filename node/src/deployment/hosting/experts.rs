@@ -7,7 +7,8 @@ use futures::future::join_all;
 use tracing::{debug, warn};
 
 use super::blobs::WantedPart;
-use super::{ENGINE_JOBS, Hosting, HostingError, LoadedModel};
+use super::roles::Role;
+use super::{ENGINE_JOBS, Hosted, Hosting, HostingError};
 use crate::base::ids;
 use crate::config::Size;
 
@@ -17,7 +18,7 @@ impl Hosting {
     pub(super) async fn get_expert(
         &self,
         state: &State,
-        model: &LoadedModel,
+        model: &Hosted,
         expert: ExpertId,
         precision: Precision,
         paging: bool,
@@ -29,10 +30,10 @@ impl Hosting {
         let wanted = WantedPart::expert(meta, expert, precision)?;
         let size = |precision| meta.sizes.expert_bytes(expert, precision);
         let largest = Precision::ALL.into_iter().map(size).max().unwrap_or(0);
-        let _tight = if self.disk_is_tight(largest) { Some(self.disk.lock().await) } else { None };
+        let _tight = if self.node.disk_is_tight(largest) { Some(self.disk.lock().await) } else { None };
         // That takes long, and no memory: others may go on meanwhile. What has arrived stays for the next pass.
         tokio::select! {
-            held = self.hold(&wanted, state, meta) => held?,
+            held = self.node.hold(&wanted, state, meta) => held?,
             () = self.outdated(state) => return Ok(()),
         }
         let _place = self.loads.acquire().await;
@@ -51,7 +52,7 @@ impl Hosting {
         } else if now.is_some() {
             self.make_room(model, expert, bytes).await?;
         }
-        let budget = meta.sizes.memory_bytes(&self.net_limits(), model.trunk);
+        let budget = model.sizes.memory_bytes(&self.net_limits(model), model.trunk);
         let total = || model.engine.memory().total() + bytes;
         let reserved = match loaded.reservations().take(bytes, |others| total() + others <= budget).await {
             Some(reserved) => reserved,
@@ -75,14 +76,21 @@ impl Hosting {
     }
 
     /// The GPU is full before its budget is. Lowers the budget to what it holds, less one expert, so that the leader plans anew.
-    fn lower_budget(&self, model: &LoadedModel) {
-        let (before, sizes, ledger) = (self.budget(), &model.meta.sizes, model.engine.memory());
+    fn lower_budget(&self, model: &Hosted) {
+        let (before, sizes, ledger) = (self.budget(model.device), &model.sizes, model.engine.memory());
         let spare = sizes.largest_expert_bytes(Precision::Exact).min(ledger.expert_bytes);
-        let budget = before.lowered_to(ledger.total() - spare, model.engine.kv_tokens());
+        // Only the whole role keeps a pool that has grown.
+        let kv_tokens = if model.role == Role::Whole { model.engine.kv_tokens() } else { before.granted.kv_tokens };
+        let budget = before.lowered_to(ledger.total() - spare, kv_tokens);
         if before.granted.offload_bytes.is_none() && budget != before {
             warn!(vram = %Size(budget.granted.memory_bytes), "the GPU ran out of memory; lowering its budget");
-            self.node.loaded.set_budget(budget);
-            self.node.offer.set_limits(&budget.granted, budget.net().memory_bytes);
+            self.node.loaded.set_budget(model.device, budget);
+            if model.device == 0 {
+                self.node.offer.set_limits(&budget.granted, budget.net().memory_bytes);
+            }
+            if let Some(survey) = &*self.surveyed.borrow() {
+                self.offer_stages(&model.meta, survey);
+            }
         }
     }
 
@@ -110,8 +118,8 @@ impl Hosting {
 
     /// Drops the old form of a replica where both forms do not fit side by side and another live node serves the expert too. An only
     /// copy stays: then the budget is exceeded by one expert for as long as the exchange takes.
-    async fn make_room(&self, model: &LoadedModel, expert: ExpertId, bytes: u64) -> Result<(), HostingError> {
-        let budget = model.meta.sizes.memory_bytes(&self.net_limits(), model.trunk);
+    async fn make_room(&self, model: &Hosted, expert: ExpertId, bytes: u64) -> Result<(), HostingError> {
+        let budget = model.sizes.memory_bytes(&self.net_limits(model), model.trunk);
         if model.engine.memory().total() + bytes > budget && self.another_stays(expert) {
             self.drop_expert(model, expert).await?;
         }
@@ -131,7 +139,7 @@ impl Hosting {
         replicas.iter().any(|(&host, replica)| host != node && !down.contains(&host) && stays(host, replica))
     }
 
-    pub(super) async fn drop_experts(&self, model: &LoadedModel, experts: &[ExpertId]) -> Result<(), HostingError> {
+    pub(super) async fn drop_experts(&self, model: &Hosted, experts: &[ExpertId]) -> Result<(), HostingError> {
         for batch in experts.chunks(ENGINE_JOBS) {
             let dropped = join_all(batch.iter().map(|&expert| self.drop_expert(model, expert))).await;
             dropped.into_iter().collect::<Result<(), _>>()?;
@@ -140,7 +148,7 @@ impl Hosting {
     }
 
     /// Drops one expert: nobody is told that it is here before the engine forgets it.
-    pub(super) async fn drop_expert(&self, model: &LoadedModel, expert: ExpertId) -> Result<(), HostingError> {
+    pub(super) async fn drop_expert(&self, model: &Hosted, expert: ExpertId) -> Result<(), HostingError> {
         self.node.loaded.remove(expert);
         let dropped = model.engine.drop_expert(ids::to_model(expert)).await;
         dropped.map(drop).map_err(|error| HostingError::load(format!("expert {expert}"), error))

@@ -13,7 +13,8 @@ pub async fn follow(loaded: Loaded, strengths: Vec<f32>) {
     let (mut models, mut held) = (loaded.model_changes(), loaded.held_changes());
     loop {
         let experts = held.borrow_and_update().clone();
-        if let Some(model) = models.borrow_and_update().clone() {
+        models.mark_unchanged();
+        for (_, model) in loaded.stages() {
             let config = &model.meta.config;
             let mut near = vec![vec![false; config.num_experts]; config.num_hidden_layers];
             for expert in experts.keys() {

@@ -5,28 +5,26 @@
 
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::setup::ExecutorKind;
-use coel_store::Precision;
 use tracing::info;
 
-use super::{HeldExperts, Hosting, HostingError, LoadedModel, is_gpu};
-use crate::catalog::registry::ModelMeta;
+use super::roles::Role;
+use super::{HeldExperts, Hosted, Hosting, HostingError, is_gpu};
 use crate::config::Size;
 
 impl Hosting {
     /// burn's pool is sized with its [budget](super::budget), because its working memory depends on the size.
     fn grows_kv(&self) -> bool {
-        self.request.kv_tokens_is_default && self.request.executor == ExecutorKind::Tuned
+        self.settings.request.kv_tokens_is_default && self.settings.request.executor == ExecutorKind::Tuned
     }
 
-    /// Sizes the pool before any placement is known, from memory that no placement can need. A GPU keeps this size, and grows
-    /// only within a budget of its own.
-    pub(super) async fn begin_kv_pool(
-        &self,
-        meta: &ModelMeta,
-        engine: &Engine,
-        trunk: Precision,
-    ) -> Result<(), EngineError> {
-        let (limits, sizes) = (&self.net_limits(), &meta.sizes);
+    /// Sizes the pool before any placement is known, from memory that the experts of the engine's layers cannot need. A GPU grows
+    /// it only now, and only within a budget of its own.
+    pub(super) async fn begin_kv_pool(&self, model: &Hosted) -> Result<(), EngineError> {
+        if model.role == Role::NoLayers {
+            return Ok(());
+        }
+        let (limits, engine, trunk) = (&self.net_limits(model), &model.engine, model.trunk);
+        let sizes = model.meta.sizes.of_range(engine.layers());
         let is_bounded = !is_gpu(engine.device()) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
         let tokens = match self.grows_kv() && is_bounded {
             true => sizes.grown_kv_tokens(limits, trunk, sizes.experts_bytes(limits.experts.highest())),
@@ -36,32 +34,36 @@ impl Hosting {
     }
 
     /// Gives the pool the memory that the `assigned` experts and the offered trunk leave.
-    pub(super) async fn fit_kv_pool(&self, model: &LoadedModel, assigned: &HeldExperts) -> Result<(), HostingError> {
-        let (node, engine) = (&self.node, &model.engine);
-        if !self.grows_kv() || is_gpu(engine.device()) {
+    pub(super) async fn fit_kv_pool(&self, model: &Hosted, assigned: &HeldExperts) -> Result<(), HostingError> {
+        let (engine, on_gpu) = (&model.engine, is_gpu(model.engine.device()));
+        // A stage on a GPU may still have to make room for a larger trunk, or for experts of other layers.
+        if !self.grows_kv() || model.role == Role::NoLayers || (on_gpu && model.role == Role::Whole) {
             return Ok(());
         }
-        let trunk = model.trunk.max(node.offer.trunk().unwrap_or(model.trunk));
+        let trunk = model.trunk.max(self.wanted_trunk(model));
         // Paging under pressure is temporary, and a smaller pool would fail long requests.
         let fitting = |limits| match engine.offload_stats().budget_bytes == 0 || self.is_shedding() {
-            true => model.meta.sizes.grown_kv_tokens(&limits, trunk, self.peak_expert_bytes(model, assigned)),
-            false => model.meta.sizes.kv_tokens(self.net_limits().kv_tokens),
+            true => model.sizes.grown_kv_tokens(&limits, trunk, self.peak_expert_bytes(model, assigned)),
+            false => model.sizes.kv_tokens(self.net_limits(model).kv_tokens),
         };
         // An allowance bounds growth, and never shrinks the pool.
-        let (most, allowed) = (fitting(self.net_limits()), fitting(self.allowed_limits(model)));
+        let (most, allowed) = (fitting(self.net_limits(model)), fitting(self.allowed_limits(model)));
         // A resize recomputes running requests, so growth waits for a later pass.
-        let may_grow = engine.activity().pages_used == 0 && !self.is_shedding();
+        let may_grow = !on_gpu && engine.activity().pages_used == 0 && !self.is_shedding();
         let resized = match engine.kv_tokens() {
             now if now > most => resize(engine, most).await,
             now if now < allowed && may_grow => resize(engine, allowed).await,
             _ => Ok(()),
         };
+        if self.is_running(model.device) {
+            self.note_running(model.device);
+        }
         resized.map_err(|error| HostingError::load("the KV cache", error))
     }
 
     /// The most that experts take on the way from those held to those `assigned`, once the others are dropped.
-    pub(super) fn peak_expert_bytes(&self, model: &LoadedModel, assigned: &HeldExperts) -> u64 {
-        let (sizes, held) = (&model.meta.sizes, self.node.loaded.held());
+    pub(super) fn peak_expert_bytes(&self, model: &Hosted, assigned: &HeldExperts) -> u64 {
+        let (sizes, held) = (&model.sizes, self.node.loaded.held());
         let now = assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
         now.sum::<u64>().max(assigned.iter().map(|(expert, at)| sizes.expert_bytes(*expert, *at)).sum())
     }

@@ -1,4 +1,4 @@
-//! The model that is loaded on this node: its engine, the experts it holds, the memory being loaded, and how far that is.
+//! The model that is loaded on this node: the engine of each device, the experts they hold, the memory being loaded, and how far that is.
 //!
 //! Owns [`Loaded`]. Hosting alone changes it; everybody else reads. Invariants: an expert is among the held ones only while the engine
 //! has it; experts on disk are among the held ones too.
@@ -8,15 +8,17 @@ use std::sync::{Arc, Weak};
 
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
-use coel_store::{ExpertId, Precision};
+use coel_store::{ExpertId, Precision, RunningStage};
 use tokio::sync::watch;
 
-use super::budget::Budget;
+use super::budget::{self, Budget};
 use super::reservations::Reservations;
+use super::roles::Role;
+use crate::budget::ModelSizes;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
 
-/// A model with its engine: the trunk is loaded, experts come and go.
+/// A model with one device's engine: the trunk of the engine's layers is loaded, experts come and go.
 #[derive(Clone)]
 pub struct LoadedModel {
     /// The model.
@@ -28,12 +30,46 @@ pub struct LoadedModel {
 }
 
 impl LoadedModel {
+    /// Whether the engine runs any layers. One without only serves expert calls.
+    pub fn has_layers(&self) -> bool {
+        !self.engine.layers().is_empty()
+    }
+
     /// Kernel class and precisions of what is computed here, as told to other homes: `cpu/avx512/exact`, or
     /// `cpu/avx512/q4+q8` where experts of both took part.
     pub fn class(&self, precisions: &BTreeSet<Precision>) -> String {
         let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
         format!("{}/{}", self.engine.class(), names.join("+"))
     }
+}
+
+/// A device's engine as hosting sees it.
+#[derive(Clone)]
+pub(super) struct Hosted {
+    /// The position in `--device`.
+    pub device: u8,
+    pub role: Role,
+    pub meta: Arc<ModelMeta>,
+    /// The sizes of the role's layers, and of the experts that the device may be given.
+    pub sizes: Arc<ModelSizes>,
+    pub engine: Engine,
+    pub trunk: Precision,
+}
+
+impl Hosted {
+    fn model(&self) -> LoadedModel {
+        LoadedModel { meta: self.meta.clone(), engine: self.engine.clone(), trunk: self.trunk }
+    }
+
+    fn has_layers(&self) -> bool {
+        self.role != Role::NoLayers
+    }
+}
+
+/// The device that holds the node's experts of `layer`: the one that runs the layer, or else the first.
+fn device_of(engines: &BTreeMap<u8, Hosted>, layer: u16) -> u8 {
+    let runs = |model: &&Hosted| matches!(&model.role, Role::Stage(layers) if layers.contains(&usize::from(layer)));
+    engines.values().find(runs).map_or(0, |model| model.device)
 }
 
 /// Experts that are held, and at which precision.
@@ -72,14 +108,18 @@ pub struct WeakLoaded(Weak<Inner>);
 
 #[derive(Default)]
 struct Inner {
+    /// The first of `engines`. Its subscribers hear of changes to any of them.
     model: watch::Sender<Option<LoadedModel>>,
+    engines: watch::Sender<BTreeMap<u8, Hosted>>,
+    /// The stages that routes may use.
+    running: watch::Sender<BTreeMap<u8, RunningStage>>,
     held: watch::Sender<Arc<HeldExperts>>,
     /// Of the held experts, those on disk, which are in memory by turns.
     paged: watch::Sender<Arc<BTreeSet<ExpertId>>>,
     reservations: Reservations,
     progress: watch::Sender<LoadProgress>,
     released: watch::Sender<Released>,
-    budget: watch::Sender<Option<Budget>>,
+    budgets: watch::Sender<BTreeMap<u8, Budget>>,
     wire: WireMode,
 }
 
@@ -101,18 +141,27 @@ impl Loaded {
         self.0.wire
     }
 
-    /// The budget that the engine was started with, or lowered to since.
-    pub(crate) fn budget(&self) -> Option<Budget> {
-        *self.0.budget.borrow()
+    /// The budget that a device was given, or lowered to since.
+    pub(super) fn budget(&self, device: u8) -> Option<Budget> {
+        self.0.budgets.borrow().get(&device).copied()
     }
 
-    /// That budget as users see it.
+    /// The budgets of all devices together, as users see them.
     pub(crate) fn granted(&self) -> Option<Limits> {
-        self.budget().map(|budget| budget.granted)
+        self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum)
     }
 
-    pub(super) fn set_budget(&self, budget: Budget) {
-        self.0.budget.send_replace(Some(budget));
+    /// The devices that hold weights, which are the first and those with layers. Each has the limits of its ledger, and its engine
+    /// once that is loaded. Empty until the budgets are settled.
+    pub(crate) fn in_use(&self) -> Vec<(Limits, Option<Engine>)> {
+        let (budgets, engines) = (self.0.budgets.borrow().clone(), self.0.engines.borrow());
+        let used =
+            budgets.iter().filter(|(device, _)| **device == 0 || engines.get(device).is_some_and(Hosted::has_layers));
+        used.map(|(device, budget)| (budget.net(), engines.get(device).map(|model| model.engine.clone()))).collect()
+    }
+
+    pub(super) fn set_budget(&self, device: u8, budget: Budget) {
+        self.0.budgets.send_modify(|budgets| _ = budgets.insert(device, budget));
     }
 
     /// A handle that does not keep the engine alive.
@@ -120,17 +169,77 @@ impl Loaded {
         WeakLoaded(Arc::downgrade(&self.0))
     }
 
-    /// The model, once its trunk is loaded.
+    /// The model on the first device, once its trunk is loaded. Its engine may run only some layers, or none.
     pub fn model(&self) -> Option<LoadedModel> {
         self.0.model.borrow().clone()
     }
 
-    /// The experts held in the engine, in memory or on disk.
+    /// The engine of `device`, if it runs layers and their trunk has been loaded.
+    pub fn stage(&self, device: u8) -> Option<LoadedModel> {
+        self.0.engines.borrow().get(&device).filter(|model| model.has_layers()).map(Hosted::model)
+    }
+
+    /// Every [stage](Self::stage), by device.
+    pub fn stages(&self) -> Vec<(u8, LoadedModel)> {
+        let engines = self.0.engines.borrow();
+        engines.values().filter(|model| model.has_layers()).map(|model| (model.device, model.model())).collect()
+    }
+
+    /// The engine that runs all layers, if there is one.
+    pub fn whole(&self) -> Option<LoadedModel> {
+        let runs_all = |model: &&Hosted| model.engine.layers().len() == model.meta.config.num_hidden_layers;
+        self.0.engines.borrow().values().find(runs_all).map(Hosted::model)
+    }
+
+    /// The engine that holds `expert` if this node does: the one that runs its layer, or else the first device's.
+    pub fn engine_for(&self, expert: ExpertId) -> Option<LoadedModel> {
+        let engines = self.0.engines.borrow();
+        engines.get(&device_of(&engines, expert.layer)).map(Hosted::model)
+    }
+
+    /// The engines of all devices, with or without layers.
+    pub fn engines(&self) -> Vec<LoadedModel> {
+        self.0.engines.borrow().values().map(Hosted::model).collect()
+    }
+
+    /// An engine that has stopped by a fault. One that hosting shuts down is no longer listed.
+    pub(crate) fn stopped(&self) -> Option<Engine> {
+        self.0.engines.borrow().values().map(|model| &model.engine).find(|engine| engine.is_stopped()).cloned()
+    }
+
+    pub(super) fn hosted(&self) -> Vec<Hosted> {
+        self.0.engines.borrow().values().cloned().collect()
+    }
+
+    /// Those of `experts` that belong on `device`.
+    pub(super) fn share_of(&self, device: u8, experts: &HeldExperts) -> HeldExperts {
+        let engines = self.0.engines.borrow();
+        let own = experts.iter().filter(|(expert, _)| device_of(&engines, expert.layer) == device);
+        own.map(|(expert, precision)| (*expert, *precision)).collect()
+    }
+
+    /// The experts that `device` holds, and those of them that are on disk.
+    pub(super) fn held_on(&self, device: u8) -> (HeldExperts, BTreeSet<ExpertId>) {
+        let held = self.share_of(device, &self.held());
+        let paged = self.paged().iter().copied().filter(|expert| held.contains_key(expert)).collect();
+        (held, paged)
+    }
+
+    /// The stages that routes may use, now and as they change.
+    pub(super) fn running(&self) -> watch::Receiver<BTreeMap<u8, RunningStage>> {
+        self.0.running.subscribe()
+    }
+
+    pub(super) fn set_running(&self, device: u8, stage: RunningStage) {
+        self.0.running.send_if_modified(|running| running.insert(device, stage.clone()) != Some(stage));
+    }
+
+    /// The experts held in the engines, in memory or on disk.
     pub fn held(&self) -> Arc<HeldExperts> {
         self.0.held.borrow().clone()
     }
 
-    /// Changes of the model.
+    /// Changes of any device's engine or trunk.
     pub fn model_changes(&self) -> watch::Receiver<Option<LoadedModel>> {
         self.0.model.subscribe()
     }
@@ -168,7 +277,7 @@ impl Loaded {
 
     /// Bytes of this node's budget that its models take, loaded or being loaded.
     pub fn ledger_bytes(&self) -> u64 {
-        let loaded = self.model().map_or(0, |model| model.engine.memory().total());
+        let loaded: u64 = self.engines().iter().map(|model| model.engine.memory().total()).sum();
         loaded + self.0.reservations.bytes()
     }
 
@@ -177,9 +286,21 @@ impl Loaded {
         &self.0.reservations
     }
 
-    /// The trunk is loaded.
-    pub(super) fn set_model(&self, model: LoadedModel) {
-        self.0.model.send_replace(Some(model));
+    /// The device's trunk is loaded.
+    pub(super) fn set_model(&self, model: Hosted) {
+        self.0.engines.send_modify(|engines| _ = engines.insert(model.device, model));
+        let first = self.0.engines.borrow().get(&0).map(Hosted::model);
+        self.0.model.send_replace(first);
+    }
+
+    /// Forgets all engines and their experts, and returns the engines to be shut down.
+    pub(super) fn take_all(&self) -> Vec<Hosted> {
+        self.0.running.send_replace(BTreeMap::new());
+        self.0.held.send_replace(Arc::default());
+        self.0.paged.send_replace(Arc::default());
+        let engines = self.0.engines.send_replace(BTreeMap::new());
+        self.0.model.send_replace(None);
+        engines.into_values().collect()
     }
 
     /// The engine holds the expert in memory.

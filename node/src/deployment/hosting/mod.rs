@@ -1,5 +1,8 @@
-//! Follows the placement: gets what this node was assigned, loads it, and drops what it no longer holds. [`claims`] reports what is
-//! ready.
+//! Follows the deployment: gets the layers and experts that this node was assigned, loads them, and drops what it no longer holds.
+//! [`claims`] reports what is ready.
+//!
+//! Each device has one engine and one budget. The node offers its devices ([`survey`]), derives their [`roles`] from the log, and
+//! [starts](start) the engines anew when a role changes. The weights for that change are downloaded beforehand ([`prefetch`]).
 //!
 //! One pass ([`Hosting::reconcile`]) goes as far as it can towards the present placement and says whether it arrived. It is
 //! idempotent: after a restart, a lost peer or a new epoch the next pass starts from what is there.
@@ -22,27 +25,30 @@ mod kv_pool;
 mod limit;
 mod loaded;
 mod paging;
+mod pass;
+mod prefetch;
 mod pressure;
 mod progress;
 pub mod repair;
 pub(crate) mod reservations;
+mod roles;
 mod slicing;
 mod start;
 pub mod steps;
 mod storing;
+mod survey;
 mod trunk;
 mod victims;
 
-use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::device::Device;
 use coel_model::serve::expert_source::ExpertSource;
 use coel_model::serve::setup::ExecutorKind;
-use coel_store::{BlobId, Blobs, ExpertId, Model, ModelId, Precision, State};
-use futures::{StreamExt, stream};
+use coel_store::{BlobId, Blobs, Model, ModelId, Split, State};
+use futures::future::join_all;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tracing::{Instrument, info, info_span, warn};
 
@@ -52,8 +58,10 @@ pub use slicing::make as make_slices;
 
 use self::budget::{Budget, Request};
 use self::limit::Limit;
-use self::pressure::Residency;
-use self::start::Start;
+use self::loaded::Hosted;
+use self::roles::Role;
+use self::start::{Setback, Start};
+use self::survey::Survey;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
 use crate::base::system::run_blocking;
@@ -67,8 +75,8 @@ pub use crate::compat::in_hosting::*;
 use crate::config::Limits;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
-use crate::placement::{Popularity, Since, model_to_serve};
-use coel_transfer::fetch::{FETCHES_MAX, FetchError, Fetcher};
+use crate::placement::{Since, model_to_serve};
+use coel_transfer::fetch::{FetchError, Fetcher};
 
 /// Pause before another pass after one that failed.
 const RETRY: Duration = Duration::from_secs(1);
@@ -121,10 +129,35 @@ pub struct HostingHandles {
     pub rows_max: fn(usize, usize) -> usize,
 }
 
+/// The source of remote experts for an engine that runs these layers.
+pub(crate) type SourceFor = Box<dyn Fn(Range<usize>) -> Arc<dyn ExpertSource> + Send + Sync>;
+
+/// What hosting needs besides its [`HostingHandles`].
+pub(crate) struct Settings {
+    /// For the node as a whole.
+    pub request: Request,
+    /// As listed by `--device`; never empty.
+    pub devices: Vec<Device>,
+    /// The node's own `--split`, which may not have reached the log yet.
+    pub split: Option<Split>,
+    pub source_for: SourceFor,
+}
+
+impl Settings {
+    /// The request of each device.
+    fn requests(&self) -> Vec<Request> {
+        self.devices.iter().map(|device| self.request.on(*device)).collect()
+    }
+}
+
 /// The task's own state.
 struct Hosting {
-    node: HostingHandles,
-    request: Request,
+    node: Arc<HostingHandles>,
+    settings: Settings,
+    /// `None` until the devices are offered.
+    surveyed: watch::Sender<Option<Survey>>,
+    /// The role of each device's engine; empty while there are no engines.
+    roles: watch::Sender<Vec<Role>>,
     /// Failed passes in a row.
     failures: u32,
     /// The fault that was logged last.
@@ -197,26 +230,33 @@ impl HostingError {
 /// Follows the placement until the node stops.
 pub async fn run(node: HostingHandles) {
     let (limits, device, executor) = (node.limits, node.device, ExecutorKind::default());
-    run_as(node, Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false }).await;
+    let request =
+        Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
+    let source = node.remote_experts.clone();
+    let source_for = Box::new(move |_| source.clone());
+    run_as(node, Settings { request, devices: vec![device], split: None, source_for }).await;
 }
 
-/// Like [`run`], for a node that may choose the limits that `request` leaves open.
-pub(crate) async fn run_as(node: HostingHandles, request: Request) {
-    let (limit, limits) = watch::channel(Limit::default());
+/// Like [`run`], for a node that may have several devices, and may choose the limits that `settings` leave open.
+pub(crate) async fn run_as(node: HostingHandles, settings: Settings) {
+    let (node, (limit, limits)) = (Arc::new(node), watch::channel(Limit::default()));
     tokio::select! {
         // The limit comes first, so that the first pass sees it.
         biased;
         never = limit::follow(node.offer.allowance(), limit) => match never {},
-        () = run_passes(node, request, limits) => {}
+        () = run_passes(node.clone(), settings, limits) => {}
+        never = node.prefetch(), if !node.offer.get().store_only => match never {},
     }
 }
 
-async fn run_passes(node: HostingHandles, request: Request, limits: watch::Receiver<Limit>) {
+async fn run_passes(node: Arc<HostingHandles>, settings: Settings, limits: watch::Receiver<Limit>) {
     let mut state = node.view.log().state();
     let store_only = node.offer.get().store_only;
     let mut hosting = Hosting {
         node,
-        request,
+        settings,
+        surveyed: watch::Sender::default(),
+        roles: watch::Sender::default(),
         failures: 0,
         logged: None,
         stuck: None,
@@ -235,7 +275,7 @@ async fn run_passes(node: HostingHandles, request: Request, limits: watch::Recei
         let epoch = now.epoch();
         let arrived = tokio::select! {
             arrived = hosting.pass(store_only, &now).instrument(info_span!("epoch", %epoch)) => arrived,
-            never = hosting.keep_count(&now), if !store_only => match never {},
+            never = hosting.keep_count(), if !store_only => match never {},
         };
         hosting.note(&arrived);
         // What is only gone from the disk is served all the same.
@@ -245,6 +285,7 @@ async fn run_passes(node: HostingHandles, request: Request, limits: watch::Recei
             () = tokio::time::sleep(pause) => {}
             () = hosting.gone_changed(), if !store_only => {}
             () = hosting.outdated(&now), if !store_only => {}
+            () = hosting.roles_changed(), if !store_only && arrived.is_ok() => {}
             never = hosting.watch_prefix_cache() => match never {},
         }
     }
@@ -276,7 +317,7 @@ impl Hosting {
         }
     }
 
-    async fn pass(&self, store_only: bool, state: &State) -> Result<(), HostingError> {
+    async fn pass(&self, store_only: bool, state: &Arc<State>) -> Result<(), HostingError> {
         if store_only { self.store(state).await } else { self.reconcile(state).await }
     }
 
@@ -291,74 +332,39 @@ impl Hosting {
         Ok(meta)
     }
 
-    /// One pass towards the placement in `state`.
-    async fn reconcile(&self, state: &State) -> Result<(), HostingError> {
-        let node = &self.node;
+    /// One pass towards the deployment in `state`, or in a later state if the engines have to start anew.
+    async fn reconcile(&self, state: &Arc<State>) -> Result<(), HostingError> {
+        let mut state = state.clone();
+        while let Err(setback) = self.attempt(&state).await {
+            if !self.recover(setback).await? {
+                // The node is ending.
+                std::future::pending::<()>().await;
+            }
+            state = self.node.view.state();
+        }
+        Ok(())
+    }
+
+    async fn attempt(&self, state: &State) -> Result<(), Setback> {
         let Some((id, registered)) = model_to_serve(state) else {
             return Ok(());
         };
-        let model = match node.loaded.model() {
-            Some(model) => model,
-            None => match self.start_engine(state, id, registered).await? {
-                Some(model) => model,
-                None => return Ok(()),
-            },
-        };
-        if model.meta.id != id {
+        if self.node.loaded.model().is_some_and(|model| model.meta.id != id) {
             let why = "this node has loaded another model; restart it";
-            return Err(HostingError::load(format!("the model {id}"), why));
+            return Err(HostingError::load(format!("the model {id}"), why).into());
         }
-        self.obtain(state, id, registered).await?;
-        let Some(assigned) = steps::assigned(state, id, node.view.node()) else {
-            self.reconsider_trunk(state, &model, Ordering::Less).await;
-            return self.swap_trunk(state, model, &HeldExperts::new()).await.map(drop);
+        let meta = self.obtain(state, id, registered).await?;
+        self.start_engines(state, &meta, &registered.name).await?;
+        let follow = async {
+            self.load_trunks(state).await?;
+            let passes = self.node.loaded.hosted().into_iter().map(|model| self.pass_on(state, registered, model));
+            Ok(join_all(passes).await.into_iter().collect::<Result<(), _>>()?)
         };
-        // Memory is freed before anything that may wait for a download.
-        self.drop_experts(&model, &steps::to_drop(&assigned, &node.loaded.held())).await?;
-        let Residency { mut on_disk, is_waiting } = self.fit_limit(state, &model, &assigned).await?;
-        self.reconsider_trunk(state, &model, Ordering::Less).await;
-        self.fit_kv_pool(&model, &assigned).await?;
-        let model = self.swap_trunk(state, model, &assigned).await?;
-        self.make_disk_room(&model.meta, 0).await;
-        self.count(&model.meta, &assigned);
-
-        if self.must_page(&model, &assigned) && !is_waiting {
-            on_disk = assigned.keys().copied().collect();
-            self.drop_missing(&model).await?;
-            self.begin_paging(state, &model, &assigned).await?;
-        } else if !on_disk.is_empty() {
-            self.drop_missing(&model).await?;
+        tokio::select! {
+            biased;
+            () = self.roles_changed() => Err(Setback::RolesChanged),
+            followed = follow => followed,
         }
-        let (held, paged) = (node.loaded.held(), node.loaded.paged());
-        let mut load = steps::to_load(&assigned, &held, |expert| paged.contains(expert) == on_disk.contains(expert));
-        if is_waiting {
-            let [_smaller, larger] = &mut load;
-            larger.clear();
-        }
-        let mut pass = ReconcilePass { on_disk, error: None };
-        let loads = load.iter().any(|experts| !experts.is_empty());
-        if loads {
-            let (uses, popularity) = (node.traffic.uses(), Popularity::new(registered.popularity.clone()));
-            load.iter_mut().for_each(|experts| steps::likeliest_first(experts, &uses, &popularity));
-        }
-        for experts in load {
-            self.load_all(state, &model, &assigned, experts, &mut pass).await;
-        }
-        if loads {
-            run_blocking(trim_heap).await;
-        }
-        self.end_paging(&model).await?;
-        if pass.error.is_none() && !is_waiting && !self.is_outdated(state) {
-            pass.error = self.restore_files(state, &model, &assigned).await.err();
-        }
-        self.take_inventory(&model.meta).await;
-        pass.error.map_or(Ok(()), Err)?;
-        // A larger trunk and a larger KV pool are optional, so they come after the experts.
-        if !self.is_shedding() {
-            self.reconsider_trunk(state, &model, Ordering::Greater).await;
-        }
-        self.fit_kv_pool(&model, &assigned).await?;
-        self.swap_trunk(state, model, &assigned).await.map(drop)
     }
 
     /// Looks at the disk for what lies there of the model, and offers it to the mesh.
@@ -377,45 +383,17 @@ impl Hosting {
         self.node.offer.set_inventory(meta.id, complete, holds);
     }
 
-    /// Gets and loads experts.
-    async fn load_all(
-        &self,
-        state: &State,
-        model: &LoadedModel,
-        assigned: &HeldExperts,
-        experts: Vec<(ExpertId, Precision)>,
-        pass: &mut ReconcilePass,
-    ) {
-        let each = experts.into_iter().map(|(expert, precision)| {
-            self.get_expert(state, model, expert, precision, pass.on_disk.contains(&expert))
-        });
-        let mut loads = stream::iter(each).buffer_unordered(self.fetches_max()).ready_chunks(FETCHES_MAX);
-        while let Some(loaded) = loads.next().await {
-            let errors = loaded.into_iter().filter_map(Result::err).chain(pass.error.take());
-            // Of several always the same one, so that it is told once.
-            pass.error = errors.min_by_key(ToString::to_string);
-            self.count(&model.meta, assigned);
-        }
+    /// What the node may take on a device.
+    fn budget(&self, device: u8) -> Budget {
+        self.node.loaded.budget(device).unwrap_or(self.node.limits.into())
     }
 
-    /// What the node may take on its device.
-    fn budget(&self) -> Budget {
-        self.node.loaded.budget().unwrap_or(self.node.limits.into())
-    }
-
-    /// The limits that the ledger must keep to, without memory pressure.
-    fn net_limits(&self) -> Limits {
-        self.budget().net()
+    /// The limits that a device's ledger must keep to, without memory pressure.
+    fn net_limits(&self, model: &Hosted) -> Limits {
+        self.budget(model.device).net()
     }
 }
 
 fn is_gpu(device: Device) -> bool {
     matches!(device, Device::Cuda(_) | Device::Vulkan(_))
-}
-
-/// How far a pass has come.
-struct ReconcilePass {
-    /// The experts that are to be paged.
-    on_disk: BTreeSet<ExpertId>,
-    error: Option<HostingError>,
 }

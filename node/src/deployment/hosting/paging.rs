@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::blobs::WantedPart;
-use super::{HeldExperts, Hosting, HostingError, LoadedModel};
+use super::{HeldExperts, Hosted, Hosting, HostingError};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::config::Size;
@@ -25,30 +25,30 @@ const SHRINK_DEADLINE: Duration = Duration::from_secs(10);
 
 impl Hosting {
     /// Bytes of memory for experts.
-    fn room(&self, model: &LoadedModel) -> u64 {
-        model.meta.sizes.expert_room(&self.net_limits(), model.trunk)
+    fn room(&self, model: &Hosted) -> u64 {
+        model.sizes.expert_room(&self.net_limits(model), model.trunk)
     }
 
     /// Bytes of memory for experts on disk, beside those that are loaded and `more` of them.
-    fn paging_room(&self, model: &LoadedModel, more: u64) -> u64 {
+    fn paging_room(&self, model: &Hosted, more: u64) -> u64 {
         let limits = self.allowed_limits(model);
-        model.meta.sizes.paging_room(&limits, model.trunk, &model.engine.memory(), more).max(self.cache_floor(model))
+        model.sizes.paging_room(&limits, model.trunk, &model.engine.memory(), more).max(self.cache_floor(model))
     }
 
     /// The smallest cache under a memory limit. It may exceed the limit, because paged experts must be served.
-    pub(super) fn cache_floor(&self, model: &LoadedModel) -> u64 {
+    pub(super) fn cache_floor(&self, model: &Hosted) -> u64 {
         if !self.limit.is_set() {
             return 0;
         }
         let (state, held) = (self.node.view.state(), self.node.loaded.held());
         let assigned = state.placement.iter().flat_map(|placement| placement.of(self.node.view.node()));
         let highest = assigned.map(|(_, replica)| replica.precision).chain(held.values().copied()).max();
-        model.meta.sizes.paging_bytes_min(highest.unwrap_or(Precision::Exact)).min(self.room(model))
+        model.sizes.paging_bytes_min(highest.unwrap_or(Precision::Exact)).min(self.room(model))
     }
 
     /// Whether the node was given more than its memory holds.
-    pub(super) fn must_page(&self, model: &LoadedModel, assigned: &HeldExperts) -> bool {
-        let bytes: u64 = assigned.iter().map(|(expert, at)| model.meta.sizes.expert_bytes(*expert, *at)).sum();
+    pub(super) fn must_page(&self, model: &Hosted, assigned: &HeldExperts) -> bool {
+        let bytes: u64 = assigned.iter().map(|(expert, at)| model.sizes.expert_bytes(*expert, *at)).sum();
         self.node.limits.disk_bytes.is_some() && bytes > self.room(model)
     }
 
@@ -57,11 +57,11 @@ impl Hosting {
     pub(super) async fn begin_paging(
         &self,
         state: &State,
-        model: &LoadedModel,
+        model: &Hosted,
         assigned: &HeldExperts,
     ) -> Result<(), HostingError> {
-        let (held, paged) = (self.node.loaded.held(), self.node.loaded.paged());
-        let sizes = &model.meta.sizes;
+        let (held, paged) = self.node.loaded.held_on(model.device);
+        let sizes = &model.sizes;
         let least = sizes.paging_bytes_min(assigned.values().copied().max().unwrap_or(Precision::Exact));
         let mut free = self.paging_room(model, 0);
         let popularity = state.models.get(&model.meta.id).map(|model| model.popularity.clone()).unwrap_or_default();
@@ -93,7 +93,7 @@ impl Hosting {
     pub(super) async fn page(
         &self,
         state: &State,
-        model: &LoadedModel,
+        model: &Hosted,
         wanted: &WantedPart<'_>,
     ) -> Result<(), HostingError> {
         let tensors = self.tensors_on_disk(state, model, wanted).await?;
@@ -103,7 +103,7 @@ impl Hosting {
     }
 
     /// Takes memory for `bytes` more of loaded experts from the cache, as soon as no batch needs it.
-    pub(super) async fn take_from_paging(&self, model: &LoadedModel, bytes: u64) -> Result<(), HostingError> {
+    pub(super) async fn take_from_paging(&self, model: &Hosted, bytes: u64) -> Result<(), HostingError> {
         let rest = self.paging_room(model, bytes);
         match timeout(SHRINK_DEADLINE, self.resize_cache(model, rest)).await {
             Ok(resized) => resized,
@@ -115,8 +115,8 @@ impl Hosting {
     }
 
     /// Ends paging once no expert is paged any more.
-    pub(super) async fn end_paging(&self, model: &LoadedModel) -> Result<(), HostingError> {
-        if model.engine.offload_stats().budget_bytes > 0 && self.node.loaded.paged().is_empty() {
+    pub(super) async fn end_paging(&self, model: &Hosted) -> Result<(), HostingError> {
+        if model.engine.offload_stats().budget_bytes > 0 && self.node.loaded.held_on(model.device).1.is_empty() {
             self.resize_cache(model, 0).await?;
             info!("every expert is in memory again");
         }
@@ -124,8 +124,8 @@ impl Hosting {
     }
 
     /// Drops paged experts whose files are gone, so that they are fetched again.
-    pub(super) async fn drop_missing(&self, model: &LoadedModel) -> Result<(), HostingError> {
-        let (held, paged) = (self.node.loaded.held(), self.node.loaded.paged());
+    pub(super) async fn drop_missing(&self, model: &Hosted) -> Result<(), HostingError> {
+        let (held, paged) = self.node.loaded.held_on(model.device);
         let (blobs, manifest) = (self.node.blobs.clone(), model.meta.manifest.clone());
         let is_gone = move |expert: &ExpertId| {
             let slices = manifest.experts.get(expert).zip(held.get(expert));
@@ -137,19 +137,19 @@ impl Hosting {
     }
 
     /// Gives the cache the memory that is left.
-    pub(super) async fn grow_cache(&self, model: &LoadedModel) -> Result<(), HostingError> {
+    pub(super) async fn grow_cache(&self, model: &Hosted) -> Result<(), HostingError> {
         let rest = self.paging_room(model, 0);
         self.resize_cache(model, rest).await
     }
 
-    async fn resize_cache(&self, model: &LoadedModel, bytes: u64) -> Result<(), HostingError> {
+    async fn resize_cache(&self, model: &Hosted, bytes: u64) -> Result<(), HostingError> {
         let resized = model.engine.set_disk_cache_bytes(bytes).await;
         resized.map_err(|error| HostingError::load("the cache of experts on disk", error))
     }
 
     pub(super) async fn engine_page(
         &self,
-        model: &LoadedModel,
+        model: &Hosted,
         expert: ExpertId,
         precision: Precision,
         tensors: Tensors,
@@ -160,7 +160,7 @@ impl Hosting {
         Ok(())
     }
 
-    async fn engine_drop(&self, model: &LoadedModel, expert: ExpertId) -> Result<(), HostingError> {
+    async fn engine_drop(&self, model: &Hosted, expert: ExpertId) -> Result<(), HostingError> {
         let dropped = model.engine.drop_expert(ids::to_model(expert)).await;
         dropped.map(drop).map_err(|error| HostingError::load(format!("expert {expert}"), error))
     }
@@ -169,7 +169,7 @@ impl Hosting {
     async fn tensors_on_disk(
         &self,
         state: &State,
-        model: &LoadedModel,
+        model: &Hosted,
         wanted: &WantedPart<'_>,
     ) -> Result<Tensors, HostingError> {
         self.checked(wanted, state, &model.meta, Blobs::verify).await?;

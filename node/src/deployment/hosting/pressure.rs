@@ -13,8 +13,9 @@ use futures::future::{join_all, try_join_all};
 use tracing::{info, warn};
 
 use super::blobs::WantedPart;
+use super::roles::Role;
 use super::victims::{Assigned, flushes_prefix_cache, to_page};
-use super::{ENGINE_JOBS, HeldExperts, Hosting, HostingError, LoadedModel, is_gpu};
+use super::{ENGINE_JOBS, HeldExperts, Hosted, Hosting, HostingError, HostingHandles, LoadedModel, is_gpu};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
@@ -37,30 +38,41 @@ pub(super) struct Residency {
     pub is_waiting: bool,
 }
 
-impl Hosting {
-    /// Takes the limit for the next pass.
-    pub(super) fn begin_pass(&mut self) {
-        self.limit = *self.limits.borrow_and_update();
-        let is_busy = self.node.offer.allowance().borrow().busy;
-        let is_short = |model: LoadedModel| self.short_members(&model.meta).contains(&self.node.view.node());
-        if is_busy || self.limit.critical || (self.limit.is_set() && self.node.loaded.model().is_some_and(is_short)) {
-            self.shed_at = Some(Instant::now());
-        }
-    }
-
+impl HostingHandles {
     /// The members whose experts fill or exceed their allowance. Many machines have an allowance that constrains nothing.
     pub(super) fn short_members(&self, meta: &ModelMeta) -> BTreeSet<NodeId> {
-        let (facts, sizes) = (self.node.view.facts(), &meta.sizes);
+        let (facts, context, sizes) = (self.view.facts(), self.view.context(), &meta.sizes);
+        let deployment = context.extensions.deployment(meta.id);
         let slack = SLACK_EXPERTS * sizes.largest_expert_bytes(Precision::Exact);
-        let short = self.node.view.context().allowances.into_iter().filter_map(|(node, allowance)| {
+        let short = context.allowances.iter().filter_map(|(&node, allowance)| {
             let member = facts.members.get(&node).filter(|member| member.liveness != Liveness::Down)?;
-            let offer = member.offer.as_deref()?;
-            let room = sizes.offered_memory(&Offer { memory_bytes: allowance.memory_bytes?, ..offer.clone() })?;
+            let (offer, memory_bytes) = (member.offer.as_deref()?, allowance.memory_bytes?);
+            let room = if deployment.is_staged() || offer.trunk.is_none() {
+                let fixed = deployment.stages_of(node).map(|(_, stage)| {
+                    let range = sizes.of_range(Role::of(stage, sizes.spec()).layers(sizes.spec()));
+                    range.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), stage.trunk)
+                });
+                fixed.fold(memory_bytes, u64::saturating_sub)
+            } else {
+                sizes.offered_memory(&Offer { memory_bytes, ..offer.clone() })?
+            };
             let assigned = facts.state.placement.as_ref()?.of(node);
             let bytes: u64 = assigned.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
             (bytes + slack > room).then_some(node)
         });
         short.collect()
+    }
+}
+
+impl Hosting {
+    /// Takes the limit for the next pass.
+    pub(super) fn begin_pass(&mut self) {
+        self.limit = *self.limits.borrow_and_update();
+        let is_busy = self.node.offer.allowance().borrow().busy;
+        let is_short = |model: LoadedModel| self.node.short_members(&model.meta).contains(&self.node.view.node());
+        if is_busy || self.limit.critical || (self.limit.is_set() && self.node.loaded.model().is_some_and(is_short)) {
+            self.shed_at = Some(Instant::now());
+        }
     }
 
     /// Whether the node is shedding load or did so lately. Its free memory is then not for a larger trunk or KV pool.
@@ -68,14 +80,18 @@ impl Hosting {
         self.shed_at.is_some_and(|at| at.elapsed() < RETURN_WITHIN)
     }
 
-    /// The node's limits with the memory that it may use now.
-    pub(super) fn allowed_limits(&self, model: &LoadedModel) -> Limits {
-        let (limits, sizes) = (self.net_limits(), &model.meta.sizes);
+    /// The device's limits with the memory that it may use now. Devices share the node's allowance in proportion to their budgets.
+    pub(super) fn allowed_limits(&self, model: &Hosted) -> Limits {
+        let (limits, sizes) = (self.net_limits(model), &model.sizes);
         let withheld = match self.limit.memory_bytes {
-            Some(allowed) => sizes.memory_bytes(&limits, model.trunk).saturating_sub(allowed),
+            Some(allowed) => {
+                let all: u128 = self.node.loaded.in_use().iter().map(|(each, _)| u128::from(each.memory_bytes)).sum();
+                let share = u128::from(allowed) * u128::from(limits.memory_bytes) / all.max(1);
+                sizes.memory_bytes(&limits, model.trunk).saturating_sub(share as u64)
+            }
             // The size of the shortage is not known yet, so a quarter of the experts' memory is freed.
             None if self.limit.critical => {
-                let held = self.node.loaded.held();
+                let (held, _) = self.node.loaded.held_on(model.device);
                 let bytes: u64 = held.iter().map(|(expert, at)| sizes.expert_bytes(*expert, *at)).sum();
                 sizes.expert_room(&limits, model.trunk).saturating_sub(bytes - bytes / 4)
             }
@@ -88,17 +104,17 @@ impl Hosting {
     pub(super) async fn fit_limit(
         &self,
         state: &State,
-        model: &LoadedModel,
+        model: &Hosted,
         assigned: &HeldExperts,
     ) -> Result<Residency, HostingError> {
         if !self.limit.is_set() {
             return Ok(Residency::default());
         }
         self.flush_prefix_cache(model).await;
-        let room = model.meta.sizes.expert_room(&self.allowed_limits(model), model.trunk);
+        let room = model.sizes.expert_room(&self.allowed_limits(model), model.trunk);
         let mut residency = Residency::default();
         if self.peak_expert_bytes(model, assigned) > room {
-            if self.limit.in_grace && self.node.loaded.paged().is_empty() {
+            if self.limit.in_grace && self.node.loaded.held_on(model.device).1.is_empty() {
                 residency.is_waiting = true;
             } else {
                 residency.on_disk = to_page(self.describe(state, model, assigned), room, self.cache_floor(model));
@@ -111,8 +127,8 @@ impl Hosting {
         Ok(residency)
     }
 
-    fn describe(&self, state: &State, model: &LoadedModel, assigned: &HeldExperts) -> Vec<Assigned> {
-        let (held, paged) = (self.node.loaded.held(), self.node.loaded.paged());
+    fn describe(&self, state: &State, model: &Hosted, assigned: &HeldExperts) -> Vec<Assigned> {
+        let (held, paged) = self.node.loaded.held_on(model.device);
         let (own, down) = (self.node.view.node(), self.node.view.down());
         let counts = state.models.get(&model.meta.id).map(|model| model.popularity.clone());
         let popularity = Popularity::new(counts.unwrap_or_default());
@@ -121,7 +137,7 @@ impl Hosting {
             let mut holders = state.placement.iter().filter_map(|placed| placed.replicas.get(&expert)).flatten();
             Assigned {
                 expert,
-                bytes: model.meta.sizes.expert_bytes(expert, larger),
+                bytes: model.sizes.expert_bytes(expert, larger),
                 is_resident: held.contains_key(&expert) && !paged.contains(&expert),
                 is_sole: holders.all(|(node, _)| *node == own || down.contains(node)),
                 popularity: popularity.of(expert),
@@ -131,8 +147,8 @@ impl Hosting {
     }
 
     /// Moves the resident ones of `victims` to disk at their present precision. Each is served throughout.
-    async fn page_out(&self, model: &LoadedModel, victims: &BTreeSet<ExpertId>, room: u64) -> Result<(), HostingError> {
-        let (held, paged) = (self.node.loaded.held(), self.node.loaded.paged());
+    async fn page_out(&self, model: &Hosted, victims: &BTreeSet<ExpertId>, room: u64) -> Result<(), HostingError> {
+        let (held, paged) = self.node.loaded.held_on(model.device);
         let resident = victims.difference(&paged).filter_map(|expert| Some((*expert, *held.get(expert)?)));
         let resident: Vec<_> = resident.collect();
         // The cache allocates on use, and holds only experts whose memory was freed before.
@@ -155,7 +171,7 @@ impl Hosting {
     /// Returns the bytes that were freed, or `None` if the expert has no intact files and must stay in memory for now.
     async fn page_resident(
         &self,
-        model: &LoadedModel,
+        model: &Hosted,
         expert: ExpertId,
         precision: Precision,
     ) -> Result<Option<u64>, HostingError> {
@@ -165,14 +181,14 @@ impl Hosting {
         let is_intact = join_all(checks).await.iter().all(|checked| matches!(checked, Ok(Some(()))));
         let Some(Ok(tensors)) = is_intact.then(|| self.map_verified(&wanted)) else { return Ok(None) };
         self.engine_page(model, expert, precision, tensors).await?;
-        Ok(Some(model.meta.sizes.expert_bytes(expert, precision)))
+        Ok(Some(model.sizes.expert_bytes(expert, precision)))
     }
 
     /// Keeps the prefix cache within the limit between passes.
     pub(super) async fn watch_prefix_cache(&self) -> Infallible {
         while self.limit.is_set() {
             tokio::time::sleep(PREFIX_CHECK_PERIOD).await;
-            if let Some(model) = self.node.loaded.model() {
+            for model in self.node.loaded.hosted() {
                 self.flush_prefix_cache(&model).await;
             }
         }
@@ -181,10 +197,13 @@ impl Hosting {
 
     /// Replaces the KV pool with an empty one of the same size, which takes no memory until it is written. A GPU would allocate
     /// all of it again.
-    async fn flush_prefix_cache(&self, model: &LoadedModel) {
+    async fn flush_prefix_cache(&self, model: &Hosted) {
+        if model.role == Role::NoLayers {
+            return;
+        }
         let (engine, pool) = (&model.engine, model.engine.activity());
         let expert_bytes = engine.held_bytes();
-        let allowed_tokens = model.meta.sizes.grown_kv_tokens(&self.allowed_limits(model), model.trunk, expert_bytes);
+        let allowed_tokens = model.sizes.grown_kv_tokens(&self.allowed_limits(model), model.trunk, expert_bytes);
         if is_gpu(engine.device()) || !flushes_prefix_cache(&pool, allowed_tokens / PAGE_TOKENS, self.limit.critical) {
             return;
         }

@@ -1,52 +1,57 @@
-//! Starts the engine: selects a device, settles its [budget](super::budget) and loads the trunk.
+//! Starts one engine for each device in its [role](super::roles), and replaces them all when a role changes.
 //!
-//! A GPU that runs out of memory is tried again with less, so the attempts end. One that cannot run the model is replaced by the
-//! CPU if the user left the choice to the node, and ends the node otherwise.
+//! The old engines have freed their memory before new ones start, so the budgets hold throughout. A GPU that runs out of memory is
+//! tried again with less, so the attempts end. One that cannot run the model is replaced by the CPU if the user left the choice to
+//! the node, and ends the node otherwise.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use coel_model::budget::gpu::GpuMemory;
 use coel_model::kernels::fault::DeviceFault;
-use coel_model::serve::device::{self, Device, DeviceError};
+use coel_model::serve::device::{Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
-use coel_model::serve::scratch::gpu_memory;
 use coel_model::serve::setup::EngineSetup;
-use coel_store::{Command, Model, ModelId, Precision, State};
+use coel_store::{Command, Precision, Stage, State};
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::budget::Budget;
-use super::{HeldExperts, Hosting, HostingError, LoadedModel, RETRY, is_gpu};
-use crate::base::system::run_blocking;
+use super::loaded::Hosted;
+use super::roles::{Role, Situation};
+use super::survey::Survey;
+use super::{Hosting, HostingError, RETRY, is_gpu};
+use crate::base::system::{run_blocking, trim_heap};
+use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
-use crate::config::{Limits, Size};
+use crate::config::Size;
+use crate::placement::model_to_serve;
+
+/// How often a node that waits for its role checks whether it has waited long enough.
+const ROLE_PERIOD: Duration = Duration::from_millis(250);
 
 /// How far the start has come, and what earlier attempts have shown.
 #[derive(Default)]
 pub(super) struct Start {
-    /// The engine that runs and has no trunk yet, and the precision of the trunk that it waits for.
-    engine: Option<(Engine, Precision)>,
-    /// The GPU ran out of memory, so it is taken to have at most this much.
-    gpu_bytes_max: Option<u64>,
+    /// The engines that run and are not in [`Loaded`](super::Loaded) yet, because they wait for their trunks.
+    waiting: Vec<Hosted>,
+    /// The GPUs that ran out of memory, and the most that each is taken to have.
+    pub gpu_bytes_max: BTreeMap<u8, u64>,
     /// The GPU was given up for the CPU.
-    on_cpu: bool,
+    pub on_cpu: bool,
 }
 
-/// One attempt to start.
-#[derive(Clone, Copy)]
-struct Attempt {
-    device: Device,
-    budget: Budget,
-    trunk: Precision,
-}
-
-/// Why an attempt ended without a model.
-enum Setback {
-    /// The node's limits do not hold the model.
-    TooSmall(String),
-    /// The GPU does not hold it.
-    DoesNotFit(DeviceError),
+/// Why a pass has to begin anew, or cannot go on.
+pub(super) enum Setback {
+    /// The engines run other layers than the log asks for.
+    RolesChanged,
+    /// The node cannot serve the model.
+    Fatal(String),
+    /// The device cannot be used, or does not hold the model.
+    Unusable(DeviceError),
     /// The engine failed on this device, where it would have taken so many bytes.
     Engine {
+        index: u8,
         device: Device,
         bytes: u64,
         error: EngineError,
@@ -54,159 +59,219 @@ enum Setback {
     Hosting(HostingError),
 }
 
+impl From<HostingError> for Setback {
+    fn from(error: HostingError) -> Self {
+        Self::Hosting(error)
+    }
+}
+
 impl Hosting {
-    /// Gets to know the model, checks the budgets, starts the engine and loads the trunk. `None` where the node ends instead.
-    pub(super) async fn start_engine(
-        &self,
-        state: &State,
-        id: ModelId,
-        registered: &Model,
-    ) -> Result<Option<LoadedModel>, HostingError> {
-        let meta = self.obtain(state, id, registered).await?;
-        // Offered together with the trunk: a node that has everything needs no room to receive it.
-        self.take_inventory(&meta).await;
-        let mut start = self.start.lock().await;
-        loop {
-            let why = match self.attempt(&mut start, state, &meta, &registered.name).await {
-                Ok(model) => return Ok(Some(model)),
-                Err(Setback::Hosting(error)) => return Err(error),
-                Err(Setback::TooSmall(why)) => return self.give_up(why).await,
-                Err(Setback::DoesNotFit(error)) => error.to_string(),
-                Err(Setback::Engine { device, bytes, error: error @ EngineError::Fault(DeviceFault::Full { .. }) }) => {
-                    warn!(%error, "{device} ran out of memory while loading {}; trying again with less", Size(bytes));
-                    start.gpu_bytes_max = Some(bytes.min(start.gpu_bytes_max.unwrap_or(bytes)) / 4 * 3);
-                    start.engine = None;
-                    // The compute thread frees its memory when it ends.
-                    tokio::time::sleep(RETRY).await;
-                    continue;
-                }
-                Err(Setback::Engine { device, error, .. }) if is_gpu_fault(device, &error) => match error {
-                    EngineError::Device(error) => error.to_string(),
-                    error => format!("{device} cannot be used: {error}"),
-                },
-                Err(Setback::Engine { error, .. }) => return Err(HostingError::load("the trunk", error)),
-            };
-            if start.on_cpu || !self.request.may_use_cpu() {
-                return self.give_up(why).await;
-            }
-            warn!(reason = why, "computing on the CPU instead of the GPU");
-            *start = Start { on_cpu: true, ..Start::default() };
+    /// The roles that the log asks for now, or why the node has to end.
+    fn wanted_roles(&self, meta: &ModelMeta, survey: &Survey) -> Result<Vec<Role>, String> {
+        let (view, spec) = (&self.node.view, meta.sizes.spec());
+        let (state, extensions) = (view.state(), view.extensions());
+        let situation = Situation {
+            node: view.node(),
+            model: meta.id,
+            spec,
+            state: &state,
+            deployment: extensions.deployment(meta.id),
+            split: self.split(),
+            devices: survey.devices.len(),
+            fits_whole: survey.whole.is_ok(),
+            is_whole: self.roles.borrow().first() == Some(&Role::Whole),
+            offered_for: survey.offered.as_ref().map_or(Duration::ZERO, |(_, at)| at.elapsed()),
+        };
+        let fits = |device, stage: &Stage| {
+            let role = Role::of(stage, spec);
+            self.roles.borrow().get(usize::from(device)) == Some(&role)
+                || self.fits(device, &meta.sizes.of_range(role.layers(spec)), stage.trunk)
+        };
+        match &survey.whole {
+            Err(why) if situation.is_hopeless() => Err(why.clone()),
+            _ => Ok(situation.roles(fits)),
         }
     }
 
-    async fn attempt(
-        &self,
-        start: &mut Start,
-        state: &State,
-        meta: &Arc<ModelMeta>,
-        name: &str,
-    ) -> Result<LoadedModel, Setback> {
-        let node = &self.node;
-        let (engine, trunk) = match start.engine.clone().filter(|(engine, _)| !engine.is_stopped()) {
-            Some(started) => started,
+    /// Whether the device holds the trunk, the KV cache and the buffers of `sizes`.
+    fn fits(&self, device: u8, sizes: &ModelSizes, trunk: Precision) -> bool {
+        let limits = self.budget(device).net();
+        sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
+    }
+
+    /// Waits until the engines that were started run other layers than the log asks for.
+    pub(super) async fn roles_changed(&self) {
+        let mut extensions = self.node.view.log().extensions();
+        loop {
+            extensions.mark_unchanged();
+            let meta = model_to_serve(&self.node.view.state()).and_then(|(id, _)| self.node.registry.get(id));
+            let survey = self.surveyed.borrow().clone().filter(|_| !self.roles.borrow().is_empty());
+            let wanted = meta.zip(survey).map(|(meta, survey)| self.wanted_roles(&meta, &survey));
+            if wanted.is_some_and(|wanted| wanted.as_ref() != Ok(&*self.roles.borrow())) {
+                return;
+            }
+            if let Ok(Err(_closed)) = timeout(ROLE_PERIOD, extensions.changed()).await {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Makes sure that each device has an engine in its role, and that the mesh has this node's offer. Loads no weights.
+    pub(super) async fn start_engines(&self, state: &State, meta: &Arc<ModelMeta>, name: &str) -> Result<(), Setback> {
+        let mut start = self.start.lock().await;
+        let known = self.surveyed.borrow().clone();
+        let mut survey = match known {
+            Some(survey) => survey,
             None => {
-                let attempt = self.prepare(start, state, meta, name).await?;
-                // Before anything is planned with this node: a device that does not start gets no experts, and a plan knows how
-                // fast it is.
-                let engine = self.engine(meta, attempt).await.map_err(|error| {
-                    let bytes = attempt.budget.granted.fixed_budget().1;
-                    Setback::Engine { device: attempt.device, bytes, error }
-                })?;
-                start.engine.insert((engine, attempt.trunk)).clone()
+                // Offered together with the trunk: a node that has everything needs no room to receive it.
+                self.take_inventory(meta).await;
+                self.survey(&start, state, meta, name).await?
             }
         };
-        let budget = self.budget();
-        node.offer.set_limits(&budget.granted, meta.sizes.memory_bytes(&budget.net(), trunk));
-        // A disk budget has no room for a second trunk, and a GPU's memory is divided once.
-        match is_gpu(engine.device()) || self.disk_bytes(meta).is_some() {
-            true => node.offer.fix_trunk(trunk),
-            false => node.offer.set_trunk(trunk),
+        let roles = self.wanted_roles(meta, &survey).map_err(Setback::Fatal)?;
+        if roles == *self.roles.borrow() && !start.waiting.iter().any(|model| model.engine.is_stopped()) {
+            return Ok(());
         }
-        self.count(meta, &HeldExperts::new());
-        self.try_load_trunk(state, meta, &engine, trunk).await.map_err(Setback::Hosting)?.map_err(|error| {
-            let fixed = meta.sizes.fixed_bytes_with(engine.kv_tokens(), budget.granted.kv, trunk);
-            let bytes = fixed + engine.offload_stats().device.budget_bytes + budget.scratch_bytes;
-            Setback::Engine { device: engine.device(), bytes, error }
-        })?;
-        start.engine = None;
-        engine.set_source(node.remote_experts.clone());
-        let model = LoadedModel { meta: meta.clone(), engine, trunk };
-        node.loaded.set_model(model.clone());
-        Ok(model)
+        self.stop_engines(&mut start).await;
+        // Before anything is planned with this node: a device that does not start gets no work, and a plan knows how fast it is.
+        let mut speeds = Vec::new();
+        for ((index, &device), role) in (0..).zip(&survey.devices).zip(&roles) {
+            let bytes = self.budget(index).granted.fixed_budget().1;
+            let failed = |error| Setback::Engine { index, device, bytes, error };
+            let Some(model) = self.start_engine(meta, &survey, index, role).await.map_err(failed)? else {
+                speeds.push(DeviceOffer::default());
+                continue;
+            };
+            start.waiting.push(model.clone());
+            self.begin_kv_pool(&model).await.map_err(failed)?;
+            let mut measured = DeviceOffer::default();
+            measured.speed = Some(model.engine.measure_speed().await.map_err(failed)?.into());
+            measured.set_prefill_speedup(model.engine.prefill_speedup());
+            speeds.push(measured);
+        }
+        if survey.offered.is_none() {
+            self.offer(meta, &mut survey, speeds);
+        }
+        log(&survey.devices, &roles);
+        self.surveyed.send_replace(Some(survey));
+        self.roles.send_replace(roles);
+        self.count(meta);
+        Ok(())
     }
 
-    /// The disk budget, unless the disk holds the whole model already.
-    fn disk_bytes(&self, meta: &ModelMeta) -> Option<u64> {
-        self.request.limits.disk_bytes.filter(|_| !self.node.offer.get().has_all_of(meta.id))
-    }
-
-    /// Measures the device, and decides the budget and the trunk's precision.
-    async fn prepare(&self, start: &Start, state: &State, meta: &ModelMeta, name: &str) -> Result<Attempt, Setback> {
-        let (node, request, sizes) = (&self.node, self.request, &meta.sizes);
-        let (wanted, spec) = (if start.on_cpu { Device::Cpu } else { request.device }, sizes.spec().clone());
-        let measured = run_blocking(move || {
-            let device = device::select(wanted, request.executor)?.device;
-            Ok((device, gpu_memory(device, request.executor, Some(&spec))))
-        });
-        let (device, mut gpu) = measured.await.map_err(Setback::DoesNotFit)?;
-        if let Some((gpu, most)) = gpu.as_mut().zip(start.gpu_bytes_max).filter(|(gpu, most)| *most < gpu.free) {
-            // This is a budget already, and a total of 0 takes no more headroom off it.
-            (gpu.free, gpu.total) = (most, 0);
-        }
-        let budget = request.budget(sizes, gpu);
-        if let Some(missing) = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu)) {
-            return Err(Setback::DoesNotFit(DeviceError::Missing { device, missing }));
-        }
-        let (limits, disk_bytes, gone) = (&budget.net(), self.disk_bytes(meta), self.gone().await);
-        let fits =
-            |trunk: &Precision| sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1;
-        let decided = node.offer.trunk().filter(fits);
-        let decided = decided.or_else(|| node.view.facts().trunk_precision_in(&node.view.context(), limits, &gone));
-        let trunk = decided.unwrap_or_else(|| sizes.trunk_precision(limits, disk_bytes, state.members.len()));
-        sizes.check_memory(name, limits).map_err(|short| {
-            let (why, (flag, _)) = (sizes.explain(&short), limits.fixed_budget());
-            Setback::TooSmall(match budget.scratch_bytes {
-                0 => why,
-                bytes => format!("{why}. Another {} of {flag} is set aside for scratch memory", Size(bytes)),
-            })
-        })?;
-        sizes
-            .check_offload(limits, trunk)
-            .and_then(|()| disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(name, bytes, trunk)))
-            .map_err(|short| Setback::TooSmall(sizes.explain(&short)))?;
-        log(device, gpu, &request.limits, &budget);
-        Ok(Attempt { device, budget, trunk })
-    }
-
-    /// The running device, still without weights, once its speed is known and offered.
-    async fn engine(
+    /// An engine without weights. `None` if the budget does not even hold its buffers; the node can still take requests.
+    async fn start_engine(
         &self,
-        meta: &ModelMeta,
-        Attempt { device, budget, trunk }: Attempt,
-    ) -> Result<Engine, EngineError> {
-        let (node, limits) = (&self.node, budget.net());
-        node.loaded.set_budget(budget);
-        let fixed_bytes = meta.sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk);
+        meta: &Arc<ModelMeta>,
+        survey: &Survey,
+        index: u8,
+        role: &Role,
+    ) -> Result<Option<Hosted>, EngineError> {
+        let (node, spec, limits) = (&self.node, meta.sizes.spec().clone(), self.budget(index).net());
+        let (layers, setup) =
+            (role.layers(&spec), EngineSetup::default().with_executor(self.settings.request.executor));
+        let setup = match role {
+            Role::Whole => setup,
+            Role::Stage(layers) => setup.with_layers(layers.clone()),
+            Role::NoLayers => setup.without_layers(),
+        };
+        // The first device also holds the node's experts of other layers.
+        let sizes =
+            Arc::new(if index == 0 { meta.sizes.of_host(layers.clone()) } else { meta.sizes.of_range(layers.clone()) });
+        let planned = match role {
+            Role::Whole if survey.offered.is_none() => survey.whole.clone().ok(),
+            _ => self.planned_trunk(meta, index, role),
+        };
+        let trunk = planned.unwrap_or(Precision::Exact);
+        if *role == Role::NoLayers && !self.fits(index, &sizes, trunk) {
+            return Ok(None);
+        }
+        let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk);
         // This is allocated at once. With the unused ends of slabs, experts take less than twice their size.
         let expert_bytes =
-            limits.fixed_budget().1.saturating_sub(fixed_bytes).min(2 * meta.sizes.experts_bytes(Precision::Exact));
+            limits.fixed_budget().1.saturating_sub(fixed_bytes).min(2 * sizes.experts_bytes(Precision::Exact));
         let options = EngineOptions {
-            kv_tokens: meta.sizes.kv_tokens(limits.kv_tokens),
+            kv_tokens: sizes.kv_tokens(limits.kv_tokens),
             kv: limits.kv,
             rows_max: (node.rows_max)(meta.config.hidden_size, meta.config.num_experts_per_tok),
             low_priority: node.low_priority,
-            device_expert_bytes: limits.offload_bytes.map(|_| expert_bytes),
+            device_expert_bytes: limits.offload_bytes.filter(|_| !sizes.experts().is_empty()).map(|_| expert_bytes),
             ..EngineOptions::default()
         };
-        let (spec, setup) = (meta.sizes.spec().clone(), EngineSetup::default().with_executor(self.request.executor));
+        let device = survey.devices[usize::from(index)];
         let engine = run_blocking(move || Engine::start_with(device, spec, options, setup)).await?;
-        self.begin_kv_pool(meta, &engine, trunk).await?;
-        node.offer.set_speed(engine.measure_speed().await?.into());
-        Ok(engine)
+        engine.set_source((self.settings.source_for)(layers));
+        Ok(Some(Hosted { device: index, role: role.clone(), meta: meta.clone(), sizes, engine, trunk }))
+    }
+
+    /// Loads the trunk of each engine that waits for it, and puts the engine to work.
+    pub(super) async fn load_trunks(&self, state: &State) -> Result<(), Setback> {
+        let mut start = self.start.lock().await;
+        while let Some(model) = start.waiting.first().cloned() {
+            if model.role != Role::NoLayers {
+                self.try_load_trunk(state, &model).await?.map_err(|error| {
+                    let (budget, engine) = (self.budget(model.device), &model.engine);
+                    let fixed = model.sizes.fixed_bytes_with(engine.kv_tokens(), budget.granted.kv, model.trunk);
+                    let bytes = fixed + engine.offload_stats().device.budget_bytes + budget.scratch_bytes;
+                    Setback::Engine { index: model.device, device: engine.device(), bytes, error }
+                })?;
+            }
+            start.waiting.remove(0);
+            self.node.loaded.set_model(model);
+        }
+        Ok(())
+    }
+
+    /// Shuts every engine down, and waits until their memory is free. Their requests continue on the next engines.
+    async fn stop_engines(&self, start: &mut Start) {
+        self.roles.send_replace(Vec::new());
+        let mut running = self.node.loaded.take_all();
+        running.append(&mut start.waiting);
+        if !running.is_empty() {
+            join_all(running.iter().map(|model| model.engine.shut_down())).await;
+            run_blocking(trim_heap).await;
+        }
+    }
+
+    /// Prepares another attempt after a setback. Returns `false` if the node ends instead.
+    pub(super) async fn recover(&self, setback: Setback) -> Result<bool, HostingError> {
+        let mut start = self.start.lock().await;
+        let why = match setback {
+            Setback::Hosting(error) => return Err(error),
+            Setback::Fatal(why) => return self.give_up(why).await,
+            Setback::RolesChanged => {
+                self.stop_engines(&mut start).await;
+                return Ok(true);
+            }
+            Setback::Unusable(error) => error.to_string(),
+            Setback::Engine { index, device, bytes, error: error @ EngineError::Fault(DeviceFault::Full { .. }) } => {
+                warn!(%error, "{device} ran out of memory while loading {}; trying again with less", Size(bytes));
+                let most = start.gpu_bytes_max.entry(index).or_insert(bytes);
+                *most = bytes.min(*most) / 4 * 3;
+                self.stop_engines(&mut start).await;
+                self.surveyed.send_replace(None);
+                // The thread of an engine that did not start frees its memory when it ends.
+                sleep(RETRY).await;
+                return Ok(true);
+            }
+            Setback::Engine { device, error, .. } if is_gpu_fault(device, &error) => match error {
+                EngineError::Device(error) => error.to_string(),
+                error => format!("{device} cannot be used: {error}"),
+            },
+            Setback::Engine { error, .. } => return Err(HostingError::load("the trunk", error)),
+        };
+        if start.on_cpu || !self.settings.request.may_use_cpu() {
+            return self.give_up(why).await;
+        }
+        warn!(reason = why, "computing on the CPU instead of the GPU");
+        self.stop_engines(&mut start).await;
+        self.surveyed.send_replace(None);
+        *start = Start { on_cpu: true, ..Start::default() };
+        Ok(true)
     }
 
     /// Ends a node that cannot run the model.
-    async fn give_up(&self, why: String) -> Result<Option<LoadedModel>, HostingError> {
+    async fn give_up(&self, why: String) -> Result<bool, HostingError> {
         let (node, own) = (&self.node, self.node.view.node());
         if node.newcomer && !node.view.log().voters().borrow().contains(&own) {
             // This node cannot be of any use, so it does not stay on as a member that never becomes ready. Once it votes it must not
@@ -216,7 +281,7 @@ impl Hosting {
             node.lifecycle.set_left();
         }
         node.lifecycle.fail(why);
-        Ok(None)
+        Ok(false)
     }
 }
 
@@ -226,14 +291,10 @@ fn is_gpu_fault(device: Device, error: &EngineError) -> bool {
     is_gpu(device) && matches!(error, EngineError::Device(_) | Fault(_) | Start(_) | Panicked(_) | Failed(_) | Stopped)
 }
 
-fn log(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget) {
-    let Limits { vram_bytes: Some(vram), offload_bytes, kv_tokens, .. } = budget.granted else { return };
-    let (scratch, offload) = (Size(budget.scratch_bytes), Size(offload_bytes.unwrap_or(0)));
-    info!(%device, vram = %Size(vram), %scratch, %offload, "GPU budget");
-    if let Some(asked) = asked.vram_bytes.filter(|bytes| gpu.is_some_and(|gpu| *bytes > gpu.free)) {
-        warn!("--vram {} is more than the GPU has free; using {}", Size(asked), Size(vram));
-    }
-    if kv_tokens < asked.kv_tokens {
-        warn!("the KV cache is shortened from {} to {kv_tokens} tokens to fit the memory of {device}", asked.kv_tokens);
+fn log(devices: &[Device], roles: &[Role]) {
+    match roles {
+        [Role::Whole] => {}
+        [Role::Whole, ..] => info!("the model is not split by layers, so only {} is used", devices[0]),
+        _ => devices.iter().zip(roles).for_each(|(device, layers)| info!(%device, %layers, "role")),
     }
 }

@@ -63,7 +63,7 @@ impl Hosting {
         };
         // A part that nobody has any more keeps no other one waiting.
         let copied: Vec<_> = tokio::select! {
-            copied = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => copied,
+            copied = stream::iter(fetches).buffer_unordered(self.node.fetches_max()).collect() => copied,
             () = count => unreachable!("it counts until the rest is done"),
         };
         self.take_inventory(&meta).await;

@@ -1,0 +1,146 @@
+//! Downloads this node's part of a pending layout while the present one serves, and reports that to the log.
+//!
+//! It takes no memory, and only the disk space that the present layout leaves. What does not fit is fetched after the change.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use coel_store::{Layout, ModelId, Pending, Precision, Update};
+use coel_transfer::sources::Priority;
+use futures::{StreamExt, stream};
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use super::blobs::WantedPart;
+use super::roles::Role;
+use super::{HostingError, HostingHandles, RETRY, trunk};
+use crate::catalog::registry::ModelMeta;
+use crate::config::Size;
+use crate::placement::model_to_serve;
+
+/// How often a node that has just started checks whether it knows the model and its devices.
+const OFFER_PERIOD: Duration = Duration::from_millis(100);
+
+impl HostingHandles {
+    /// Follows the pending layouts until the node stops.
+    pub(super) async fn prefetch(&self) -> Infallible {
+        loop {
+            let Some((model, pending)) = self.until(|due| due.is_some()).await else { continue };
+            let fetch = async {
+                self.fetch_and_report(model, &pending).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                _ = self.until(|due| due.is_none_or(|due| due.revision != pending.revision)) => {}
+                () = fetch => {}
+            }
+        }
+    }
+
+    /// Waits until `is_met` for the pending layout that this node has yet to report, and returns that layout.
+    async fn until(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
+        let (mut states, mut changes) = (self.view.log().state(), self.view.log().extensions());
+        loop {
+            let (state, extensions) = (states.borrow_and_update().clone(), changes.borrow_and_update().clone());
+            let due =
+                model_to_serve(&state).and_then(|(id, _)| Some((id, extensions.deployment(id).pending.as_ref()?)));
+            let due = due.filter(|(_, pending)| !pending.fetched.contains(&self.view.node()));
+            if is_met(due.map(|(_, pending)| pending)) {
+                return due.map(|(id, pending)| (id, pending.clone()));
+            }
+            let changed =
+                tokio::select! { changed = states.changed() => changed, changed = changes.changed() => changed };
+            if changed.is_err() {
+                // The node is ending.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn fetch_and_report(&self, model: ModelId, pending: &Pending) {
+        let meta = loop {
+            match self.registry.get(model).filter(|_| self.offer.stage_offer().is_some()) {
+                Some(meta) => break meta,
+                None => sleep(OFFER_PERIOD).await,
+            }
+        };
+        let mut logged = None;
+        while let Err(error) = self.fetch_layout(&meta, &pending.layout).await {
+            let fault = error.to_string();
+            if logged.replace(fault.clone()).as_ref() != Some(&fault) {
+                warn!(error = fault, "cannot fetch the weights of the next layout yet; retrying");
+            }
+            sleep(RETRY).await;
+        }
+        let (node, revision) = (self.view.node(), pending.revision);
+        while let Err(error) = self.view.update(Update::Fetched { model, node, revision }).await {
+            debug!(%error, "cannot report that the next layout is fetched; retrying");
+            sleep(RETRY).await;
+        }
+    }
+
+    /// This node's parts of `layout`, the trunk first.
+    fn parts_of<'a>(&self, meta: &'a ModelMeta, layout: &Layout) -> Result<Vec<WantedPart<'a>>, HostingError> {
+        let own = self.view.node();
+        let stages = layout.stages.iter().filter(|(slot, _)| slot.node == own);
+        let stages = stages.map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
+        let whole = self.offer.trunk().filter(|_| layout.stages.is_empty()).map(|trunk| (Role::Whole, trunk));
+        let trunk = stages.chain(whole).flat_map(|(role, precision)| trunk::parts(meta, &role, precision));
+        let experts = layout.replicas.iter().filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&own)?)));
+        trunk.map(Ok).chain(experts.map(|(expert, precision)| WantedPart::expert(meta, expert, precision))).collect()
+    }
+
+    async fn fetch_layout(&self, meta: &ModelMeta, layout: &Layout) -> Result<(), HostingError> {
+        let mut missing = Vec::new();
+        for part in self.parts_of(meta, layout)? {
+            let mut bytes = 0;
+            for (_, blob) in part.blobs()? {
+                bytes += if self.parts.has(blob).await { 0 } else { blob.bytes };
+            }
+            missing.extend((bytes > 0).then_some((part, bytes)));
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // The present layout keeps room for what it still has to fetch, and for exchanging an expert.
+        let progress = self.loaded.progress();
+        let reserved = progress.bytes_assigned.saturating_sub(progress.bytes_held)
+            + meta.sizes.largest_expert_bytes(Precision::Exact);
+        let all: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
+        self.make_disk_room(meta, all + reserved).await;
+        let room = self.blobs.usage().room_bytes().map_or(u64::MAX, |room| room.saturating_sub(reserved));
+        let (parts, bytes) = within(missing, room);
+        debug!(size = %Size(bytes), of = %Size(all), "fetching the weights of the next layout");
+        let state = self.view.state();
+        let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Placed)).collect();
+        let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
+        fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)?;
+        info!(size = %Size(bytes), postponed = %Size(all - bytes), "fetched the weights of the next layout");
+        Ok(())
+    }
+}
+
+/// The first of `parts` that fit into `room` together, and their bytes.
+fn within<T>(parts: Vec<(T, u64)>, room: u64) -> (Vec<T>, u64) {
+    let (mut fitting, mut taken) = (Vec::new(), 0);
+    for (part, bytes) in parts {
+        if bytes <= room - taken {
+            fitting.push(part);
+            taken += bytes;
+        }
+    }
+    (fitting, taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_fits_the_disk_is_fetched_ahead() {
+        let fetched = |room| within(vec![("trunk", 6), ("large", 5), ("small", 2)], room);
+        assert_eq!(fetched(u64::MAX), (vec!["trunk", "large", "small"], 13));
+        assert_eq!(fetched(9), (vec!["trunk", "small"], 8));
+        assert_eq!(fetched(0), (vec![], 0));
+    }
+}

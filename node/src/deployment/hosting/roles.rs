@@ -1,0 +1,231 @@
+//! Decides from the log which layers each device of this node runs. Pure.
+//!
+//! A deployment without stages says that every node runs all layers, but it says so too before the leader has seen a joiner's
+//! offer. A joiner therefore waits for a sign that the leader plans with it, so that it downloads only its own part.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use coel_model::budget::inventory::range_needs;
+use coel_model::weights::config::ModelSpec;
+use coel_model::weights::parts::PartKind;
+use coel_store::{Deployment, ModelId, NodeId, Split, Stage, State};
+
+/// How long after its offer a joiner waits for stages. A plan that gives it no experts leaves no trace in the log.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The same with `--split layers`, where stages are all but certain.
+const PATIENCE_FOR_LAYERS: Duration = Duration::from_secs(20);
+
+/// The layers that one device runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Role {
+    /// All of them, in a deployment without stages. The node chooses the trunk's precision.
+    Whole,
+    /// A stage. The leader chooses the trunk's precision.
+    Stage(Range<usize>),
+    /// None. The first device still hosts experts.
+    NoLayers,
+}
+
+impl Role {
+    /// The role that runs `stage`, or no layers if the model does not have them.
+    pub fn of(stage: &Stage, spec: &ModelSpec) -> Self {
+        let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
+        if !layers.is_empty() && layers.end <= spec.layers().len() { Self::Stage(layers) } else { Self::NoLayers }
+    }
+
+    pub fn layers(&self, spec: &ModelSpec) -> Range<usize> {
+        match self {
+            Self::Whole => 0..spec.layers().len(),
+            Self::Stage(layers) => layers.clone(),
+            Self::NoLayers => 0..0,
+        }
+    }
+
+    /// Whether it loads the trunk part of this name.
+    pub fn needs(&self, spec: &ModelSpec, part: &str) -> bool {
+        match self {
+            Self::Whole => true,
+            Self::Stage(layers) => range_needs(spec, layers, &PartKind::Trunk { name: part.to_owned() }),
+            Self::NoLayers => false,
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Whole => f.write_str("all"),
+            Self::Stage(layers) => write!(f, "{}-{}", layers.start, layers.end - 1),
+            Self::NoLayers => f.write_str("none"),
+        }
+    }
+}
+
+/// What roles depend on.
+#[derive(Clone, Copy)]
+pub(super) struct Situation<'a> {
+    pub node: NodeId,
+    pub model: ModelId,
+    pub spec: &'a ModelSpec,
+    pub state: &'a State,
+    pub deployment: &'a Deployment,
+    pub split: Split,
+    pub devices: usize,
+    /// The first device and the disk hold the whole trunk.
+    pub fits_whole: bool,
+    /// The first device has the whole role now.
+    pub is_whole: bool,
+    /// The time since the node published its offer.
+    pub offered_for: Duration,
+}
+
+impl Situation<'_> {
+    /// The role of each device. A stage that no longer `fits`, because the node restarted with a smaller budget, is left to the
+    /// leader to replace.
+    pub fn roles(&self, fits: impl Fn(u8, &Stage) -> bool) -> Vec<Role> {
+        let mut roles = vec![Role::NoLayers; self.devices];
+        for (device, stage) in self.deployment.stages_of(self.node) {
+            let role = Role::of(stage, self.spec);
+            if usize::from(device) < self.devices && role != Role::NoLayers && fits(device, stage) {
+                roles[usize::from(device)] = role;
+            }
+        }
+        if !self.deployment.is_staged() && self.fits_whole && self.is_meant_to_run_all() {
+            roles[0] = Role::Whole;
+        }
+        roles
+    }
+
+    /// Whether the node has to end, because it must run all layers and cannot.
+    pub fn is_hopeless(&self) -> bool {
+        !self.fits_whole && self.split == Split::Experts && !self.deployment.is_staged()
+    }
+
+    fn is_meant_to_run_all(&self) -> bool {
+        let is_alone = self.state.members.keys().eq([&self.node]);
+        if self.is_whole || self.split == Split::Experts || (is_alone && self.devices == 1) {
+            return true;
+        }
+        let Some(placement) = self.state.placement.as_ref().filter(|placement| placement.model == self.model) else {
+            return false;
+        };
+        let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
+        let patience = if self.split == Split::Layers { PATIENCE_FOR_LAYERS } else { PATIENCE };
+        let is_planned = placement.of(self.node).next().is_some() || self.offered_for >= patience;
+        placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::BTreeMap;
+
+    use coel_store::{Epoch, ExpertId, Layout, Member, Pending, Placement, Precision, Replica, Slot, Stages};
+
+    use super::*;
+
+    const OWN: NodeId = NodeId(2);
+    const MODEL: ModelId = ModelId([1; 32]);
+
+    /// The bundled model, which has more than two layers.
+    pub fn spec() -> ModelSpec {
+        ModelSpec::parse(include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../model/fixture/config.json"))).unwrap()
+    }
+
+    /// Stages by node and device.
+    pub fn stages(stages: &[(u64, u8, Range<u16>, Precision)]) -> Stages {
+        let each = stages.iter().cloned();
+        each.map(|(node, device, layers, trunk)| (Slot::new(NodeId(node), device), Stage::new(layers, trunk))).collect()
+    }
+
+    pub fn pending(layout: Layout) -> Option<Pending> {
+        let pending = serde_json::json!({ "revision": 1, "layout": Layout::default(), "fetched": [] });
+        let mut pending: Pending = serde_json::from_value(pending).unwrap();
+        pending.layout = layout;
+        Some(pending)
+    }
+
+    /// A mesh of these members. If there is a `host`, it holds the only expert and the trunk of node 1 is ready.
+    fn mesh(members: &[u64], host: Option<u64>) -> State {
+        let placement = host.map(|host| {
+            let replica = BTreeMap::from([(NodeId(host), Replica { precision: Precision::Q4, ready: None })]);
+            let replicas = [(ExpertId::new(0, 0), replica)].into();
+            Placement { epoch: Epoch(1), model: MODEL, replicas, trunk_ready: [NodeId(1)].into() }
+        });
+        let members = members.iter().map(|node| (NodeId(*node), Member::default())).collect();
+        State { members, placement, ..State::default() }
+    }
+
+    fn with<T>(state: &State, deployment: &Deployment, ask: impl FnOnce(Situation<'_>) -> T) -> T {
+        ask(Situation {
+            node: OWN,
+            model: MODEL,
+            spec: &spec(),
+            state,
+            deployment,
+            split: Split::Auto,
+            devices: 1,
+            fits_whole: true,
+            is_whole: false,
+            offered_for: Duration::ZERO,
+        })
+    }
+
+    fn runs_all(state: &State, deployment: &Deployment, change: impl FnOnce(&mut Situation<'_>)) -> bool {
+        with(state, deployment, |mut situation| {
+            change(&mut situation);
+            situation.roles(|_, _| true)[0] == Role::Whole
+        })
+    }
+
+    #[test]
+    fn before_the_first_plan_only_a_lone_node_or_an_expert_split_loads_the_trunk() {
+        let (alone, two, none) = (mesh(&[2], None), mesh(&[1, 2], None), Deployment::default());
+        assert!(runs_all(&alone, &none, |_| ()));
+        assert!(!runs_all(&alone, &none, |it| it.devices = 2));
+        assert!(!runs_all(&alone, &none, |it| it.fits_whole = false));
+        assert!(!runs_all(&mesh(&[1], None), &none, |_| ()), "its log has not reached its own admission");
+        assert!(!runs_all(&two, &none, |it| it.offered_for = Duration::MAX));
+        assert!(runs_all(&two, &none, |it| it.split = Split::Experts));
+        assert!(runs_all(&two, &none, |it| it.is_whole = true), "it was alone before");
+    }
+
+    #[test]
+    fn a_joiner_waits_until_the_leader_plans_with_it() {
+        let (others, own, mut deployment) = (mesh(&[1, 2], Some(1)), mesh(&[1, 2], Some(2)), Deployment::default());
+        assert!(!runs_all(&others, &deployment, |_| ()));
+        assert!(runs_all(&own, &deployment, |_| ()));
+        assert!(runs_all(&others, &deployment, |it| it.offered_for = PATIENCE));
+        assert!(!runs_all(&others, &deployment, |it| (it.offered_for, it.split) = (PATIENCE, Split::Layers)));
+
+        deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
+        assert!(!runs_all(&own, &deployment, |it| it.offered_for = Duration::MAX));
+        assert!(runs_all(&own, &deployment, |it| it.node = NodeId(1)), "a restarted node serves the old layout");
+    }
+
+    #[test]
+    fn each_device_runs_its_stage_if_it_exists_and_fits() {
+        use Precision::{Exact, Q4};
+        let (state, mut deployment) = (mesh(&[1, 2], Some(2)), Deployment::default());
+        deployment.stages =
+            stages(&[(1, 0, 0..1, Q4), (2, 1, 1..2, Q4), (2, 2, 0..1, Exact), (2, 3, 2..999, Q4), (2, 9, 0..1, Q4)]);
+        let roles = with(&state, &deployment, |it| {
+            Situation { devices: 4, is_whole: true, split: Split::Experts, ..it }.roles(|_, stage| stage.trunk == Q4)
+        });
+        assert_eq!(roles, [Role::NoLayers, Role::Stage(1..2), Role::NoLayers, Role::NoLayers]);
+    }
+
+    #[test]
+    fn a_small_node_ends_only_under_an_expert_split() {
+        let (state, mut deployment) = (mesh(&[2], None), Deployment::default());
+        let ends = |deployment: &Deployment, split, fits_whole| {
+            with(&state, deployment, |it| Situation { split, fits_whole, ..it }.is_hopeless())
+        };
+        assert!(ends(&deployment, Split::Experts, false));
+        assert!(!ends(&deployment, Split::Experts, true) && !ends(&deployment, Split::Auto, false));
+        deployment.stages = stages(&[(2, 0, 0..1, Precision::Q4)]);
+        assert!(!ends(&deployment, Split::Experts, false), "its stage serves until the leader replaces it");
+    }
+}
