@@ -102,6 +102,16 @@ impl ExpertSpeed {
     }
 }
 
+/// How many times as fast the rows of a prompt pass through Q4 and through Q8 experts as through exact ones. Quantized weights
+/// have integer kernels of their own, so one rate does not predict the others.
+pub fn prefill_speedup(kernels: &mut dyn DynKernels, token: TokenExperts) -> [f64; 2] {
+    let [q4, q8, exact] = [Precision::Q4, Precision::Q8, Precision::Exact].map(|precision| {
+        let layer = token.experts(kernels, 1, precision);
+        (!layer.is_empty()).then(|| fastest(kernels, token, &layer, PROMPT_ROWS))
+    });
+    [q4, q8].map(|sliced| exact.zip(sliced).map_or(1.0, |(exact, sliced)| exact / sliced))
+}
+
 /// Seconds of the fastest pass of so many rows through all of the experts, layer by layer.
 fn fastest(kernels: &mut dyn DynKernels, token: TokenExperts, experts: &[DeviceExpert], rows: u32) -> f64 {
     let all: Vec<u32> = (0..rows).collect();
