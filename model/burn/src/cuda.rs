@@ -9,7 +9,7 @@ use burn::tensor::{DType, TensorData};
 use burn_cubecl::kernel::matmul::init_matmul_output;
 use burn_cuda::{Cuda, CudaDevice};
 use coel_gpu::watch;
-use coel_kernels::fault::DeviceFault;
+use coel_kernels::{DeviceTag, fault::DeviceFault};
 use cubecl::{Runtime, client::ComputeClient, cuda::CudaRuntime};
 use cubek::{
     matmul::{
@@ -26,6 +26,7 @@ use crate::{
 
 pub(crate) struct Gpu {
     device: CudaDevice,
+    tag: DeviceTag,
     client: ComputeClient<CudaRuntime>,
     /// Bytes of lasting allocations that were dropped. CubeCL reuses them only for tensors of the same size.
     dropped: Arc<AtomicU64>,
@@ -36,13 +37,17 @@ impl Gpu {
         let device = CudaDevice::new(index);
         let client = CudaRuntime::client(&device);
         watch::start(&client);
-        Self { device, client, dropped: Arc::default() }
+        Self { device, tag: DeviceTag::unique("cuda", index), client, dropped: Arc::default() }
     }
 }
 
 impl Platform<Cuda> for Gpu {
     fn device(&self) -> &CudaDevice {
         &self.device
+    }
+
+    fn tag(&self) -> DeviceTag {
+        self.tag
     }
 
     fn alignment(&self) -> usize {

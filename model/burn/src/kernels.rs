@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use burn::tensor::{Tensor, backend::Backend};
 use coel_kernels::{
-    DeviceCache, DeviceRows, ExpertWork, Kernels, Rows,
+    DeviceCache, DeviceRows, DeviceTag, ExpertWork, Kernels, Rows,
     angles::Rotary,
     decoder::{self, Interpreter},
     kv::{CacheShape, Span},
@@ -34,6 +34,10 @@ impl<B: Backend> Kernels for BurnKernels<B> {
 
     fn class(&self) -> String {
         self.class.into()
+    }
+
+    fn tag(&self) -> DeviceTag {
+        self.platform.tag()
     }
 
     fn interpreter(&self) -> Option<&dyn Interpreter> {
@@ -134,24 +138,27 @@ impl<B: Backend> Interpreter for BurnKernels<B> {
         layers: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Box<dyn decoder::Decoder>, LoadError> {
-        Ok(Box::new(Erased(Decoder::load_on(self.platform.clone(), spec, layers, tensors)?)))
+        Ok(Box::new(Erased(Decoder::load_on(self.platform.clone(), spec, layers, tensors)?, self.tag())))
     }
 }
 
 /// A [`Decoder`] behind the engine's type-erased handles.
-struct Erased<B: Backend>(Decoder<B>);
+struct Erased<B: Backend>(Decoder<B>, DeviceTag);
 
-fn typed<B: Backend>(rows: &DeviceRows) -> Tensor<B, 2> {
-    rows.as_tensor::<BurnKernels<B>>().clone()
-}
+impl<B: Backend> Erased<B> {
+    fn typed(&self, rows: &DeviceRows) -> Tensor<B, 2> {
+        self.1.check(rows);
+        rows.as_tensor::<BurnKernels<B>>().clone()
+    }
 
-fn erased<B: Backend>(rows: Tensor<B, 2>) -> DeviceRows {
-    DeviceRows::of::<BurnKernels<B>>(rows)
+    fn erased(&self, rows: Tensor<B, 2>) -> DeviceRows {
+        DeviceRows::tagged::<BurnKernels<B>>(rows, self.1)
+    }
 }
 
 impl<B: Backend> decoder::Decoder for Erased<B> {
     fn embed(&self, rows: DeviceRows) -> DeviceRows {
-        erased(self.0.embed(typed(&rows)))
+        self.erased(self.0.embed(self.typed(&rows)))
     }
 
     fn mix(
@@ -162,15 +169,18 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         slot: usize,
         spans: &[Span<'_>],
     ) -> [DeviceRows; 2] {
-        self.0.mix(layer, typed(residual), cache.get_mut::<BurnKernels<B>>(), slot, spans).map(erased)
+        self.1.check(cache);
+        self.0
+            .mix(layer, self.typed(residual), cache.get_mut::<BurnKernels<B>>(), slot, spans)
+            .map(|rows| self.erased(rows))
     }
 
     fn scores(&self, layer: usize, normed: &DeviceRows) -> DeviceRows {
-        erased(self.0.scores(layer, typed(normed)))
+        self.erased(self.0.scores(layer, self.typed(normed)))
     }
 
     fn choose(&self, layer: usize, scores: DeviceRows) -> Vec<Vec<(u16, f32)>> {
-        self.0.choose(layer, typed(&scores))
+        self.0.choose(layer, self.typed(&scores))
     }
 
     fn feed_forward(
@@ -180,10 +190,15 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         normed: &DeviceRows,
         routed: Option<DeviceRows>,
     ) -> DeviceRows {
-        erased(self.0.feed_forward(layer, typed(residual), typed(normed), routed.as_ref().map(typed)))
+        self.erased(self.0.feed_forward(
+            layer,
+            self.typed(residual),
+            self.typed(normed),
+            routed.as_ref().map(|rows| self.typed(rows)),
+        ))
     }
 
     fn logits(&self, residual: &DeviceRows) -> DeviceRows {
-        erased(self.0.logits(typed(residual)))
+        self.erased(self.0.logits(self.typed(residual)))
     }
 }

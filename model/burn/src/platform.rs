@@ -8,7 +8,7 @@ use burn::tensor::{
     ops::{FloatTensor, IntTensor},
     read_sync,
 };
-use coel_kernels::fault::DeviceFault;
+use coel_kernels::{DeviceTag, fault::DeviceFault};
 
 use crate::array::{Array, along};
 
@@ -21,6 +21,11 @@ pub(crate) type Lease = Option<Box<dyn Any + Send + Sync>>;
 /// A device of the backend `B`. The defaults are burn's standard operations, and are not compiled for a platform that overrides them.
 pub(crate) trait Platform<B: Backend>: Send + Sync {
     fn device(&self) -> &B::Device;
+
+    /// See [`Kernels::tag`](coel_kernels::Kernels::tag).
+    fn tag(&self) -> DeviceTag {
+        DeviceTag::HOST
+    }
 
     /// Whether tensors are in host memory. Matrices then stay where they were loaded or mapped.
     fn is_host(&self) -> bool {

@@ -1,9 +1,10 @@
 //! Returns the device memory of threads that have ended to the driver.
 //!
 //! CubeCL allocates separately for each thread that uses a device, and keeps that memory after the thread has ended. No other
-//! thread would reuse it.
+//! thread would reuse it. Its pinned and staging buffers in host memory cannot be freed at all, so the next thread on the device
+//! takes them over.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use cubecl::{
     Runtime,
@@ -14,7 +15,7 @@ use cubecl::{
     wgpu::WgpuRuntime,
 };
 
-use crate::vulkan;
+use crate::{vulkan, watch};
 
 /// A device that has been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +27,20 @@ pub enum Gpu {
 
 /// The streams of threads that have finished with a device.
 static RETIRED: Mutex<Vec<(Gpu, StreamId)>> = Mutex::new(Vec::new());
+
+/// The retired streams of one device that hold no device memory any more. The lock is held while more are cleaned, so that a
+/// second caller of [`reclaim`] waits for that, and a hung device blocks no other.
+type Cleaned = Arc<Mutex<Vec<StreamId>>>;
+
+fn cleaned(gpu: Gpu) -> Cleaned {
+    static ALL: Mutex<Vec<(Gpu, Cleaned)>> = Mutex::new(Vec::new());
+    let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+    let index = all.iter().position(|(of, _)| *of == gpu).unwrap_or_else(|| {
+        all.push((gpu, Cleaned::default()));
+        all.len() - 1
+    });
+    all[index].1.clone()
+}
 
 /// Notes that the calling thread has dropped all of its buffers on `gpu`. It does not call the driver, because the process may
 /// already be exiting.
@@ -42,7 +57,10 @@ pub fn reclaim(gpu: Gpu) {
         let _ = block_on(client.sync());
         client.memory_cleanup();
         let _ = block_on(client.sync());
+        watch::forget(stream);
     }
+    let cleaned = cleaned(gpu);
+    let mut cleaned = cleaned.lock().unwrap_or_else(PoisonError::into_inner);
     let retired: Vec<_> =
         RETIRED.lock().unwrap_or_else(PoisonError::into_inner).extract_if(.., |(of, _)| *of == gpu).collect();
     for (_, stream) in retired {
@@ -55,6 +73,17 @@ pub fn reclaim(gpu: Gpu) {
                 }
             }
         }
+        cleaned.push(stream);
+    }
+}
+
+/// Has the calling thread continue a [reclaimed](reclaim) stream of `gpu`, if there is one, and unless it already uses a device.
+pub fn reuse_stream(gpu: Gpu) {
+    if !watch::has_started()
+        && let Some(stream) = cleaned(gpu).lock().unwrap_or_else(PoisonError::into_inner).pop()
+    {
+        // SAFETY: the stream's thread has ended its work, and this thread has none on its own stream.
+        unsafe { StreamId::swap(stream) };
     }
 }
 
@@ -83,5 +112,11 @@ mod tests {
         retire_this_thread(Gpu::Vulkan(0));
         std::thread::spawn(|| reclaim(Gpu::Vulkan(0))).join().unwrap();
         assert_eq!(reserved(), 0);
+        let next = || {
+            reuse_stream(Gpu::Vulkan(0));
+            StreamId::current()
+        };
+        let [first, second] = [(); 2].map(|()| std::thread::spawn(next).join().unwrap());
+        assert!(first == StreamId::current() && second != first, "one later thread takes the stream over");
     }
 }

@@ -31,6 +31,7 @@ pub struct Opened {
     pub device: WgpuDevice,
     /// As the driver calls it.
     pub name: String,
+    pub(crate) number: usize,
     pub(crate) lost: Lost,
 }
 
@@ -144,8 +145,8 @@ pub fn open(number: usize) -> Result<Opened, String> {
     device.set_device_lost_callback(move |_, why| _ = noted.set(format!("it was reset or removed: {why}")));
     let memory_config = Pools::vulkan().configuration(device.limits().max_storage_buffer_binding_size);
     let setup = WgpuSetup { instance, adapter, device, queue, backend: Backend::Vulkan };
-    let opened =
-        Opened { device: init_device(setup, RuntimeOptions { memory_config, ..Default::default() }), name, lost };
+    let device = init_device(setup, RuntimeOptions { memory_config, ..Default::default() });
+    let opened = Opened { device, name, number, lost };
     open.insert(number, opened.clone());
     Ok(opened)
 }

@@ -26,8 +26,21 @@ pub(crate) static FAULTS: AtomicU64 = AtomicU64::new(0);
 /// The first panic of a device's thread that has not been reported, by the thread whose work it struck.
 static PANICS: LazyLock<Mutex<HashMap<StreamId, String>>> = LazyLock::new(Mutex::default);
 
+thread_local!(static HAS_STARTED: Cell<bool> = const { Cell::new(false) });
+
+/// Whether this thread has [started](start) work on any device.
+pub(crate) fn has_started() -> bool {
+    HAS_STARTED.get()
+}
+
+/// Drops the unreported failure of a stream whose thread has ended.
+pub(crate) fn forget(stream: StreamId) {
+    PANICS.lock().unwrap_or_else(PoisonError::into_inner).remove(&stream);
+}
+
 /// Makes [`attempt`] see the failures of this client's device. Call it before any other work.
 pub fn start<R: Runtime>(client: &ComputeClient<R>) {
+    HAS_STARTED.set(true);
     checked(|| client.exclusive(watch_this_thread));
 }
 

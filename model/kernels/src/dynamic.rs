@@ -1,8 +1,8 @@
 //! The object-safe form of [`Kernels`].
 //!
 //! Owns [`DynKernels`], which every [`Kernels`] implements, and the handles it takes and gives: tensors and weights of a
-//! device whose type is erased. The invariant: a handle is used only with the kernels that made it; a handle of another
-//! device is a bug and panics. An operation costs one virtual call and one allocation more than the typed one, against
+//! device whose type is erased. The invariant: a handle is used only with the kernels that made it. Each has their
+//! [`DeviceTag`], and an operation that gets a foreign handle panics before it touches the device. An operation costs one virtual call and one allocation more than the typed one, against
 //! kernels of microseconds and more.
 
 use std::{any::Any, sync::Arc};
@@ -13,6 +13,7 @@ use coel_weights::{
 };
 
 use self::convert::{Argument, Output};
+pub use self::tag::{DeviceTag, Handles};
 use crate::{
     Gated, Kernels, Rows,
     angles::Rotary,
@@ -23,6 +24,7 @@ use crate::{
 };
 
 mod convert;
+mod tag;
 
 const OTHER_DEVICE: &str = "a handle is used only with the kernels that made it";
 
@@ -31,19 +33,20 @@ const OTHER_DEVICE: &str = "a handle is used only with the kernels that made it"
 pub struct DeviceRows {
     dims: [usize; 2],
     tensor: Arc<dyn Any + Send + Sync>,
+    owner: Option<DeviceTag>,
 }
 
 /// A packed weight matrix on a device.
-pub struct DeviceMatrix(Box<dyn Any + Send>);
+pub struct DeviceMatrix(Box<dyn Any + Send>, DeviceTag);
 
 /// A small vector on a device.
-pub struct DeviceVector(Box<dyn Any + Send>);
+pub struct DeviceVector(Box<dyn Any + Send>, DeviceTag);
 
 /// The three matrices of a gated block on a device.
-pub struct DeviceExpert(Box<dyn Any + Send>);
+pub struct DeviceExpert(Box<dyn Any + Send>, DeviceTag);
 
 /// The KV cache on a device.
-pub struct DeviceCache(Box<dyn Any + Send>);
+pub struct DeviceCache(Box<dyn Any + Send>, DeviceTag);
 
 /// An expert, and the rows of a batch it is to compute.
 #[derive(Clone, Copy)]
@@ -53,9 +56,14 @@ pub struct DeviceWork<'a> {
 }
 
 impl DeviceRows {
-    /// A tensor of the kernels `K`.
+    /// A tensor of the kernels `K`, whose device is not checked. Prefer [`tagged`](Self::tagged).
     pub fn of<K: Kernels>(tensor: Rows<K>) -> Self {
-        Self { dims: tensor.dims(), tensor: Arc::new(tensor) }
+        Self { dims: tensor.dims(), tensor: Arc::new(tensor), owner: None }
+    }
+
+    /// A tensor that only the kernels with the tag `owner` accept.
+    pub fn tagged<K: Kernels>(tensor: Rows<K>, owner: DeviceTag) -> Self {
+        Self { dims: tensor.dims(), tensor: Arc::new(tensor), owner: Some(owner) }
     }
 
     /// `[n, width]`
@@ -172,14 +180,15 @@ impl<K: Kernels> DynKernels for K {
     }
 
     fn matrix(&self, weight: Weight) -> DeviceMatrix {
-        DeviceMatrix(Box::new(Kernels::matrix(self, weight)))
+        DeviceMatrix(Box::new(Kernels::matrix(self, weight)), self.tag())
     }
 
     fn expert(&self, weights: Gated<Weight>) -> DeviceExpert {
-        DeviceExpert(Box::new(weights.map(|weight| Kernels::matrix(self, weight.clone()))))
+        DeviceExpert(Box::new(weights.map(|weight| Kernels::matrix(self, weight.clone()))), self.tag())
     }
 
     fn expert_weights(&self, expert: &DeviceExpert) -> Gated<Weight> {
+        self.tag().check(expert);
         expert.get::<K>().map(|matrix| self.weight(matrix))
     }
 
@@ -196,7 +205,7 @@ impl<K: Kernels> DynKernels for K {
     }
 
     fn vector(&self, values: Vec<f32>) -> DeviceVector {
-        DeviceVector(Box::new(Kernels::vector(self, values)))
+        DeviceVector(Box::new(Kernels::vector(self, values)), self.tag())
     }
 
     fn routing(&mut self) -> Option<&mut dyn Routing> {
@@ -208,7 +217,7 @@ impl<K: Kernels> DynKernels for K {
     }
 
     fn cache(&self, shape: CacheShape) -> DeviceCache {
-        DeviceCache(Box::new(Kernels::cache(self, shape)))
+        DeviceCache(Box::new(Kernels::cache(self, shape)), self.tag())
     }
 
     operations!(forwarding_methods);

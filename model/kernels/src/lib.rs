@@ -12,7 +12,9 @@
 use burn::tensor::{Tensor, backend::Backend};
 use coel_weights::slices::Weight;
 
-pub use self::dynamic::{DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels};
+pub use self::dynamic::{
+    DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceTag, DeviceVector, DeviceWork, DynKernels, Handles,
+};
 use self::{
     angles::Rotary,
     decoder::Interpreter,
@@ -88,6 +90,12 @@ pub trait Kernels: Send + 'static {
 
     /// The kernel class as a usage record names it: replicas of one class give equal bits.
     fn class(&self) -> String;
+
+    /// The tag of the handles that these kernels make and accept as [`DynKernels`]. It never changes. Kernels whose tensors are
+    /// not in host memory return a [unique](DeviceTag::unique) one.
+    fn tag(&self) -> DeviceTag {
+        DeviceTag::HOST
+    }
 
     /// Brings a packed matrix to the device (in place where that is this memory).
     fn matrix(&self, weight: Weight) -> Self::Matrix;

@@ -103,7 +103,9 @@ macro_rules! erased_methods {
 macro_rules! forwarding_methods {
     ($($(#[$doc:meta])* fn $name:ident($this:ident: $receiver:ty $(, $arg:ident: $type:ty)*) -> $output:ty $($body:block)?;)*) => {
         $(fn $name($this: $receiver $(, $arg: $type)*) -> $output {
-            Output::<K>::erase(Kernels::$name($this $(, Argument::<K>::typed($arg).pass())*))
+            let tag = Kernels::tag($this);
+            $(tag.check(&$arg);)*
+            Output::<K>::erase(Kernels::$name($this $(, Argument::<K>::typed($arg).pass())*), tag)
         })*
     };
 }

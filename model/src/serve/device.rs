@@ -122,6 +122,7 @@ pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Resu
     if let Some(gpu) = device.gpu() {
         probe::probe(device)?;
         reclaim::reclaim(gpu);
+        reclaim::reuse_stream(gpu);
     }
     Ok(match (device, executor) {
         (Device::Cuda(index), ExecutorKind::Tuned) => on_cuda(index, TensorCores::Auto),

@@ -41,7 +41,11 @@ pub fn probe(device: usize) -> Result<(), String> {
         let mut chosen = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner);
         match &*chosen {
             Some(toolchain) => toolchain.suits(target)?,
-            None => *chosen = Some(Toolchain::choose(&Places::of_this_machine(), target)?.activate()?),
+            None => {
+                let cards = (0..driver::device_count().unwrap_or(0)).map(Card::get);
+                let all: Vec<_> = cards.filter_map(|card| card.ok()?.target().ok()).collect();
+                *chosen = Some(Toolchain::choose(&Places::of_this_machine(), target, &all)?.activate()?);
+            }
         }
     }
     // This fails on a device that is full or in exclusive use, where CubeCL would panic.

@@ -16,9 +16,10 @@ pub(super) struct Toolchain {
 }
 
 impl Toolchain {
-    /// The first installed NVRTC that suits `target` and compiles a kernel. The error says why each one was refused, and what
-    /// to install.
-    pub(super) fn choose(places: &Places, target: Target) -> Result<Self, String> {
+    /// The first installed NVRTC that suits `target` and compiles a kernel. A process can use only one, so one that also suits
+    /// `all_cards` is preferred. The error says why each one was refused, and what to install.
+    pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, String> {
+        let mut for_target_only = None;
         let (mut tried, mut refusals, mut lacks_headers) = (Vec::new(), Vec::new(), None);
         for name in places.libraries() {
             let nvrtc = match Nvrtc::open(&name) {
@@ -36,6 +37,9 @@ impl Toolchain {
                 continue;
             }
             match headers(places, &nvrtc, target) {
+                Ok(headers) if all_cards.iter().any(|card| suits(&nvrtc, *card).is_err()) => {
+                    for_target_only.get_or_insert(Self { nvrtc, headers });
+                }
                 Ok(headers) => {
                     refusals.iter().for_each(|why| tracing::debug!("trying another NVRTC: {why}"));
                     return Ok(Self { nvrtc, headers });
@@ -45,6 +49,9 @@ impl Toolchain {
                     lacks_headers = lacks_headers.or(is_header_missing.then_some(nvrtc.version));
                 }
             }
+        }
+        if let Some(toolchain) = for_target_only {
+            return Ok(toolchain);
         }
         if refusals.is_empty() {
             refusals.push("NVRTC (libnvrtc.so) is not installed".into());
@@ -67,7 +74,8 @@ impl Toolchain {
 
     /// Whether it also compiles for another device.
     pub(super) fn suits(&self, target: Target) -> Result<(), String> {
-        suits(&self.nvrtc, target).map_err(|why| format!("{why}, and this process has already selected it"))
+        let advice = target.advice();
+        suits(&self.nvrtc, target).map_err(|why| format!("{why}, and it is already in use for another GPU; {advice}"))
     }
 }
 

@@ -1,13 +1,10 @@
 //! Deprecated names of release 4994005, re-exported as `coel_model::kernels::cube`.
 
-use cubecl::{
-    cuda::{CudaDevice, CudaRuntime},
-    wgpu::WgpuRuntime,
-};
+use cubecl::{cuda::CudaRuntime, wgpu::WgpuRuntime};
 
 use super::TensorCores;
 pub use super::{Backend, GpuKernels as Cube};
-use crate::{cuda, vulkan::Opened, watch::Lost};
+use crate::vulkan::Opened;
 pub use crate::{
     kv_cache::GpuCache as CubeCache,
     matrix::{GpuMatrix as CubeMatrix, GpuVector as CubeVector},
@@ -20,8 +17,7 @@ pub type VulkanCube = Cube<WgpuRuntime>;
 impl CudaCube {
     #[deprecated(note = "use `gpu::kernels::on_cuda`")]
     pub fn at(index: usize) -> Self {
-        let start = || Self::new(CudaDevice::new(index), Lost::default(), "cuda".into(), TensorCores::Off);
-        cuda::with_kernel_cache(index, start)
+        Self::cuda(index, TensorCores::Off)
     }
 }
 
@@ -29,6 +25,6 @@ impl CudaCube {
 impl VulkanCube {
     #[deprecated(note = "use `gpu::kernels::on_vulkan`")]
     pub fn on(opened: Opened) -> Self {
-        Self::new(opened.device, opened.lost, format!("vulkan-{}", opened.name), TensorCores::Off)
+        Self::vulkan(opened, TensorCores::Off)
     }
 }

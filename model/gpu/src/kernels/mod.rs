@@ -12,7 +12,7 @@ use std::{cell::RefCell, collections::HashMap};
 use burn::tensor::{DType, Tensor, TensorPrimitive};
 use burn_cubecl::{CubeBackend, CubeRuntime, tensor::CubeTensor};
 use coel_kernels::{
-    DynKernels, ExpertWork, Kernels,
+    DeviceTag, DynKernels, ExpertWork, Kernels,
     angles::Rotary,
     kv::{CacheShape, Span},
     routing::Routing,
@@ -60,6 +60,7 @@ type TableMemo<T> = Memo<Vec<Option<Id>>, T>;
 /// The GPU kernels on one device.
 pub struct GpuKernels<R: CubeRuntime> {
     device: R::Device,
+    tag: DeviceTag,
     queue: Queue<R>,
     class: String,
     tensor_cores: TensorCores,
@@ -76,18 +77,26 @@ pub struct GpuKernels<R: CubeRuntime> {
 ///
 /// Kernels are boxed here, so that this crate compiles what a device needs, and no other does.
 pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
-    let start = || GpuKernels::<CudaRuntime>::new(CudaDevice::new(index), Lost::default(), "cuda".into(), tensor_cores);
-    Box::new(cuda::with_kernel_cache(index, start))
+    Box::new(GpuKernels::cuda(index, tensor_cores))
 }
 
 /// The kernels on an open Vulkan device. What a driver rounds and fuses is its own, so its name is part of the class.
 pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
-    Box::new(GpuKernels::<WgpuRuntime>::new(
-        opened.device,
-        opened.lost,
-        format!("vulkan-{}", opened.name),
-        tensor_cores,
-    ))
+    Box::new(GpuKernels::vulkan(opened, tensor_cores))
+}
+
+impl GpuKernels<CudaRuntime> {
+    fn cuda(index: usize, tensor_cores: TensorCores) -> Self {
+        let (device, tag) = (CudaDevice::new(index), DeviceTag::unique("cuda", index));
+        cuda::with_kernel_cache(index, || Self::new(device, tag, Lost::default(), "cuda".into(), tensor_cores))
+    }
+}
+
+impl GpuKernels<WgpuRuntime> {
+    fn vulkan(opened: Opened, tensor_cores: TensorCores) -> Self {
+        let Opened { device, name, number, lost } = opened;
+        Self::new(device, DeviceTag::unique("vulkan", number), lost, format!("vulkan-{name}"), tensor_cores)
+    }
 }
 
 /// The whole buffer of rows: every tensor here is made by [`GpuKernels::rows`].
@@ -105,11 +114,11 @@ fn floats<R: CubeRuntime>(rows: &Rows<R>) -> Words {
 
 impl<R: CubeRuntime> GpuKernels<R> {
     /// `class` names what gives equal bits.
-    fn new(device: R::Device, lost: Lost, class: String, tensor_cores: TensorCores) -> Self {
+    fn new(device: R::Device, tag: DeviceTag, lost: Lost, class: String, tensor_cores: TensorCores) -> Self {
         let queue = Queue::new(R::client(&device), lost);
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let (projections, layers, pairs) = Default::default();
-        let mut kernels = Self { device, queue, class, tensor_cores, arena, projections, layers, pairs };
+        let mut kernels = Self { device, tag, queue, class, tensor_cores, arena, projections, layers, pairs };
         if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
             kernels.tensor_cores = TensorCores::Off;
         }
@@ -144,6 +153,10 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
 
     fn class(&self) -> String {
         self.class.clone()
+    }
+
+    fn tag(&self) -> DeviceTag {
+        self.tag
     }
 
     fn matrix(&self, weight: Weight) -> GpuMatrix {

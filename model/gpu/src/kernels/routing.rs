@@ -46,6 +46,10 @@ fn two_words(whole: f64) -> [i32; 2] {
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
+    fn handle(&self, words: Words, dims: [usize; 2]) -> DeviceRows {
+        DeviceRows::tagged::<Self>(self.rows(words, dims), self.tag)
+    }
+
     /// Sorts the pairs of `routes` by expert, of which there are so many.
     fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> Plan {
         let count = routes.rows() * (routes.top_k + 1);
@@ -73,6 +77,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
 impl<R: CubeRuntime> Routing for GpuKernels<R> {
     fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes> {
         let Router { matrix, shared_gate, top_k, norm_topk_prob, finer_bits } = router;
+        self.tag.check(&([x, residual], (matrix, shared_gate)));
         let ([n, d], experts) = (x.dims(), matrix.get::<Self>().rows);
         assert!(residual.dims() == x.dims() && (1..=experts).contains(&top_k));
         if experts > EXPERTS_MAX || top_k > TOP_K_MAX {
@@ -100,7 +105,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                 [experts, top_k, norm_topk_prob]
             );
         }
-        Some(Routes { words: DeviceRows::of::<Self>(self.rows(routes, [n, width])), top_k })
+        Some(Routes { words: self.handle(routes, [n, width]), top_k })
     }
 
     fn routed_experts(
@@ -110,6 +115,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         routes: &Routes,
         experts: &[Option<&DeviceExpert>],
     ) -> RoutedOutputs {
+        self.tag.check(&([x, &routes.words], experts));
         let ([n, d], top_k, slabs_max) = (x.dims(), routes.top_k, self.slabs_max());
         assert_eq!(n, routes.rows());
         let experts: Vec<_> = experts.iter().map(|expert| expert.map(DeviceExpert::get::<Self>)).collect();
@@ -141,6 +147,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         eps: f32,
     ) -> [DeviceRows; 2] {
         let Outputs { values, routes, table, expert_words } = outputs.0.downcast_ref().expect("outputs of a GPU");
+        self.tag.check(&([residual, &routes.words], norm));
         let [n, d] = residual.dims();
         assert!(values.len() == n * (routes.top_k + 1) * d && others.is_none_or(|others| others.len() == n * d));
         let others = others.map(|others| self.queue.upload(&others.iter().copied().map(two_words).collect::<Vec<_>>()));
@@ -167,10 +174,11 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                 [routes.top_k]
             );
         }
-        [sum, out].map(|words| DeviceRows::of::<Self>(self.rows(words, [n, d])))
+        [sum, out].map(|words| self.handle(words, [n, d]))
     }
 
     fn shortlist(&mut self, logits: &DeviceRows, count: usize) -> Option<Shortlists> {
+        self.tag.check(logits);
         if !(1..=SHORTLIST_MAX).contains(&count) {
             return None;
         }
@@ -187,10 +195,11 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                 [words(logits.as_tensor::<Self>()).arg(), pairs.arg(), vocab as u32, count as u32]
             );
         }
-        Some(Shortlists { words: DeviceRows::of::<Self>(self.rows(pairs, [n, blocks * count * 2])) })
+        Some(Shortlists { words: self.handle(pairs, [n, blocks * count * 2]) })
     }
 
     fn read(&self, rows: &[&DeviceRows]) -> PendingRead {
+        self.tag.check(rows);
         self.queue.read(rows.iter().map(|rows| floats(rows.as_tensor::<Self>())).collect())
     }
 

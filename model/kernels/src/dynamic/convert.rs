@@ -1,6 +1,6 @@
 //! Conversions between the arguments and results of `DynKernels` and those of the kernels `K`.
 
-use super::{DeviceCache, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork};
+use super::{DeviceCache, DeviceMatrix, DeviceRows, DeviceTag, DeviceVector, DeviceWork};
 use crate::{ExpertWork, Kernels, Rows, angles::Rotary, kv::Span};
 
 /// An argument of an erased operation.
@@ -72,13 +72,13 @@ arguments! {
 pub(super) trait Output<K> {
     type Typed;
 
-    fn erase(typed: Self::Typed) -> Self;
+    fn erase(typed: Self::Typed, owner: DeviceTag) -> Self;
 }
 
 impl<K> Output<K> for Vec<f32> {
     type Typed = Self;
 
-    fn erase(values: Self) -> Self {
+    fn erase(values: Self, _: DeviceTag) -> Self {
         values
     }
 }
@@ -86,23 +86,23 @@ impl<K> Output<K> for Vec<f32> {
 impl<K: Kernels> Output<K> for DeviceRows {
     type Typed = Rows<K>;
 
-    fn erase(rows: Rows<K>) -> Self {
-        Self::of::<K>(rows)
+    fn erase(rows: Rows<K>, owner: DeviceTag) -> Self {
+        Self::tagged::<K>(rows, owner)
     }
 }
 
 impl<K: Kernels> Output<K> for Vec<DeviceRows> {
     type Typed = Vec<Rows<K>>;
 
-    fn erase(rows: Self::Typed) -> Self {
-        rows.into_iter().map(DeviceRows::of::<K>).collect()
+    fn erase(rows: Self::Typed, owner: DeviceTag) -> Self {
+        rows.into_iter().map(|rows| DeviceRows::tagged::<K>(rows, owner)).collect()
     }
 }
 
 impl<K: Kernels, const N: usize> Output<K> for [DeviceRows; N] {
     type Typed = [Rows<K>; N];
 
-    fn erase(rows: Self::Typed) -> Self {
-        rows.map(DeviceRows::of::<K>)
+    fn erase(rows: Self::Typed, owner: DeviceTag) -> Self {
+        rows.map(|rows| DeviceRows::tagged::<K>(rows, owner))
     }
 }
