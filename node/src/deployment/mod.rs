@@ -7,6 +7,7 @@ pub mod experts;
 pub mod generation;
 pub mod hosting;
 pub(crate) mod readiness;
+pub(crate) mod stages;
 mod tasks;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use experts::caller::{Caller, CallerHandles};
 use generation::{AnswerGate, RequestHandles, Requests};
 use hosting::{HostingHandles, Loaded, PartStore};
 use readiness::ReadinessView;
+use stages::{StageHandles, Stages};
 pub(crate) use tasks::Tasks;
 
 /// The parts of a node that a deployment uses but does not own.
@@ -76,6 +78,14 @@ impl Deployment {
             metrics: metrics.clone(),
             wire: config.quality,
         }));
+        let stages = Stages::new(StageHandles {
+            view: view.clone(),
+            loaded: loaded.clone(),
+            offer: node.offer.clone(),
+            traffic: traffic.clone(),
+            metrics: metrics.clone(),
+            keeps_standby: config.keeps_standby(),
+        });
         let hosting = HostingHandles {
             limits,
             device: config.device,
@@ -101,6 +111,7 @@ impl Deployment {
         let requests = Arc::new(Requests::new(RequestHandles {
             view,
             loaded: loaded.clone(),
+            stages: Some(stages.clone()),
             readiness: readiness.clone(),
             answers: node.answers,
             traffic: traffic.clone(),
@@ -110,7 +121,10 @@ impl Deployment {
             quality: config.quality,
             kv_tokens: limits.kv_tokens,
         }));
-        (Self { loaded, readiness, traffic, requests, caller: caller.clone() }, Tasks { config, caller, hosting })
+        (
+            Self { loaded, readiness, traffic, requests, caller: caller.clone() },
+            Tasks { config, caller, hosting, stages },
+        )
     }
 
     /// What this node has measured of its calls to each expert host.

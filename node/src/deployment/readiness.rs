@@ -1,16 +1,19 @@
-//! Whether this node, as a home, would serve a request now, and what it waits for.
+//! Whether this node would serve a request now, and what it waits for.
+//!
+//! It is ready when it runs all layers or has a live route through them, and every expert has a live replica.
 
 use std::sync::Arc;
 
-use coel_store::{ExpertId, State};
+use coel_api::service::Readiness;
+use coel_store::{ExpertId, ModelId, State};
 use tokio::sync::watch;
 
+use super::experts::dispatch::MissingExperts;
+use super::hosting::{LoadProgress, Loaded};
+use super::stages;
 use crate::catalog::imports::Imports;
-use crate::deployment::experts::dispatch::MissingExperts;
-use crate::deployment::hosting::{LoadProgress, Loaded};
 use crate::mesh::MeshView;
-use crate::placement::LeaderReport;
-use coel_api::service::Readiness;
+use crate::placement::{LeaderReport, model_to_serve};
 
 /// What readiness follows from. Cloning is cheap.
 #[derive(Clone)]
@@ -25,6 +28,16 @@ pub struct ReadinessView {
     pub leader_report: Arc<watch::Sender<LeaderReport>>,
 }
 
+/// Who runs the layers of this node's requests.
+enum Layers {
+    /// This node does, or the stages of a live route.
+    Running,
+    /// This node will, once it has loaded the trunk.
+    Loading,
+    /// Which layers are missing, and where they are.
+    Missing(String),
+}
+
 impl ReadinessView {
     /// Whether a request would be served now.
     pub fn now(&self) -> Readiness {
@@ -33,9 +46,12 @@ impl ReadinessView {
         let replicas = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
         let absent: Vec<_> = replicas.iter().filter(|(_, live)| **live == 0).map(|(&expert, _)| expert).collect();
         let experts = replicas.len();
-        let waiting_for = self.waiting_for(&state, &progress, &absent);
+        let model = model_to_serve(&state).map(|(id, _)| id);
+        let layers = self.layers(model);
+        let waiting_for = self.waiting_for(&state, &progress, &layers, &absent);
+        let is_dense = || model.and_then(|id| self.view.model_meta(id)).is_some_and(|meta| meta.sizes.is_dense());
         let coverage = match experts {
-            0 => f64::from(self.loaded.model().is_some_and(|model| model.meta.sizes.is_dense())),
+            0 => f64::from(matches!(layers, Layers::Running) && is_dense()),
             _ => (experts - absent.len()) as f64 / experts as f64,
         };
         Readiness {
@@ -53,12 +69,56 @@ impl ReadinessView {
         self.leader_report.borrow().clone()
     }
 
+    /// Whether a new request is taken: it is served now, or after a change of layout whose nodes are all up.
+    pub(super) fn admits_requests(&self) -> bool {
+        let readiness = self.now();
+        readiness.ready || (readiness.problem.is_none() && self.is_changing_layout())
+    }
+
+    fn is_changing_layout(&self) -> bool {
+        let (state, extensions, down) = (self.view.state(), self.view.extensions(), self.view.down());
+        let Some(placement) = &state.placement else { return false };
+        let deployment = extensions.deployment(placement.model);
+        let is_up = |node: &_| state.members.contains_key(node) && !down.contains(node);
+        // The first layout is deployed without a revision.
+        deployment.revisions > 0
+            && self.view.is_caught_up(&state)
+            && !self.is_store_only()
+            && self.view.leader().is_some()
+            && deployment.stages.keys().all(|slot| is_up(&slot.node))
+            && placement.replicas.values().all(|hosts| hosts.keys().any(is_up))
+    }
+
+    fn is_store_only(&self) -> bool {
+        self.view.offer_of(self.view.node(), None).is_some_and(|offer| offer.store_only)
+    }
+
+    fn layers(&self, model: Option<ModelId>) -> Layers {
+        if self.loaded.whole().is_some() {
+            return Layers::Running;
+        }
+        // An entry-only node also needs the tokenizer.
+        let Some(model) = model.filter(|id| self.view.model_meta(*id).is_some()) else { return Layers::Loading };
+        let is_too_small = || self.view.too_small_for_trunk().contains(&self.view.node());
+        if !self.view.extensions().deployment(model).is_staged() && !is_too_small() {
+            return Layers::Loading;
+        }
+        stages::route(&self.view, &self.loaded, model)
+            .map_or_else(|gaps| Layers::Missing(gaps.to_string()), |_| Layers::Running)
+    }
+
     /// What keeps this node from serving, in words; `absent` experts have no live replica.
-    fn waiting_for(&self, state: &State, progress: &LoadProgress, absent: &[ExpertId]) -> Option<String> {
+    fn waiting_for(
+        &self,
+        state: &State,
+        progress: &LoadProgress,
+        layers: &Layers,
+        absent: &[ExpertId],
+    ) -> Option<String> {
         if !self.view.is_caught_up(state) {
             return Some("catching up with the placement log".into());
         }
-        let (leaderless, loaded) = (self.view.leader().is_none(), self.loaded.model().is_some());
+        let (leaderless, loaded) = (self.view.leader().is_none(), matches!(layers, Layers::Running));
         let down = self.view.down();
         if leaderless && (state.placement.is_none() || !absent.is_empty() || !loaded) {
             if let Some(exclusion) = self.view.exclusion() {
@@ -66,7 +126,11 @@ impl ReadinessView {
             }
             let electing = || "the voters are electing a leader".to_owned();
             let missing = self.view.upgrade_blocks_quorum().or_else(|| self.view.quorum().missing());
-            return Some(missing.map_or_else(electing, |missing| format!("no leader: {missing}")));
+            let why = missing.map_or_else(electing, |missing| format!("no leader: {missing}"));
+            return Some(match layers {
+                Layers::Missing(gaps) => format!("{gaps}; {why}"),
+                _ => why,
+            });
         }
         if state.models.is_empty() {
             return Some(match self.imports.progress() {
@@ -75,16 +139,18 @@ impl ReadinessView {
             });
         }
         let (assigned, held) = (progress.bytes_assigned, progress.bytes_held);
-        if self.view.offer_of(self.view.node(), None).is_some_and(|offer| offer.store_only) {
+        if self.is_store_only() {
             return Some(format!(
                 "this node only stores weights ({held} of {assigned} bytes are here); ask another one"
             ));
         }
-        if !loaded {
-            return Some(format!("loading the trunk: {held} of {assigned} bytes are here"));
+        if matches!(layers, Layers::Loading) {
+            let problem = self.leader_report().problem.filter(|_| state.placement.is_none() && assigned == 0);
+            return problem.or_else(|| Some(format!("loading the trunk: {held} of {assigned} bytes are here")));
         }
         // Requests wait while a trunk is being replaced, but not after that has failed.
-        if progress.problem.is_some() && self.loaded.model().is_some_and(|model| model.engine.memory().trunk_bytes == 0)
+        if progress.problem.is_some()
+            && self.loaded.stages().iter().any(|(_, model)| model.engine.memory().trunk_bytes == 0)
         {
             return Some("loading the trunk again".into());
         }
@@ -92,6 +158,12 @@ impl ReadinessView {
             let planning = || "waiting for the leader to place the model".to_owned();
             return Some(self.leader_report().problem.unwrap_or_else(planning));
         };
+        if let Layers::Missing(gaps) = layers {
+            return Some(match self.leader_report().problem {
+                Some(problem) => format!("{gaps}; {problem}"),
+                None => gaps.clone(),
+            });
+        }
         // An expert that a live node is still loading will come; one whose holders are all gone will not.
         let holders = |expert: &ExpertId| placement.replicas[expert].keys().copied().collect::<Vec<_>>();
         let lost = absent.iter().map(|expert| (*expert, holders(expert)));

@@ -11,6 +11,7 @@ use super::experts::host::{self, HostHandles};
 use super::experts::wire;
 use super::hosting::budget::Request;
 use super::hosting::{self, HostingHandles, Loaded, Settings};
+use super::stages::{self, Stages};
 use crate::base::lifecycle::Lifecycle;
 use crate::config::NodeConfig;
 use crate::mesh::calls::{BoxTask, Calls};
@@ -23,14 +24,17 @@ pub(crate) struct Tasks {
     pub(super) config: NodeConfig,
     pub(super) caller: Arc<Caller>,
     pub(super) hosting: HostingHandles,
+    pub(super) stages: Stages,
 }
 
 impl Tasks {
     /// Passes each task to `spawn`, with its name. None of them ends while the node runs.
     pub fn start(self, calls: &Calls, uploads: Uploads, mut spawn: impl FnMut(&'static str, BoxTask)) {
-        let Self { config, caller, hosting } = self;
+        let Self { config, caller, hosting, stages } = self;
         let HostingHandles { view, loaded, metrics, lifecycle, .. } = &hosting;
         spawn("engine", Box::pin(watch_engines(loaded.clone(), lifecycle.clone())));
+        let weights = uploads.clone();
+        spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages.run(calls, weights)));
         let experts = HostHandles { loaded: loaded.clone(), metrics: metrics.clone(), uploads };
         spawn("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve(calls, experts)));
         if config.is_gate_biased() {

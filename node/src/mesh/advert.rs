@@ -48,10 +48,23 @@ pub struct Facts {
     trunk_accepts: Option<Bounds>,
     /// Absent until it has measured its devices, and if it only stores weights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    stage_offer: Option<StageOffer>,
+    pub(crate) stage_offer: Option<StageOffer>,
+    /// One for each device that runs a stage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stage_loads: Vec<StageLoad>,
     /// Absent if it takes no requests, and from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     api: Option<ApiAddress>,
+}
+
+/// What entry nodes need to know of a stage to choose among replicas.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StageLoad {
+    pub device: u8,
+    /// Its kernel class.
+    pub class: String,
+    /// The requests that it holds.
+    pub sessions: u16,
 }
 
 /// What a member says for people to read. Nothing is planned by it.
@@ -151,6 +164,7 @@ pub struct OwnOffer {
     allowance: Arc<watch::Sender<Allowance>>,
     trunk_bounds: Bounds,
     stage_offer: Arc<watch::Sender<Option<Arc<StageOffer>>>>,
+    stage_loads: Arc<watch::Sender<Vec<StageLoad>>>,
     is_trunk_fixed: Arc<AtomicBool>,
     api: Arc<OnceLock<ApiAddress>>,
 }
@@ -173,6 +187,7 @@ impl OwnOffer {
             allowance: Arc::new(watch::Sender::new(Allowance::default())),
             trunk_bounds: limits.trunk,
             stage_offer: Arc::default(),
+            stage_loads: Arc::default(),
             is_trunk_fixed: Arc::default(),
             api: Arc::default(),
         }
@@ -221,6 +236,15 @@ impl OwnOffer {
             // It is published with the offer.
             self.offer.send_modify(|_| ());
         }
+    }
+
+    /// The load of this node's stages, as last published.
+    pub(crate) fn stage_loads(&self) -> Vec<StageLoad> {
+        self.stage_loads.borrow().clone()
+    }
+
+    pub(crate) fn set_stage_loads(&self, loads: Vec<StageLoad>) {
+        self.stage_loads.send_replace(loads);
     }
 
     /// Sets where the API listens. Call it before [`publish`].
@@ -317,7 +341,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
     let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
     let (mut changes, mut standing) = (own.subscribe(), log.standing());
     let (mut state, mut voters) = (log.state(), log.voters());
-    let mut allowances = own.allowance();
+    let (mut allowances, mut stage_loads) = (own.allowance(), own.stage_loads.subscribe());
     let (mut last_allowance, mut urgent_until) = (Allowance::default(), Instant::now());
     loop {
         state.mark_unchanged();
@@ -346,6 +370,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             allowance: Some(allowance).filter(|allowance| *allowance != Allowance::default()),
             trunk_accepts: own.trunk_accepts(),
             stage_offer: own.stage_offer().as_deref().cloned(),
+            stage_loads: stage_loads.borrow_and_update().clone(),
             api: own.api.get().copied(),
         });
         if let Err(error) = gossip.set_facts(encoded, is_urgent) {
@@ -355,6 +380,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             let changed = tokio::select! {
                 changed = changes.changed() => break changed,
                 changed = allowances.changed() => break changed,
+                changed = stage_loads.changed() => break changed,
                 changed = standing.changed() => break changed,
                 changed = listening.changed() => break changed,
                 changed = leader.changed() => changed,

@@ -63,6 +63,7 @@ impl Generator {
         let requests = Requests::new(RequestHandles {
             view: node.view,
             loaded: node.loaded,
+            stages: None,
             readiness: node.readiness,
             answers: node.answers,
             traffic: node.traffic,

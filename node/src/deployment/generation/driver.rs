@@ -1,31 +1,38 @@
-//! The node's hooks into the generation loop: waiting for absent experts, usage, events and backpressure.
+//! The node's hooks into the generation loop: the backend, events and backpressure.
 
+use coel_api::service::Event;
 use coel_model::generation::Driver;
 use coel_model::nn::batch::Want;
 use coel_model::serve::Advanced;
+use coel_model::text::query::{Answer, Query};
+use coel_model::text::sampling::Choice;
 use coel_model::text::sequence::{self, Emitted, FinishReason, Sequence};
 
+use super::backend::Backend;
+use super::completion::{Completion, End};
 use super::place::Place;
 use super::prompt::THOUGHTS_BEGIN;
-use super::{End, Generation, Queue};
-use coel_api::service::Event;
+use super::{Queue, internal};
+
+const HAS_PLACE: &str = "the loop ends if no place is taken again";
 
 pub(super) struct NodeDriver<'a> {
-    generation: &'a mut Generation,
+    completion: &'a mut Completion,
     queue: &'a Queue,
-    /// Absent only while the generation waits for a client that does not read.
+    /// Absent only while the completion waits for a client that does not read.
     place: Option<Place<'a>>,
-    has_emitted: bool,
+    /// Whether the backend must be opened again before the next token.
+    is_lost: bool,
 }
 
 impl<'a> NodeDriver<'a> {
-    pub fn new(generation: &'a mut Generation, queue: &'a Queue, place: Place<'a>) -> Self {
-        Self { generation, queue, place: Some(place), has_emitted: false }
+    pub fn new(completion: &'a mut Completion, queue: &'a Queue, place: Place<'a>) -> Self {
+        Self { completion, queue, place: Some(place), is_lost: false }
     }
 
     /// Sends the last event, then frees the place.
     pub async fn finish(self, reason: FinishReason, counted: sequence::Usage) -> Result<(), End> {
-        self.generation.finish(reason, counted).await
+        self.completion.finish(reason, counted).await
     }
 }
 
@@ -33,29 +40,48 @@ impl Driver for NodeDriver<'_> {
     type Error = End;
 
     async fn advance(&mut self, tokens: &[u32], want: Want) -> Result<Advanced, End> {
-        let place = self.place.as_mut().expect("the loop ends if no place is taken again");
-        let mut advanced = self.generation.advance(&mut place.session, tokens, want).await?;
-        if self.has_emitted {
-            // Only hits on the prompt count, not those of a resumed generation on its own tokens.
-            advanced.cached_tokens = 0;
-        }
-        self.generation.count(&advanced);
+        Ok(self.try_advance(tokens, want).await?.ok_or_else(|| internal(&"the local session is gone"))?)
+    }
+
+    async fn try_advance(&mut self, tokens: &[u32], want: Want) -> Result<Option<Advanced>, End> {
+        let Backend::Local(local) = &mut self.place.as_mut().expect(HAS_PLACE).backend else {
+            return Err(internal(&"stages return no logits").into());
+        };
+        let advanced = self.completion.advance(local, tokens, want).await?;
+        self.is_lost = advanced.is_none();
         Ok(advanced)
     }
 
+    fn samples_remotely(&mut self) -> bool {
+        matches!(self.place.as_ref().expect(HAS_PLACE).backend, Backend::Staged(_))
+    }
+
+    async fn sample(&mut self, tokens: &[u32], query: &Query) -> Result<Option<Choice>, End> {
+        let Backend::Staged(staged) = &mut self.place.as_mut().expect(HAS_PLACE).backend else {
+            return Err(internal(&"a local session is sampled locally").into());
+        };
+        match self.completion.ask_stages(staged, tokens, query).await? {
+            Answer::Token(choice) => Ok(Some(choice)),
+            _ => Err(internal(&"the last stage returned no token").into()),
+        }
+    }
+
     async fn emit(&mut self, mut emitted: Emitted) -> Result<(), End> {
-        if !self.has_emitted && self.generation.thinking {
+        if !self.completion.has_emitted && self.completion.thinking {
             emitted.text.insert_str(0, THOUGHTS_BEGIN);
         }
-        self.has_emitted = true;
-        self.generation.node.metrics.tokens.inc();
-        self.generation.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
+        self.completion.has_emitted = true;
+        self.completion.node.metrics.tokens.inc();
+        self.completion.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
     }
 
     async fn between_tokens(&mut self, sequence: &mut Sequence) -> Result<(), End> {
-        if let Some(place) = self.place.take() {
-            self.place = Some(self.generation.keep_pace(self.queue, place, sequence).await?);
+        let mut place = self.place.take().expect(HAS_PLACE);
+        if std::mem::take(&mut self.is_lost) {
+            place.backend = self.completion.open(sequence.tokens_max())?;
+            sequence.forget_cache();
         }
+        self.place = Some(self.completion.keep_pace(self.queue, place, sequence).await?);
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use coel_model::generation;
 use coel_model::text::grammar::{Allowed, Constraint, Form, GrammarError};
 use coel_model::text::sequence::Emitted;
 
-use super::End;
+use super::completion::End;
 use super::prompt::{Encoding, THOUGHTS_END};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;

@@ -4,42 +4,40 @@
 //! place, and is not computed on. Its pages stay in the prefix cache for as long as nobody else needs them, so it goes on
 //! where it was, with the same tokens.
 
-use coel_model::serve::session::Session;
 use coel_model::text::sequence::Sequence;
 use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tracing::debug;
 
-use super::{Counted, End, Generation, Queue, engine_error};
+use super::backend::Backend;
+use super::completion::{Completion, End};
+use super::{Counted, Queue};
 
 /// Tokens that a client may be behind. Besides these, up to some thousand are in the buffers of the connection.
 const TOKENS_BEHIND_MAX: usize = 64;
 
 /// One of the answers that are computed.
 pub(super) struct Place<'a> {
-    pub session: Session,
+    pub backend: Backend,
     _running: SemaphorePermit<'a>,
     /// One of the answers that this node has taken.
     admitted: OwnedSemaphorePermit,
 }
 
-impl Generation {
+impl Completion {
     /// Takes a place as soon as one is free.
     pub(super) async fn enter<'a>(
-        &self,
+        &mut self,
         queue: &'a Queue,
         admitted: OwnedSemaphorePermit,
         sequence: &Sequence,
     ) -> Result<Place<'a>, End> {
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
-        // The pool may have shrunk while the request waited.
-        let capacity = sequence.tokens_max().min(self.model.engine.kv_tokens());
-        let session = self.model.engine.open_session(capacity).map_err(|error| engine_error(&error))?;
-        Ok(Place { session, _running: running, admitted })
+        Ok(Place { backend: self.open(sequence.tokens_max())?, _running: running, admitted })
     }
 
     /// Gives the place to others if the client does not read, and takes one again once it has read everything.
     pub(super) async fn keep_pace<'a>(
-        &self,
+        &mut self,
         queue: &'a Queue,
         place: Place<'a>,
         sequence: &mut Sequence,

@@ -1,52 +1,48 @@
-//! How likely the tokens of a prompt were, for those who compare texts.
+//! Scores a prompt: the log-probability of each of its tokens.
 //!
-//! The logits of every row are needed for it, and a row has as many as the vocabulary has tokens. The invariant: those of a few
-//! rows are in memory at a time, of one prompt: its caller sees to that.
+//! That needs the logits of every row, so the prompt runs in chunks, and its caller lets one prompt be scored at a time.
 
-use coel_model::nn::batch::Want;
-use coel_model::serve::session::Session;
-use coel_model::text::sampling;
+use coel_api::service::{Event, ScoredToken};
+use coel_model::text::query::{Answer, Query, score_rows_max};
+use coel_model::text::sequence::Sequence;
 
-use super::{End, Generation, internal};
-use crate::base::system::run_blocking;
-use coel_api::service::{Event, ScoredToken, ServiceError};
+use super::backend::Backend;
+use super::completion::{Completion, End};
+use super::internal;
+use crate::deployment::stages::CHUNK_ROWS_MAX;
 
-/// Logits that are in memory at a time.
-const LOGITS_BYTES_MAX: usize = 32 << 20;
-
-impl Generation {
-    /// Advances the session by its prompt and tells how likely each token was, with the `count` likeliest. Returns the
-    /// logits after the last one.
+impl Completion {
+    /// Sends the log-probabilities of the prompt's tokens, each with the `top` likeliest. `backend` then holds all of the prompt but
+    /// its last token.
     pub(super) async fn score_prompt(
         &mut self,
-        session: &mut Session,
-        prompt: &[u32],
-        count: usize,
-    ) -> Result<Vec<f32>, End> {
-        let vocabulary = self.model.meta.config.vocab_size;
-        let rows = (LOGITS_BYTES_MAX / size_of::<f32>() / vocabulary).max(1);
-        let mut scored: Vec<ScoredToken> = prompt.first().map(|first| (*first, None)).into_iter().collect();
-        let mut last = Vec::new();
-        for (index, tokens) in prompt.chunks(rows).enumerate() {
-            let mut advanced = self.advance(session, tokens, Want::All).await?;
-            let mut logits = std::mem::take(&mut advanced.logits);
-            self.count(&advanced);
-            let following: Vec<u32> = prompt[index * rows + 1..].iter().take(tokens.len()).copied().collect();
-            let score = move || {
-                let each = following.into_iter().zip(logits.chunks_exact(vocabulary));
-                let each = each.map(|(token, logits)| {
-                    let logprobs = sampling::logprobs(logits, token, count).map_err(|error| internal(&error))?;
-                    Ok((token, Some(logprobs)))
-                });
-                let scored = each.collect::<Result<Vec<ScoredToken>, ServiceError>>()?;
-                logits.drain(..logits.len().saturating_sub(vocabulary));
-                Ok::<_, ServiceError>((scored, logits))
-            };
-            let more;
-            (more, last) = run_blocking(score).await?;
-            scored.extend(more);
-            self.events.send(Event::Prompt(std::mem::take(&mut scored))).await.map_err(|_| End::Cancelled)?;
+        backend: &mut Backend,
+        sequence: &mut Sequence,
+        top: usize,
+    ) -> Result<(), End> {
+        let (prompt, rows_max) = (sequence.prompt(), score_rows_max(self.meta.config.vocab_size).min(CHUNK_ROWS_MAX));
+        self.send_scores(vec![(prompt[0], None)]).await?;
+        // The rows that are scored, and those that the backend holds. A new backend has to catch up.
+        let (rows, mut scored, mut held) = (prompt.len() - 1, 0, 0);
+        while held < rows {
+            let end = if held < scored { scored } else { rows.min(held + rows_max) };
+            let targets = &prompt[held + 1..=end];
+            let query = if held < scored { Query::Nothing } else { Query::Score { targets: targets.to_vec(), top } };
+            match self.ask(backend, &prompt[held..end], query).await? {
+                None => (*backend, held) = (self.open(sequence.tokens_max())?, 0),
+                Some(Answer::Nothing) if held < scored => held = end,
+                Some(Answer::Scores(scores)) => {
+                    self.send_scores(targets.iter().copied().zip(scores.into_iter().map(Some)).collect()).await?;
+                    (scored, held) = (end, end);
+                }
+                Some(_) => return Err(internal(&"the last stage returned no scores").into()),
+            }
         }
-        Ok(last)
+        sequence.set_cached(rows);
+        Ok(())
+    }
+
+    async fn send_scores(&self, scores: Vec<ScoredToken>) -> Result<(), End> {
+        self.events.send(Event::Prompt(scores)).await.map_err(|_| End::Cancelled)
     }
 }

@@ -1,0 +1,174 @@
+//! Where a completion's KV cache is: in a session of this node's engine, or on the stages of a route.
+//!
+//! A node that runs all layers uses a local session. If its engine is shut down for a new layout, the completion opens
+//! another backend and runs its tokens again, which gives the same bits. Stages fail over by themselves.
+
+use coel_api::service::ServiceError;
+use coel_model::nn::batch::{DecodeError, Want};
+use coel_model::nn::router::Route;
+use coel_model::serve::Advanced;
+use coel_model::serve::engine::EngineError;
+use coel_model::serve::expert_source::SourceError;
+use coel_model::serve::session::Session;
+use coel_model::text::query::{Answer, Query};
+use coel_store::Slot;
+use tracing::info;
+
+use super::completion::Completion;
+use super::{Counted, internal};
+use crate::base::system::run_blocking;
+use crate::deployment::experts::wait::wait;
+use crate::deployment::hosting::LoadedModel;
+use crate::deployment::stages::{StageClient, StageFailure};
+
+/// How often one advance is retried because an expert was dropped under it.
+const DROPPED_RETRIES_MAX: usize = 64;
+
+/// Dropping it frees the KV cache everywhere.
+pub(super) enum Backend {
+    Local(Local),
+    Staged(Staged),
+}
+
+pub(super) struct Local {
+    model: LoadedModel,
+    session: Session,
+}
+
+pub(super) struct Staged {
+    client: StageClient,
+    /// The tokens that the stages were given.
+    position: usize,
+    /// The client's failovers that are already counted.
+    failovers: u32,
+}
+
+impl Completion {
+    /// Opens an empty backend for up to `tokens_max` tokens.
+    pub(super) fn open(&mut self, tokens_max: usize) -> Result<Backend, ServiceError> {
+        if let Some(model) = self.node.loaded.whole() {
+            // The pool may have shrunk while the request waited.
+            match model.engine.open_session(tokens_max.min(model.engine.kv_tokens())) {
+                Ok(session) if !self.is_retired(&model) => {
+                    // The stages of a node do not overlap, so this is its only one.
+                    let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
+                    let layers = 0..self.meta.config.num_hidden_layers as u16;
+                    self.hops = vec![(Slot::new(self.node.view.node(), device), layers)];
+                    return Ok(Backend::Local(Local { model, session }));
+                }
+                Err(error) if !self.is_retired(&model) => return Err(engine_error(&error)),
+                _ => {}
+            }
+        }
+        let no_stages = || ServiceError::NotReady("this node does not run all layers; ask another one".into());
+        let client = self.node.stages.as_ref().ok_or_else(no_stages)?.open(self.meta.id, tokens_max);
+        Ok(Backend::Staged(Staged { client, position: 0, failovers: 0 }))
+    }
+
+    /// Whether hosting has shut down the engine of `model`, or is about to.
+    fn is_retired(&self, model: &LoadedModel) -> bool {
+        model.engine.fault().is_none() && (model.engine.is_stopped() || self.node.loaded.whole().is_none())
+    }
+
+    /// Appends `tokens` and answers `query` about them. `None` if the backend is gone and must be opened again.
+    pub(super) async fn ask(
+        &mut self,
+        backend: &mut Backend,
+        tokens: &[u32],
+        query: Query,
+    ) -> Result<Option<Answer>, ServiceError> {
+        let local = match backend {
+            Backend::Staged(staged) => return self.ask_stages(staged, tokens, &query).await.map(Some),
+            Backend::Local(local) => local,
+        };
+        let Some(advanced) = self.advance(local, tokens, query.want()).await? else { return Ok(None) };
+        let tokens = tokens.to_vec();
+        run_blocking(move || query.answer(&tokens, &advanced)).await.map(Some).map_err(|error| internal(&error))
+    }
+
+    pub(super) async fn ask_stages(
+        &mut self,
+        staged: &mut Staged,
+        tokens: &[u32],
+        query: &Query,
+    ) -> Result<Answer, ServiceError> {
+        let reply = staged.client.advance(staged.position, tokens, query).await.map_err(stage_error)?;
+        staged.position += tokens.len();
+        self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
+        self.count_staged(&reply);
+        Ok(reply.answer)
+    }
+
+    /// Advances a local session, and waits for experts whose hosts are away. `None` if its engine was shut down.
+    pub(super) async fn advance(
+        &mut self,
+        Local { model, session }: &mut Local,
+        tokens: &[u32],
+        want: Want,
+    ) -> Result<Option<Advanced>, ServiceError> {
+        let mut drops = 0..DROPPED_RETRIES_MAX;
+        loop {
+            let (layer, experts, why) = match self.advance_once(session, tokens, want).await {
+                Ok(advanced) => {
+                    self.count_local(model, &advanced);
+                    return Ok(Some(advanced));
+                }
+                Err(_) if self.is_retired(model) => {
+                    info!("the layout is changing; continuing on the new one");
+                    self.failovers += 1;
+                    return Ok(None);
+                }
+                Err(EngineError::Source(SourceError::Unavailable { layer, experts, why })) => (layer, experts, why),
+                Err(EngineError::Source(SourceError::Missing(why))) => return Err(ServiceError::MissingExperts(why)),
+                // A paged expert was dropped while the batch waited for it. The next attempt calls another replica.
+                Err(EngineError::NotHeld(_)) if drops.next().is_some() => continue,
+                Err(error) => return Err(engine_error(&error)),
+            };
+            info!(why, "waiting for experts");
+            let _waiting = Counted::new(&self.node.metrics.answers_waiting);
+            let waited = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts).await;
+            waited.map_err(|waited| {
+                ServiceError::MissingExperts(format!("waited {} s in vain: {why}", waited.as_secs()))
+            })?;
+            info!("going on");
+        }
+    }
+
+    /// Notes which experts a written token needs. A prompt takes few rounds for many tokens, and does not count.
+    async fn advance_once(&self, session: &mut Session, tokens: &[u32], want: Want) -> Result<Advanced, EngineError> {
+        if tokens.len() > 1 {
+            return session.advance(tokens, want).await;
+        }
+        let (advanced, routes) = session.advance_watched(tokens, want).await?;
+        let chosen = |row: &Vec<Route>| row.iter().map(|route| route.expert).collect();
+        let layers = (0u16..).zip(&routes).filter_map(|(layer, rows)| Some((layer, rows.first()?)));
+        self.node
+            .traffic
+            .note(&layers.filter(|(_, row)| !row.is_empty()).map(|(layer, row)| (layer, chosen(row))).collect());
+        Ok(advanced)
+    }
+}
+
+fn stage_error(failure: StageFailure) -> ServiceError {
+    let text = failure.to_string();
+    match failure {
+        StageFailure::Unavailable { .. } | StageFailure::ExpertsMissing(_) => ServiceError::MissingExperts(text),
+        StageFailure::TooLong { .. } => ServiceError::ContextExceeded(format!(
+            "{text}; shorten it, or restart their nodes with a larger --kv-tokens"
+        )),
+        StageFailure::ModelChanged => ServiceError::NotReady(text),
+        _ => ServiceError::Internal(text),
+    }
+}
+
+fn engine_error(error: &EngineError) -> ServiceError {
+    match error {
+        EngineError::TooLong { limit, .. } | EngineError::Decode(DecodeError::CacheFull { capacity: limit, .. }) => {
+            ServiceError::ContextExceeded(format!(
+                "the request no longer fits: this node's KV cache has shrunk to {limit} tokens to free memory for \
+                 experts; shorten it, or reserve more with --kv-tokens"
+            ))
+        }
+        error => internal(error),
+    }
+}

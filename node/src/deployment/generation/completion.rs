@@ -1,0 +1,157 @@
+//! The task of one completion, from its wait for a place to its last event.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use coel_api::service::{Event, RouteStage, RouteUsage, ServiceError, Usage};
+use coel_model::generation;
+use coel_model::serve::Advanced;
+use coel_model::text::sequence::{self, FinishReason, Sequence, SequenceError};
+use coel_store::{Precision, Slot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tracing::{info, warn};
+
+use super::driver::NodeDriver;
+use super::form::Guide;
+use super::{Queue, RequestHandles, internal, usage};
+use crate::base::ids;
+use crate::catalog::registry::ModelMeta;
+use crate::deployment::experts::wait::ExpertWait;
+use crate::deployment::hosting::LoadedModel;
+use crate::deployment::stages::StageReply;
+use crate::mesh::routing;
+
+/// One completion of a request.
+pub(super) struct Completion {
+    pub node: RequestHandles,
+    pub meta: Arc<ModelMeta>,
+    pub events: mpsc::Sender<Event>,
+    /// Set before the last event.
+    pub route: Arc<OnceLock<RouteUsage>>,
+    /// Whether the prompt ends inside the reasoning.
+    pub thinking: bool,
+    /// With how many of the likeliest tokens each one of the prompt is listed, if they are scored.
+    pub scores: Option<usize>,
+    /// Whether nothing is wanted but the prompt.
+    pub prompt_alone: bool,
+    pub has_emitted: bool,
+    pub waits: ExpertWait,
+    pub usage: Usage,
+    /// The stages in use.
+    pub hops: Vec<(Slot, Range<u16>)>,
+    pub failovers: u32,
+}
+
+/// Why a completion ends early.
+#[derive(Debug)]
+pub(super) enum End {
+    /// Nobody listens any more.
+    Cancelled,
+    Failed(ServiceError),
+}
+
+impl From<ServiceError> for End {
+    fn from(error: ServiceError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<SequenceError> for End {
+    fn from(error: SequenceError) -> Self {
+        Self::Failed(internal(&error))
+    }
+}
+
+impl Completion {
+    pub async fn run(mut self, queue: &Queue, admitted: OwnedSemaphorePermit, sequence: Sequence, guide: Guide) {
+        let stopping = self.node.lifecycle.stopping().clone();
+        let events = self.events.clone();
+        let ended = tokio::select! {
+            ended = self.generate(queue, admitted, sequence, guide) => ended,
+            () = events.closed() => Err(End::Cancelled),
+            () = stopping.cancelled() => Err(ServiceError::NotReady("this node is stopping; ask another one".into()).into()),
+        };
+        // Stages record their own.
+        if let Some(model) = self.node.loaded.whole() {
+            routing::record_request(&self.node.view, &self.node.traffic, &model.engine);
+        }
+        match ended {
+            Ok(()) => {}
+            Err(End::Cancelled) => info!("cancelled by the client"),
+            Err(End::Failed(error)) => {
+                warn!(%error, "failed");
+                self.node.metrics.requests_failed.inc();
+                let _ = events.send(Event::Failed(error)).await;
+            }
+        }
+    }
+
+    async fn generate(
+        &mut self,
+        queue: &Queue,
+        admitted: OwnedSemaphorePermit,
+        mut sequence: Sequence,
+        guide: Guide,
+    ) -> Result<(), End> {
+        // One prompt is scored at a time. Whoever waits for that holds nothing that others need.
+        let scoring = match self.scores {
+            Some(_) => Some(queue.scoring.acquire().await.map_err(|_| End::Cancelled)?),
+            None => None,
+        };
+        let mut place = self.enter(queue, admitted, &sequence).await?;
+        if let Some(top) = self.scores {
+            self.score_prompt(&mut place.backend, &mut sequence, top).await?;
+        }
+        drop(scoring);
+        if self.prompt_alone {
+            return self.finish(FinishReason::Length, sequence.usage()).await;
+        }
+        let mut driver = NodeDriver::new(self, queue, place);
+        let (sequence, reason) = generation::generate(&mut driver, sequence, guide, None).await?;
+        driver.finish(reason, sequence.usage()).await
+    }
+
+    /// Sends the finish reason and the usage record.
+    pub async fn finish(&self, reason: FinishReason, counted: sequence::Usage) -> Result<(), End> {
+        let sequence::Usage { prompt_tokens, completion_tokens } = counted;
+        let usage = Usage { prompt_tokens, completion_tokens, ..self.usage.clone() };
+        let state = self.node.view.state();
+        let stages = self.hops.iter().map(|(slot, layers)| {
+            let name =
+                state.members.get(&slot.node).map_or_else(|| slot.node.to_string(), |member| member.name.clone());
+            RouteStage::new(name, slot.device, layers.clone())
+        });
+        let route = self.route.get_or_init(|| RouteUsage::new(stages.collect(), self.failovers));
+        info!(completion_tokens, rows_local = usage.rows_local, rows_remote = usage.rows_remote, %route, "request finished");
+        self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
+    }
+
+    /// Counts an advance of a local session.
+    pub fn count_local(&mut self, model: &LoadedModel, advanced: &Advanced) {
+        self.count_rows(advanced.cached_tokens, advanced.pairs_here, advanced.pairs_elsewhere);
+        let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| ids::to_store_precision(p)).collect();
+        // The trunk may have been replaced since the session was opened.
+        let trunk = self.node.loaded.whole().map_or(model.trunk, |now| now.trunk.min(model.trunk));
+        usage::add_local_classes(&mut self.usage, advanced, &local, trunk, |precisions| model.class(precisions));
+    }
+
+    /// Counts an advance of the stages.
+    pub fn count_staged(&mut self, reply: &StageReply) {
+        self.count_rows(reply.cached_tokens, reply.pairs_local, reply.pairs_remote);
+        let own = self.node.loaded.model().map(|model| model.class(&[Precision::Exact].into()));
+        usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), own.as_deref());
+        self.hops = reply.route.hops.iter().map(|hop| (hop.slot, hop.layers.clone())).collect();
+    }
+
+    fn count_rows(&mut self, cached_tokens: usize, local: u64, remote: u64) {
+        // Only hits on the prompt count, not those of a resumed completion on its own tokens.
+        if !self.has_emitted {
+            self.usage.cached_tokens += cached_tokens;
+        }
+        self.usage.rows_local += local;
+        self.usage.rows_remote += remote;
+        self.node.metrics.rows_local.inc_by(local);
+        self.node.metrics.rows_remote.inc_by(remote);
+    }
+}

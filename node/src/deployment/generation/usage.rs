@@ -1,0 +1,112 @@
+//! The precisions and kernel classes of a usage record; pure.
+
+use std::collections::BTreeSet;
+
+use coel_api::service::Usage;
+use coel_model::kernels::is_batch_invariant;
+use coel_model::serve::Advanced;
+use coel_store::Precision;
+
+use crate::deployment::experts::class;
+
+/// Adds what took part in an advance of a local session. `local` are the precisions of the experts that were computed here, `trunk`
+/// is that of everything else; `class_of` gives this node's class at some precisions.
+pub(super) fn add_local_classes(
+    usage: &mut Usage,
+    advanced: &Advanced,
+    local: &BTreeSet<Precision>,
+    trunk: Precision,
+    class_of: impl Fn(&BTreeSet<Precision>) -> String,
+) {
+    let experts = (advanced.pairs_here > 0 && !local.is_empty()).then(|| class_of(local));
+    let classes = advanced.classes.iter().cloned().chain(experts).chain([class_of(&[trunk].into())]);
+    add_classes(usage, classes, Some(&class_of(&[Precision::Exact].into())));
+}
+
+/// Adds classes that took part. `own` is this node's at exact precision, which is named only if it is not batch-invariant.
+pub(super) fn add_classes(usage: &mut Usage, classes: impl IntoIterator<Item = String>, own: Option<&str>) {
+    let unnamed = own.filter(|own| is_batch_invariant(own));
+    for class in classes {
+        usage.precisions.extend(class::precisions(&class));
+        if Some(class.as_str()) != unnamed && !usage.other_classes.contains(&class) {
+            usage.other_classes.push(class);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn class_of(precisions: &BTreeSet<Precision>) -> String {
+        let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
+        format!("cpu-avx2/{}", names.join("+"))
+    }
+
+    /// The usage after one advance with experts at `local` precisions here, and of `classes` elsewhere.
+    fn counted(local: &[Precision], classes: &[&str], trunk: Precision) -> Usage {
+        let advanced = Advanced {
+            pairs_here: local.len() as u64,
+            pairs_elsewhere: classes.len() as u64,
+            classes: classes.iter().map(|&class| class.into()).collect(),
+            ..Advanced::default()
+        };
+        let mut usage = Usage::default();
+        add_local_classes(&mut usage, &advanced, &local.iter().copied().collect(), trunk, class_of);
+        usage
+    }
+
+    #[test]
+    fn an_exact_answer_of_one_class_says_so() {
+        let usage = counted(&[Precision::Exact], &["cpu-avx2/exact"], Precision::Exact);
+        assert_eq!(usage.precisions, [Precision::Exact].into());
+        assert_eq!(usage.other_classes, [] as [String; 0]);
+    }
+
+    #[test]
+    fn every_precision_that_took_part_is_named() {
+        use Precision::{Exact, Q4, Q8};
+        let usage = counted(&[Q4], &["cuda/q8 and cpu-avx512/exact"], Exact);
+        assert_eq!(usage.precisions, [Q4, Q8, Exact].into());
+        assert_eq!(usage.other_classes, ["cuda/q8 and cpu-avx512/exact", "cpu-avx2/q4"]);
+        assert_eq!(counted(&[Exact], &["cpu-avx2/q4+q8"], Exact).precisions, [Q4, Q8, Exact].into());
+        assert_eq!(counted(&[Exact], &[], Q8).precisions, [Q8, Exact].into(), "the trunk takes part too");
+        assert_eq!(counted(&[Q4], &["of an unknown form"], Q4).precisions, [Q4].into());
+    }
+
+    #[test]
+    fn burn_at_home_or_at_a_host_is_not_batch_invariant() {
+        use Precision::{Exact, Q8};
+        assert!(counted(&[Q8], &["cuda/exact and cpu-avx2/q4"], Exact).is_batch_invariant());
+        assert!(!counted(&[Exact], &["cpu-avx2/exact", "burn-cpu/q4"], Exact).is_batch_invariant());
+        // Without local experts, as with a dense model.
+        let mut usage = Usage::default();
+        let burn = |precisions: &BTreeSet<Precision>| class_of(precisions).replace("cpu-avx2", "burn-cpu");
+        add_local_classes(&mut usage, &Advanced::default(), &BTreeSet::new(), Exact, burn);
+        assert_eq!(usage.other_classes, ["burn-cpu/exact"]);
+        let mut sum = counted(&[Exact], &[], Exact);
+        sum.add(usage);
+        assert!(!sum.is_batch_invariant());
+    }
+
+    #[test]
+    fn what_took_part_more_than_once_is_named_once() {
+        let mut usage = counted(&[Precision::Q4], &["cpu-avx512/q8"], Precision::Q8);
+        let again = Advanced { pairs_elsewhere: 2, classes: vec!["cpu-avx512/q8".into()], ..Advanced::default() };
+        add_local_classes(&mut usage, &again, &BTreeSet::new(), Precision::Q8, class_of);
+        assert_eq!(usage.other_classes, ["cpu-avx512/q8", "cpu-avx2/q4", "cpu-avx2/q8"]);
+        assert_eq!(usage.precisions, [Precision::Q4, Precision::Q8].into());
+    }
+
+    #[test]
+    fn stages_of_this_nodes_class_are_named_only_if_it_has_no_engine() {
+        let named = |own| {
+            let mut usage = Usage::default();
+            add_classes(&mut usage, ["cpu-avx2/exact", "cuda/q4"].map(String::from), own);
+            assert_eq!(usage.precisions, [Precision::Q4, Precision::Exact].into());
+            usage.other_classes
+        };
+        assert_eq!(named(Some("cpu-avx2/exact")), ["cuda/q4"]);
+        assert_eq!(named(None), ["cpu-avx2/exact", "cuda/q4"]);
+    }
+}
