@@ -141,7 +141,8 @@ pub enum Update {
         /// Stages and replicas.
         layout: Layout,
     },
-    /// Replaces a node's report of the stages that it runs. Only that node may propose it.
+    /// Replaces a node's report of the stages that it runs. With none, it also takes back that the node holds the whole trunk.
+    /// Only that node may propose it.
     Running {
         /// A registered model.
         model: ModelId,

@@ -116,6 +116,11 @@ impl Recovery {
         &self.survivor.replicated.state
     }
 
+    /// The extensions that go with [`Self::state`].
+    pub fn extensions(&self) -> &crate::state::extensions::Extensions {
+        &self.survivor.replicated.extensions
+    }
+
     /// Keeps a copy of the former log beside it, and makes the folder that of the only voter of a new mesh, whose id it returns. `peer` is
     /// the identity that the folder has now.
     ///

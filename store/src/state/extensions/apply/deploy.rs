@@ -99,12 +99,15 @@ pub(super) fn deploy(
 }
 
 pub(super) fn running(
-    state: &State,
+    state: &mut State,
     extensions: &mut Extensions,
     model: ModelId,
     node: NodeId,
     reported: &BTreeMap<u8, RunningStage>,
 ) -> Step {
+    if let Some(placement) = state.placement.as_mut().filter(|placed| placed.model == model && reported.is_empty()) {
+        placement.trunk_ready.remove(&node);
+    }
     change(state, extensions, model, |Deployment { stages, running, .. }| {
         running.retain(|slot, _| slot.node != node);
         for (device, assigned) in stages_of(stages, node) {

@@ -85,6 +85,15 @@ fn a_new_layout_keeps_the_reports_of_nodes_whose_layers_stay() {
 }
 
 #[test]
+fn a_node_that_runs_nothing_no_longer_holds_the_trunk() {
+    let mut mesh = Mesh::new();
+    mesh.deploy(Layout::default()).unwrap();
+    mesh.0.placement.as_mut().unwrap().trunk_ready = [A, B].into();
+    mesh.update(B, Update::Running { model: MODEL, node: B, stages: BTreeMap::new() }).unwrap();
+    assert_eq!(mesh.0.placement.unwrap().trunk_ready, [A].into());
+}
+
+#[test]
 fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() {
     let mut mesh = Mesh::new();
     let (first, second) = (layout(&[(A, 0, 0..4)]), layout(&[(A, 0, 0..1), (B, 0, 1..4)]));
