@@ -1,0 +1,237 @@
+//! The entry node's side of the protocol: all of its requests, and the router that they share.
+//!
+//! Every advance ends in exactly one [`EntryEffect::Finished`], unless its request is closed or advanced again first.
+
+mod attempt;
+mod client;
+mod router;
+mod standby;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_store::NodeId;
+
+use crate::message::{Message, RequestId, Tally};
+use crate::route::{NoRoute, Route, Topology};
+use crate::settings::Settings;
+use client::Client;
+use router::{Needs, Router};
+
+/// Tokens to compute, and a question about the result.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Advance<'a> {
+    /// Where the tokens go. Whatever the request had from here on is dropped.
+    pub position: usize,
+    /// At least one.
+    pub tokens: &'a [u32],
+    /// For the last stage.
+    pub query: Vec<u8>,
+    /// How many of the last tokens the query needs the output of; at most [`CHUNK_ROWS_MAX`](crate::CHUNK_ROWS_MAX).
+    pub rows_wanted: usize,
+}
+
+impl<'a> Advance<'a> {
+    /// An advance whose query is about its last token.
+    pub fn new(position: usize, tokens: &'a [u32], query: Vec<u8>) -> Self {
+        Self { position, tokens, query, rows_wanted: 1 }
+    }
+}
+
+/// The result of an advance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reply {
+    /// The last stage's answer to the query.
+    pub answer: Vec<u8>,
+    /// The work that it took, replays included.
+    pub tally: Tally,
+    /// Tokens that every stage had in its prefix cache. Only a request's first advance has any.
+    pub cached_tokens: usize,
+    /// The route that answered.
+    pub route: Arc<Route>,
+    /// The request's [failovers](EntryStats::failovers) so far.
+    pub failovers: u32,
+}
+
+/// Why an advance has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Failure {
+    /// No route worked in time.
+    #[error("waited {} s in vain: {why}", waited.as_secs())]
+    Unavailable {
+        /// How long the request waited.
+        waited: Duration,
+        /// The layers and nodes that are missing, or what ended the last attempt.
+        why: String,
+    },
+    /// Some experts are placed nowhere.
+    #[error("{0}")]
+    ExpertsMissing(String),
+    /// No route has a large enough KV cache.
+    #[error("the request does not fit: the KV cache of its stages holds {limit} tokens")]
+    TooLong {
+        /// The tokens that fit.
+        limit: usize,
+    },
+    /// The mesh now serves another model.
+    #[error("the mesh no longer serves this model")]
+    ModelChanged,
+    /// A stage failed and no route avoids it, or the advance was invalid.
+    #[error("{0}")]
+    Internal(String),
+}
+
+/// What the driver of an [`Entry`] does, in order.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum EntryEffect {
+    /// Sends a message to a stage, which may be on this node.
+    Send {
+        /// The stage's node.
+        to: NodeId,
+        /// The message.
+        message: Message,
+    },
+    /// Hands the result of an advance to its caller.
+    Finished {
+        /// The request.
+        request: RequestId,
+        /// The result.
+        result: Result<Reply, Failure>,
+    },
+    /// Logs that a request has to try again or to wait.
+    Interrupted {
+        /// The request.
+        request: RequestId,
+        /// The stage and what happened to it.
+        cause: String,
+    },
+}
+
+/// Counts since the entry was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EntryStats {
+    /// Attempts that broke.
+    pub retries: u64,
+    /// Times that a request went on with another route, or after a stage or link had failed.
+    pub failovers: u64,
+    /// Positions that were sent again because some stage lacked them.
+    pub positions_replayed: u64,
+    /// Positions that standbys computed.
+    pub positions_primed: u64,
+}
+
+/// What a request may use while it handles one event.
+struct Context<'a> {
+    now: Instant,
+    settings: &'a Settings,
+    router: &'a mut Router,
+    stats: &'a mut EntryStats,
+    effects: Vec<EntryEffect>,
+}
+
+/// The requests that one node has taken.
+#[derive(Debug)]
+pub struct Entry {
+    node: NodeId,
+    settings: Settings,
+    router: Router,
+    stats: EntryStats,
+    clients: BTreeMap<RequestId, Client>,
+}
+
+impl Entry {
+    /// An entry that knows of no stage until it is [updated](Self::update).
+    pub fn new(node: NodeId, settings: Settings) -> Self {
+        let router = Router::new(node, settings.page_tokens, settings.avoid);
+        Self { node, settings, router, stats: EntryStats::default(), clients: BTreeMap::new() }
+    }
+
+    fn with(
+        &mut self,
+        now: Instant,
+        handle: impl FnOnce(&mut BTreeMap<RequestId, Client>, &mut Context<'_>),
+    ) -> Vec<EntryEffect> {
+        let Self { settings, router, stats, clients, .. } = self;
+        let mut cx = Context { now, settings, router, stats, effects: Vec::new() };
+        handle(clients, &mut cx);
+        cx.effects
+    }
+
+    /// The route that a new request would take.
+    pub fn route(&self, now: Instant) -> Result<Route, NoRoute> {
+        let chain = self.router.choose(&Needs::default(), now);
+        chain.map(|chain| Route::through(&chain)).ok_or_else(|| self.router.topology.no_route())
+    }
+
+    /// Replaces what is known of the mesh. Requests leave stages that are no longer usable, and waiting ones go on.
+    pub fn update(&mut self, topology: Topology, now: Instant) -> Vec<EntryEffect> {
+        self.router.topology = topology;
+        self.tick(now)
+    }
+
+    /// Begins a request of at most `capacity` tokens. For `nonce`, see [`RequestId`]. Nothing is sent before its first advance.
+    pub fn open(&mut self, nonce: u128, model: u64, capacity: usize, now: Instant) -> RequestId {
+        let id = RequestId::new(self.node, nonce);
+        self.clients.insert(id, Client::new(id, model, capacity, now));
+        id
+    }
+
+    /// Computes tokens of a request. An earlier advance that has not finished is abandoned.
+    pub fn advance(&mut self, request: RequestId, advance: Advance<'_>, now: Instant) -> Vec<EntryEffect> {
+        self.with(now, |clients, cx| match clients.get_mut(&request) {
+            Some(client) => client.advance(advance, cx),
+            None => {
+                let result = Err(Failure::Internal(format!("request {request} is not open")));
+                cx.effects.push(EntryEffect::Finished { request, result });
+            }
+        })
+    }
+
+    /// Ends a request, and its sessions on all stages.
+    pub fn close(&mut self, request: RequestId, now: Instant) -> Vec<EntryEffect> {
+        self.with(now, |clients, cx| clients.remove(&request).into_iter().for_each(|client| client.close(cx)))
+    }
+
+    /// Handles a message that [is for the entry](Message::is_for_entry).
+    pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Vec<EntryEffect> {
+        self.with(now, |clients, cx| {
+            let id = message.request;
+            let id = if clients.contains_key(&id) { id } else { standby::twin(id) };
+            if let Some(client) = clients.get_mut(&id) {
+                client.receive(from, message, cx);
+            }
+        })
+    }
+
+    /// The link to `node` broke or could not be opened, so messages may have been lost.
+    pub fn link_broken(&mut self, node: NodeId, now: Instant) -> Vec<EntryEffect> {
+        self.with(now, |clients, cx| clients.values_mut().for_each(|client| client.link_broken(node, cx)))
+    }
+
+    /// Sends heartbeats, notices silence, retries and primes. Call it several times per heartbeat while there are requests.
+    pub fn tick(&mut self, now: Instant) -> Vec<EntryEffect> {
+        self.router.expire(now);
+        self.with(now, |clients, cx| clients.values_mut().for_each(|client| client.tick(cx)))
+    }
+
+    /// The requests that are open.
+    pub fn requests(&self) -> usize {
+        self.clients.len()
+    }
+
+    /// Those of them that wait for a route or for experts.
+    pub fn waiting(&self) -> usize {
+        self.clients.values().filter(|client| client.is_waiting()).count()
+    }
+
+    /// What has happened so far.
+    pub fn stats(&self) -> EntryStats {
+        self.stats
+    }
+}

@@ -1,0 +1,232 @@
+//! One attempt on one route: opens it, streams chunks within the window, and notices lost messages and silence.
+//!
+//! An attempt never recovers. Its owner decides what follows a [`Break`].
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use coel_store::{NodeId, Slot};
+
+use super::{Context, EntryEffect};
+use crate::message::{Body, Fault, Forward, Message, Open, RequestId, Tally};
+use crate::route::Hop;
+use crate::settings::{CHUNK_ROWS_MAX, Settings, window};
+use crate::tokens::Tokens;
+
+/// A pipeline idles for one chunk per stage after the first, so this many chunks for each of them lose about 6 %.
+const CHUNKS_PER_STAGE: usize = 16;
+
+/// Why an attempt ended, and at which hop.
+#[derive(Debug)]
+pub(super) enum Break {
+    /// The stage said so, or its replies had a gap.
+    Fault(usize, Fault),
+    /// The link between this stage and the entry broke.
+    Link(usize),
+    /// Heartbeats got no further than the stage before this one, for this long.
+    Silent(usize, Duration),
+    /// The stage is no longer usable.
+    Gone(usize),
+}
+
+/// What a reply meant.
+#[derive(Debug)]
+pub(super) enum Progress {
+    Opened(Tally),
+    /// Every stage holds the positions before `end`.
+    Done {
+        end: usize,
+        answer: Vec<u8>,
+        tally: Tally,
+    },
+}
+
+/// What the stages are to compute.
+#[derive(Clone, Copy)]
+pub(super) struct Goal<'a> {
+    pub tokens: &'a Tokens,
+    pub end: usize,
+    /// The query, and the number of positions before `end` that must be in its chunk.
+    pub query: Option<(&'a [u8], usize)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    request: RequestId,
+    number: u32,
+    pub hops: Vec<Hop>,
+    /// The tokens that `Open` carried.
+    offered: usize,
+    /// For each stage, the positions that it holds or has been sent. Empty until that is known.
+    pub held: Vec<usize>,
+    chunk_rows: Option<usize>,
+    sent: u32,
+    received: u32,
+    /// The ends of the chunks that are not acknowledged.
+    in_flight: VecDeque<usize>,
+    /// When the whole route last showed that it works.
+    heard_at: Instant,
+    heartbeat_at: Instant,
+    /// When each stage last answered a heartbeat.
+    alive_at: Vec<Instant>,
+}
+
+impl Attempt {
+    pub fn open(request: RequestId, number: u32, open: Open, cx: &mut Context<'_>) -> Self {
+        let (hops, offered, now) = (open.hops.clone(), open.tokens.len(), cx.now);
+        // No cache has less than a page, so there is nothing to wait for.
+        let held = if offered < cx.settings.page_tokens && !open.standby { vec![0; hops.len()] } else { Vec::new() };
+        let attempt = Self {
+            request,
+            number,
+            alive_at: vec![now; hops.len()],
+            hops,
+            offered,
+            held,
+            chunk_rows: None,
+            sent: 1,
+            received: 0,
+            in_flight: VecDeque::new(),
+            heard_at: now,
+            heartbeat_at: now,
+        };
+        attempt.send(Body::Open(open), cx);
+        attempt
+    }
+
+    fn send(&self, body: Body, cx: &mut Context<'_>) {
+        cx.send(self.hops[0].slot, self.request, self.number, body);
+    }
+
+    pub fn is_opened(&self) -> bool {
+        self.received > 0
+    }
+
+    pub fn has_streamed(&self) -> bool {
+        self.sent > 1
+    }
+
+    /// The positions that every stage holds or has been sent.
+    pub fn held_by_all(&self) -> usize {
+        self.held.iter().copied().min().unwrap_or(0)
+    }
+
+    /// Prepares for a goal whose tokens differ from `position` on.
+    pub fn rewind(&mut self, position: usize) {
+        self.held.iter_mut().for_each(|held| *held = position.min(*held));
+        self.chunk_rows = None;
+    }
+
+    /// Sends the chunks that the window allows. Returns how many positions before `seen` some stage computes again.
+    pub fn stream(&mut self, goal: Goal<'_>, seen: usize, cx: &mut Context<'_>) -> usize {
+        let mut replayed = 0;
+        while !self.held.is_empty() && self.held_by_all() < goal.end && self.in_flight.len() < window(self.hops.len()) {
+            let position = self.held_by_all();
+            let rows = *self.chunk_rows.get_or_insert_with(|| chunk_rows(&self.held, goal.end, cx.settings));
+            let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
+            let is_last = position + rows >= goal.end || position >= tail;
+            let end = if is_last { goal.end } else { tail.min(position + rows) };
+            let chunk = Forward {
+                number: self.sent,
+                position: position as u32,
+                digest: goal.tokens.digest(position).expect("the position is before the goal"),
+                tokens: goal.tokens.as_slice()[position..end].to_vec(),
+                skips: self.held.iter().map(|&held| (held.min(end) - position) as u16).collect(),
+                rows: Vec::new(),
+                lineage: 0,
+                query: goal.query.filter(|_| is_last).map(|(query, _)| query.to_vec()),
+                tally: Tally::default(),
+            };
+            self.send(Body::Forward(chunk), cx);
+            self.sent += 1;
+            self.in_flight.push_back(end);
+            self.held.iter_mut().for_each(|held| *held = end.max(*held));
+            replayed += seen.min(end).saturating_sub(position);
+        }
+        replayed
+    }
+
+    pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Result<Option<Progress>, Break> {
+        let sender = self.hops.iter().position(|hop| hop.slot == Slot::new(from, message.device));
+        let Some(hop) = sender.filter(|_| message.attempt == self.number) else { return Ok(None) };
+        let is_last = hop + 1 == self.hops.len();
+        let lost = Err(Break::Fault(hop, Fault::Lost));
+        let progress = match message.body {
+            Body::Failed(fault) => return Err(Break::Fault(hop, fault)),
+            Body::Alive { sent } if is_last && sent > self.received => return lost,
+            Body::Alive { sent } => {
+                self.alive_at[hop] = now;
+                if is_last || (sent == 0 && !self.is_opened()) {
+                    self.heard_at = now;
+                }
+                return Ok(None);
+            }
+            Body::Opened { held, tally } if is_last && !self.is_opened() => {
+                if held.len() != self.hops.len() || held.iter().any(|&held| held as usize > self.offered) {
+                    return Err(Break::Fault(hop, Fault::Internal("it claims tokens that it was not sent".into())));
+                }
+                if self.held.is_empty() {
+                    self.held = held.into_iter().map(|held| held as usize).collect();
+                }
+                Progress::Opened(tally)
+            }
+            Body::Done(done) if is_last && done.number >= self.received => {
+                let is_next = self.is_opened() && done.number == self.received;
+                let Some(end) = self.in_flight.pop_front().filter(|_| is_next) else { return lost };
+                Progress::Done { end, answer: done.answer, tally: done.tally }
+            }
+            _ => return Ok(None),
+        };
+        self.received += 1;
+        (self.heard_at, self.heartbeat_at) = (now, now);
+        Ok(Some(progress))
+    }
+
+    /// A stage in the middle needs no link to the entry. If it dies, the stage before it says so.
+    pub fn link_broken(&self, node: NodeId) -> Result<(), Break> {
+        let hop = [0, self.hops.len() - 1].into_iter().find(|&hop| self.hops[hop].slot.node == node);
+        hop.map_or(Ok(()), |hop| Err(Break::Link(hop)))
+    }
+
+    pub fn tick(&mut self, silence: Duration, cx: &mut Context<'_>) -> Result<(), Break> {
+        if let Some(hop) = self.hops.iter().position(|hop| cx.router.topology.usable(hop).is_none()) {
+            return Err(Break::Gone(hop));
+        }
+        let since = |at: Instant| cx.now.saturating_duration_since(at);
+        // If no heartbeat went out lately, it is this node that stood still.
+        if since(self.heartbeat_at) >= silence {
+            self.heard_at = cx.now;
+        }
+        if since(self.heard_at) >= silence {
+            let reached = self.alive_at.iter().rposition(|&at| since(at) < silence / 2).map_or(0, |hop| hop + 1);
+            return Err(Break::Silent(reached.min(self.hops.len() - 1), silence));
+        }
+        if since(self.heartbeat_at) >= cx.settings.heartbeat {
+            self.heartbeat_at = cx.now;
+            self.send(Body::Heartbeat { sent: self.sent }, cx);
+        }
+        Ok(())
+    }
+
+    pub fn close(self, cx: &mut Context<'_>) {
+        self.hops.iter().for_each(|hop| cx.send(hop.slot, self.request, self.number, Body::Close));
+    }
+}
+
+/// Whole pages: few enough to keep all stages that have work busy, and otherwise as many as allowed.
+fn chunk_rows(held: &[usize], end: usize, settings: &Settings) -> usize {
+    let lacking = || held.iter().map(|&held| end.saturating_sub(held));
+    let most = lacking().max().unwrap_or(0);
+    let rows = match lacking().filter(|&rows| rows * 4 >= most).count() {
+        0 | 1 => CHUNK_ROWS_MAX,
+        busy => most.div_ceil(CHUNKS_PER_STAGE * (busy - 1)).next_multiple_of(settings.page_tokens.max(1)),
+    };
+    rows.max(settings.chunk_rows_min).clamp(1, CHUNK_ROWS_MAX)
+}
+
+impl Context<'_> {
+    pub(super) fn send(&mut self, to: Slot, request: RequestId, attempt: u32, body: Body) {
+        let message = Message { request, attempt, device: to.device, body };
+        self.effects.push(EntryEffect::Send { to: to.node, message });
+    }
+}

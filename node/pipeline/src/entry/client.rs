@@ -1,0 +1,395 @@
+//! One request at its entry node: its tokens, its current attempt, and what follows when an attempt breaks.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_store::{NodeId, Slot};
+
+use super::attempt::{Attempt, Break, Goal, Progress};
+use super::router::Needs;
+use super::standby::Standby;
+use super::{Advance, Context, EntryEffect, Failure, Reply};
+use crate::message::{Body, Fault, Message, Open, RequestId, Tally};
+use crate::route::{Candidate, Route};
+use crate::settings::{CHUNK_ROWS_MAX, TOKENS_MAX};
+use crate::tokens::Tokens;
+use crate::wire::OPAQUE_BYTES_MAX;
+
+/// Attempts that may fail in a row before there are pauses between them.
+const IMMEDIATE_RETRIES: u32 = 2;
+/// The first pause. Each further one is twice as long.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// An advance that has not been answered.
+#[derive(Debug)]
+struct Pending {
+    query: Vec<u8>,
+    rows_wanted: usize,
+    cached_tokens: usize,
+    tally: Tally,
+}
+
+/// What a request waits for, which decides how the time counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wait {
+    Route,
+    Experts,
+    /// It has no limit: the oldest request is never evicted, so every request gets its turn.
+    Memory,
+}
+
+/// The time between two attempts.
+#[derive(Debug)]
+struct Pause {
+    counted_until: Instant,
+    retry_at: Instant,
+    wait: Wait,
+    /// What ended the last attempt.
+    cause: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Client {
+    id: RequestId,
+    model: u64,
+    capacity: usize,
+    tokens: Tokens,
+    pending: Option<Pending>,
+    attempt: Option<Attempt>,
+    attempts: u32,
+    /// The stages of the latest attempt, which may hold a session.
+    stages: Vec<Candidate>,
+    route: Arc<Route>,
+    renewed_at: Instant,
+    /// The positions that the last stage has acknowledged, in any attempt.
+    computed: usize,
+    /// Whether any chunk was sent. From then on, what stages hold says nothing about the prefix cache.
+    has_streamed: bool,
+    pause: Option<Pause>,
+    failovers: u32,
+    /// Whether the next attempt that opens counts as one.
+    is_failing_over: bool,
+    /// Since `computed` last grew: the attempts that broke, those that fell silent, and the time spent waiting.
+    failures: u32,
+    silences: u32,
+    waited: Duration,
+    /// Over the whole request.
+    waited_for_experts: Duration,
+    /// Stages that would refuse this advance again.
+    refusals: BTreeMap<Slot, Failure>,
+    standby: Standby,
+}
+
+impl Client {
+    pub fn new(id: RequestId, model: u64, capacity: usize, now: Instant) -> Self {
+        Self {
+            id,
+            model,
+            capacity: capacity.min(TOKENS_MAX),
+            tokens: Tokens::default(),
+            pending: None,
+            attempt: None,
+            attempts: 0,
+            stages: Vec::new(),
+            route: Arc::default(),
+            renewed_at: now,
+            computed: 0,
+            has_streamed: false,
+            pause: None,
+            failovers: 0,
+            is_failing_over: false,
+            failures: 0,
+            silences: 0,
+            waited: Duration::ZERO,
+            waited_for_experts: Duration::ZERO,
+            refusals: BTreeMap::new(),
+            standby: Standby::new(id, model),
+        }
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        self.pending.is_some() && self.pause.is_some()
+    }
+
+    pub fn advance(&mut self, advance: Advance<'_>, cx: &mut Context<'_>) {
+        let Advance { position, tokens, query, rows_wanted } = advance;
+        let rows_wanted = rows_wanted.max(1);
+        if self.pending.take().is_some() {
+            // Its answer must not be taken for this one's.
+            self.attempt = None;
+        }
+        if let Err(failure) = self.check(position, tokens.len(), query.len(), rows_wanted) {
+            return self.finish(Err(failure), cx);
+        }
+        if position < self.tokens.len() {
+            self.standby.rewind(position, cx);
+        }
+        self.tokens.splice(position, tokens);
+        self.computed = self.computed.min(position);
+        self.pending = Some(Pending { query, rows_wanted, cached_tokens: 0, tally: Tally::default() });
+        self.pause = None;
+        match &mut self.attempt {
+            Some(attempt) => {
+                attempt.rewind(position);
+                self.stream(cx);
+            }
+            None => self.reopen(cx),
+        }
+    }
+
+    fn check(&self, position: usize, tokens: usize, query_bytes: usize, rows_wanted: usize) -> Result<(), Failure> {
+        let known = self.tokens.len();
+        Err(Failure::Internal(if position > known {
+            format!("cannot advance from position {position}: the request has {known} tokens")
+        } else if rows_wanted > tokens.min(CHUNK_ROWS_MAX) {
+            format!("a query needs {rows_wanted} rows of an advance by {tokens} tokens; the limit is {CHUNK_ROWS_MAX}")
+        } else if query_bytes > OPAQUE_BYTES_MAX {
+            format!("a query has {query_bytes} bytes; the limit is {OPAQUE_BYTES_MAX}")
+        } else if position + tokens > self.capacity {
+            return Err(Failure::TooLong { limit: self.capacity });
+        } else {
+            return Ok(());
+        }))
+    }
+
+    fn finish(&mut self, result: Result<Reply, Failure>, cx: &mut Context<'_>) {
+        (self.pending, self.pause) = (None, None);
+        self.refusals.clear();
+        self.note_progress();
+        cx.effects.push(EntryEffect::Finished { request: self.id, result });
+    }
+
+    fn note_progress(&mut self) {
+        (self.failures, self.silences, self.waited) = (0, 0, Duration::ZERO);
+    }
+
+    fn stream(&mut self, cx: &mut Context<'_>) {
+        let (Some(attempt), Some(pending)) = (&mut self.attempt, &self.pending) else { return };
+        let query = Some((pending.query.as_slice(), pending.rows_wanted));
+        let replayed = attempt.stream(Goal { tokens: &self.tokens, end: self.tokens.len(), query }, self.computed, cx);
+        cx.stats.positions_replayed += replayed as u64;
+        self.has_streamed |= attempt.has_streamed();
+    }
+
+    /// Opens an attempt for the pending advance, goes on waiting, or gives up.
+    fn reopen(&mut self, cx: &mut Context<'_>) {
+        let Some(rows_wanted) = self.pending.as_ref().map(|pending| pending.rows_wanted) else { return };
+        if cx.router.topology.model.is_some_and(|model| model != self.model) {
+            return self.finish(Err(Failure::ModelChanged), cx);
+        }
+        if let Some(pause) = &mut self.pause {
+            let elapsed = cx.now.saturating_duration_since(mem::replace(&mut pause.counted_until, cx.now));
+            let waited = if pause.wait == Wait::Experts { &mut self.waited_for_experts } else { &mut self.waited };
+            if pause.wait != Wait::Memory {
+                *waited += elapsed;
+            }
+            if *waited >= cx.settings.wait_max {
+                let has_route = cx.router.choose(&Needs::default(), cx.now).is_some();
+                let why = if has_route { pause.cause.clone() } else { cx.router.topology.no_route().to_string() };
+                let failure = Failure::Unavailable { waited: *waited, why };
+                return self.finish(Err(failure), cx);
+            }
+            if cx.now < pause.retry_at {
+                return;
+            }
+        }
+        let needs = Needs {
+            tokens: Some(&self.tokens),
+            capacity: self.capacity,
+            previous: &self.stages,
+            warm: self.standby.warm(),
+            excluded: self.refusals.keys().copied().collect(),
+        };
+        let Some(chain) = cx.router.choose(&needs, cx.now) else { return self.lack_route(cx) };
+        self.route = Arc::new(Route::through(&chain));
+        let stages = chain.into_iter().cloned().collect();
+        self.move_to(stages, cx);
+        self.attempts += 1;
+        let open = Open {
+            model: self.model,
+            hops: self.route.hops.clone(),
+            capacity: self.capacity as u32,
+            standby: false,
+            tokens: self.tokens.as_slice()[..self.tokens.len() - rows_wanted].to_vec(),
+            held: Vec::new(),
+            lineage: 0,
+            tally: Tally::default(),
+        };
+        (self.attempt, self.pause) = (Some(Attempt::open(self.id, self.attempts, open, cx)), None);
+        self.stream(cx);
+    }
+
+    /// Fails if there are routes and none will take the request. Otherwise waits for one.
+    fn lack_route(&mut self, cx: &mut Context<'_>) {
+        let fitting = Needs { tokens: Some(&self.tokens), ..Needs::default() };
+        let Some(chain) = cx.router.choose(&fitting, cx.now).or_else(|| cx.router.choose(&Needs::default(), cx.now))
+        else {
+            if self.pause.as_ref().is_none_or(|pause| pause.wait == Wait::Memory) {
+                let cause = cx.router.topology.no_route().to_string();
+                cx.effects.push(EntryEffect::Interrupted { request: self.id, cause: cause.clone() });
+                self.pause = Some(Pause { counted_until: cx.now, retry_at: cx.now, wait: Wait::Route, cause });
+            }
+            return;
+        };
+        let refusal = chain.iter().find_map(|stage| self.refusals.get(&stage.hop.slot)).cloned();
+        let failure = refusal.unwrap_or(Failure::TooLong { limit: Route::through(&chain).kv_tokens });
+        self.finish(Err(failure), cx);
+    }
+
+    /// Closes the sessions on all stages but these.
+    fn move_to(&mut self, stages: Vec<Candidate>, cx: &mut Context<'_>) {
+        let mut left = self.stages.iter().map(|stage| stage.hop.slot).collect::<Vec<_>>();
+        left.retain(|&slot| stages.iter().all(|stage| stage.hop.slot != slot));
+        if !left.is_empty() {
+            self.is_failing_over = true;
+            self.standby.stop(cx);
+        }
+        left.into_iter().for_each(|slot| cx.send(slot, self.id, self.attempts, Body::Close));
+        cx.router.vacate(&self.stages);
+        cx.router.occupy(&stages);
+        self.stages = stages;
+    }
+
+    pub fn receive(&mut self, from: NodeId, message: Message, cx: &mut Context<'_>) {
+        if message.request != self.id {
+            return self.standby.receive(from, message, &self.tokens, cx);
+        }
+        let Some(attempt) = &mut self.attempt else { return };
+        let progress = match attempt.receive(from, message, cx.now) {
+            Ok(Some(progress)) => progress,
+            Ok(None) => return,
+            Err(broken) => return self.recover(broken, cx),
+        };
+        self.renewed_at = cx.now;
+        let Some(pending) = &mut self.pending else { return };
+        match progress {
+            Progress::Opened(tally) => {
+                pending.tally.add(tally);
+                if mem::take(&mut self.is_failing_over) {
+                    self.failovers += 1;
+                    cx.stats.failovers += 1;
+                }
+                if !self.has_streamed {
+                    pending.cached_tokens = attempt.held_by_all();
+                }
+            }
+            Progress::Done { end, answer, tally } => {
+                pending.tally.add(tally);
+                if end == self.tokens.len() {
+                    let (tally, cached_tokens) = (mem::take(&mut pending.tally), pending.cached_tokens);
+                    self.finish(
+                        Ok(Reply {
+                            answer,
+                            tally,
+                            cached_tokens,
+                            route: self.route.clone(),
+                            failovers: self.failovers,
+                        }),
+                        cx,
+                    );
+                }
+                if end > self.computed {
+                    self.computed = end;
+                    self.note_progress();
+                }
+            }
+        }
+        self.stream(cx);
+    }
+
+    pub fn link_broken(&mut self, node: NodeId, cx: &mut Context<'_>) {
+        self.standby.link_broken(node, cx);
+        if let Some(Err(broken)) = self.attempt.as_ref().map(|attempt| attempt.link_broken(node)) {
+            self.recover(broken, cx);
+        }
+    }
+
+    pub fn tick(&mut self, cx: &mut Context<'_>) {
+        let silence = cx.settings.silence * (1 << self.silences.min(2));
+        match self.attempt.as_mut().map(|attempt| attempt.tick(silence, cx)) {
+            Some(Ok(())) => {}
+            Some(Err(broken)) => self.recover(broken, cx),
+            None => self.reopen(cx),
+        }
+        let is_opened = self.attempt.as_ref().is_some_and(Attempt::is_opened);
+        if !is_opened && cx.now.saturating_duration_since(self.renewed_at) >= cx.settings.lease / 8 {
+            self.renewed_at = cx.now;
+            for stage in &self.stages {
+                if cx.router.topology.usable(&stage.hop).is_some() {
+                    cx.send(stage.hop.slot, self.id, self.attempts, Body::Renew);
+                }
+            }
+        }
+        let stages = if is_opened { self.stages.as_slice() } else { &[] };
+        self.standby.tick(stages, &self.tokens.as_slice()[..self.computed], self.capacity, cx);
+    }
+
+    /// Assigns the blame for a broken attempt, and tries again. An idle request does so at its next advance.
+    fn recover(&mut self, broken: Break, cx: &mut Context<'_>) {
+        let Some(Attempt { hops, .. }) = self.attempt.take() else { return };
+        let node_before = |hop: usize| hop.checked_sub(1).map_or(self.id.entry, |before| hops[before].slot.node);
+        let (Break::Fault(hop, _) | Break::Link(hop) | Break::Silent(hop, _) | Break::Gone(hop)) = broken;
+        let (slot, stage) = (hops[hop].slot, cx.router.topology.describe(&hops[hop]));
+        let wait = match broken {
+            Break::Fault(_, Fault::ExpertsAway(_)) => Wait::Experts,
+            Break::Fault(_, Fault::Evicted) => Wait::Memory,
+            _ => Wait::Route,
+        };
+        self.is_failing_over |= wait == Wait::Route;
+        let why = match broken {
+            Break::Gone(_) => "the node is down or no longer runs them".to_owned(),
+            Break::Link(_) => {
+                cx.router.stage_failed(slot, cx.now);
+                cx.router.link_failed(self.id.entry, slot.node, cx.now);
+                "the connection broke".to_owned()
+            }
+            Break::Silent(_, silence) => {
+                cx.router.stage_failed(slot, cx.now);
+                cx.router.link_failed(node_before(hop), slot.node, cx.now);
+                self.silences += 1;
+                self.waited += silence;
+                format!("no reply for {} s", silence.as_secs())
+            }
+            Break::Fault(_, fault) => {
+                self.blame(&fault, slot, hops.get(hop + 1).map(|next| next.slot), &stage, cx);
+                fault.to_string()
+            }
+        };
+        cx.stats.retries += 1;
+        let cause = format!("{stage}: {why}");
+        cx.effects.push(EntryEffect::Interrupted { request: self.id, cause: cause.clone() });
+        self.failures += 1;
+        let pause =
+            self.failures.checked_sub(IMMEDIATE_RETRIES + 1).map(|doublings| PAUSE_MIN * (1 << doublings.min(16)));
+        let retry_at = cx.now + pause.unwrap_or_default().min(cx.settings.pause_max);
+        self.pause = Some(Pause { counted_until: cx.now, retry_at, wait, cause });
+        self.reopen(cx);
+    }
+
+    fn blame(&mut self, fault: &Fault, slot: Slot, next: Option<Slot>, stage: &str, cx: &mut Context<'_>) {
+        let refusal = match fault {
+            // These are no reason to leave a stage, unless they keep happening.
+            Fault::Evicted | Fault::Lost if self.failures < IMMEDIATE_RETRIES => return,
+            Fault::Evicted | Fault::Lost | Fault::NotServing | Fault::Busy | Fault::ExpertsAway(_) => {
+                return cx.router.stage_failed(slot, cx.now);
+            }
+            Fault::Unreachable => {
+                cx.router.link_failed(slot.node, next.map_or(self.id.entry, |next| next.node), cx.now);
+                return cx.router.stage_failed(next.unwrap_or(slot), cx.now);
+            }
+            Fault::ExpertsMissing(why) => Failure::ExpertsMissing(why.clone()),
+            Fault::TooLong { limit } => Failure::TooLong { limit: *limit as usize },
+            Fault::Internal(why) => Failure::Internal(format!("{stage}: {why}")),
+        };
+        self.refusals.insert(slot, refusal);
+    }
+
+    pub fn close(mut self, cx: &mut Context<'_>) {
+        if self.computed > 0 {
+            cx.router.remember(&self.tokens, &self.stages);
+        }
+        self.move_to(Vec::new(), cx);
+    }
+}

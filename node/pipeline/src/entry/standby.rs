@@ -1,0 +1,183 @@
+//! Keeps idle replicas of a long request's stages warm, so that failover has little to replay.
+//!
+//! A *priming* is a short second session on the route up to a replica. Earlier stages answer it from their prefix caches and
+//! compute nothing. The replica computes what it lacks, and keeps it in its own prefix cache, where it is evictable and where
+//! a later `Open` finds it. Nothing depends on a priming: one that fails is dropped.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use coel_store::{NodeId, Slot};
+
+use super::Context;
+use super::attempt::{Attempt, Goal, Progress};
+use crate::message::{Message, Open, RequestId, Tally};
+use crate::route::Candidate;
+use crate::tokens::Tokens;
+
+/// A priming's id differs from its request's in this bit, which also ranks it behind every request.
+const STANDBY_BIT: u128 = 1 << 127;
+/// Priming doubles the rows that leave a stage. A link with a longer round trip is taken to be too slow or too dear for that.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(30);
+/// How long a replica is left alone after a priming failed or was of no use.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// The id of a request's primings, and the other way round.
+pub(super) fn twin(id: RequestId) -> RequestId {
+    RequestId::new(id.entry, id.nonce ^ STANDBY_BIT)
+}
+
+#[derive(Debug, Default)]
+struct Replica {
+    primed: usize,
+    retry_at: Option<Instant>,
+    /// It lost what it was sent, so it is short of memory or has no prefix cache.
+    forgets: bool,
+}
+
+#[derive(Debug)]
+struct Priming {
+    attempt: Attempt,
+    replica: Slot,
+    end: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Standby {
+    id: RequestId,
+    model: u64,
+    attempts: u32,
+    priming: Option<Priming>,
+    replicas: BTreeMap<Slot, Replica>,
+}
+
+impl Standby {
+    pub fn new(request: RequestId, model: u64) -> Self {
+        Self { id: twin(request), model, attempts: 0, priming: None, replicas: BTreeMap::new() }
+    }
+
+    pub fn warm(&self) -> Vec<Slot> {
+        self.replicas.iter().filter(|(_, replica)| replica.primed > 0).map(|(&slot, _)| slot).collect()
+    }
+
+    pub fn stop(&mut self, cx: &mut Context<'_>) {
+        if let Some(priming) = self.priming.take() {
+            priming.attempt.close(cx);
+        }
+    }
+
+    fn give_up(&mut self, cx: &mut Context<'_>) {
+        if let Some(priming) = &self.priming {
+            self.replicas.entry(priming.replica).or_default().retry_at = Some(cx.now + RETRY_AFTER);
+        }
+        self.stop(cx);
+    }
+
+    /// The request's tokens change from `position` on.
+    pub fn rewind(&mut self, position: usize, cx: &mut Context<'_>) {
+        self.replicas.values_mut().for_each(|replica| replica.primed = replica.primed.min(position));
+        if self.priming.as_ref().is_some_and(|priming| priming.end > position) {
+            self.stop(cx);
+        }
+    }
+
+    pub fn link_broken(&mut self, node: NodeId, cx: &mut Context<'_>) {
+        if self.priming.as_ref().is_some_and(|priming| priming.attempt.link_broken(node).is_err()) {
+            self.give_up(cx);
+        }
+    }
+
+    /// `route` has computed `tokens`. It is empty while the request has no open attempt.
+    pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], capacity: usize, cx: &mut Context<'_>) {
+        if let Some(priming) = &mut self.priming {
+            if priming.attempt.tick(cx.settings.silence, cx).is_err() {
+                self.give_up(cx);
+            }
+            return;
+        }
+        if !cx.settings.standby || tokens.len() < cx.settings.standby_tokens_min {
+            return;
+        }
+        let end = tokens.len() - tokens.len() % cx.settings.page_tokens.max(1);
+        let replicas = (0..route.len()).filter_map(|hop| Some((hop, self.replica_of(route, hop, capacity, cx)?)));
+        let Some((hop, replica)) = replicas.min_by_key(|(_, replica)| self.primed(replica.hop.slot)) else { return };
+        if self.primed(replica.hop.slot) + cx.settings.standby_lag_tokens.max(1) > end {
+            return;
+        }
+        let open = Open {
+            model: self.model,
+            hops: route[..hop].iter().chain([replica]).map(|stage| stage.hop.clone()).collect(),
+            capacity: end as u32,
+            standby: true,
+            tokens: tokens[..end].to_vec(),
+            held: Vec::new(),
+            lineage: 0,
+            tally: Tally::default(),
+        };
+        let replica = replica.hop.slot;
+        self.attempts += 1;
+        self.priming = Some(Priming { attempt: Attempt::open(self.id, self.attempts, open, cx), replica, end });
+    }
+
+    fn primed(&self, slot: Slot) -> usize {
+        self.replicas.get(&slot).map_or(0, |replica| replica.primed)
+    }
+
+    /// The warmest idle replica of a hop, on another node, that would give the same bits.
+    fn replica_of<'a>(
+        &self,
+        route: &[Candidate],
+        hop: usize,
+        capacity: usize,
+        cx: &'a Context<'_>,
+    ) -> Option<&'a Candidate> {
+        let (stage, topology) = (&route[hop], &cx.router.topology);
+        // The entry's own stages fail together with the request.
+        if stage.hop.slot.node == self.id.entry {
+            return None;
+        }
+        let sender = hop.checked_sub(1).map_or(self.id.entry, |before| route[before].hop.slot.node);
+        let fits = |other: &&Candidate| {
+            let slot = other.hop.slot;
+            let is_due = |replica: &Replica| !replica.forgets && replica.retry_at.is_none_or(|at| at <= cx.now);
+            other.is_usable
+                && slot.node != stage.hop.slot.node
+                && other.hop.layers == stage.hop.layers && other.has_bits_of(stage)
+                && other.kv_tokens >= capacity.min(stage.kv_tokens)
+                && cx.router.load(other) == 0
+                && !cx.router.has_failed(slot, cx.now)
+                && self.replicas.get(&slot).is_none_or(is_due)
+                // The first stage is sent tokens, not rows.
+                && (hop == 0 || topology.round_trip(sender, slot.node) <= ROUND_TRIP_MAX)
+        };
+        topology.stages.iter().filter(fits).max_by_key(|other| self.primed(other.hop.slot))
+    }
+
+    pub fn receive(&mut self, from: NodeId, message: Message, tokens: &Tokens, cx: &mut Context<'_>) {
+        let Some(priming) = &mut self.priming else { return };
+        let replica = self.replicas.entry(priming.replica).or_default();
+        let reached = match priming.attempt.receive(from, message, cx.now) {
+            Err(_) => return self.give_up(cx),
+            Ok(None) => return,
+            Ok(Some(Progress::Opened(_))) => {
+                let (&held, upstream) = priming.attempt.held.split_last().expect("a route has a stage");
+                priming.end = upstream.iter().copied().fold(priming.end, usize::min);
+                replica.forgets = held + cx.settings.page_tokens < replica.primed;
+                if replica.forgets || priming.end <= replica.primed {
+                    replica.primed = held;
+                    return self.give_up(cx);
+                }
+                held
+            }
+            Ok(Some(Progress::Done { end, .. })) => {
+                cx.stats.positions_primed += end.saturating_sub(replica.primed) as u64;
+                end
+            }
+        };
+        replica.primed = reached;
+        if reached >= priming.end {
+            return self.stop(cx);
+        }
+        priming.attempt.stream(Goal { tokens, end: priming.end, query: None }, 0, cx);
+    }
+}

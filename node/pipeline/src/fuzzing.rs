@@ -1,0 +1,91 @@
+//! For fuzzers: gives decoded messages to both state machines, which must survive whatever a peer sends.
+
+use std::time::Instant;
+
+use coel_store::{NodeId, Slot};
+
+use crate::{
+    Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome,
+    RequestId, Serving, Settings, Tally, Topology,
+};
+
+const NODE: NodeId = NodeId(1);
+const REQUEST: RequestId = RequestId::new(NODE, 7);
+const WIDTH: usize = 2;
+
+fn hops() -> Vec<Hop> {
+    (0..3).map(|device| Hop::new(Slot::new(NODE, device), device.into()..u16::from(device) + 1)).collect()
+}
+
+/// Whether `bytes` are one or more messages. They go to the middle stage of a route, or to its entry.
+pub fn accepts(mut bytes: &[u8]) -> bool {
+    let (now, is_empty) = (Instant::now(), bytes.is_empty());
+    let mut host = Host::new(Slot::new(NODE, 1), Settings::default());
+    host.serve(Some(Serving::new(0, 1..2, 3, WIDTH)));
+    let mut entry = Entry::new(NODE, Settings::default());
+    entry.update(
+        Topology::new(0, 3, hops().into_iter().map(|hop| Candidate::new(hop.slot, hop.layers, 64)).collect()),
+        now,
+    );
+    entry.open(REQUEST.nonce, 0, 64, now);
+    entry.advance(REQUEST, Advance::new(0, &[5; 40], Vec::new()), now);
+    while !bytes.is_empty() {
+        let Ok(message) = Message::decode(&mut bytes) else { return false };
+        if message.is_for_entry() {
+            entry.receive(NODE, message, now);
+            continue;
+        }
+        for effect in host.receive(NODE, message, now) {
+            let HostEffect::Start { session, job } = effect else { continue };
+            let outcome = match job {
+                Job::Resume(job) => Outcome { held: job.tokens.len() / 2, ..Outcome::default() },
+                Job::Run(job) => {
+                    assert!(job.saved.end <= job.tokens.len() && job.compute.end <= job.tokens.len());
+                    assert!(job.upstream.is_none() || job.rows.len() == job.compute.len() * WIDTH);
+                    Outcome { rows: vec![0.0; (job.saved.len() + job.compute.len()) * WIDTH], ..Outcome::default() }
+                }
+            };
+            host.finished(session, Ok(outcome));
+        }
+    }
+    !is_empty
+}
+
+/// Messages of every kind: those that a stage receives, and those that an entry does.
+pub(crate) fn messages() -> [Vec<Message>; 2] {
+    let tally = Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()] };
+    let (tokens, held) = (vec![5; 4], vec![4]);
+    let open =
+        Open { model: 0, hops: hops(), capacity: 64, standby: false, tokens, held, lineage: 9, tally: tally.clone() };
+    let chunk = Forward {
+        number: 1,
+        position: 0,
+        digest: 0,
+        tokens: vec![5; 4],
+        skips: vec![4, 2, 1],
+        rows: vec![0.5, -0.0, f32::MIN_POSITIVE, 3.0],
+        lineage: 9,
+        query: Some(vec![1, 2]),
+        tally: tally.clone(),
+    };
+    let for_stage = [Body::Open(open), Body::Forward(chunk), Body::Heartbeat { sent: 2 }, Body::Renew, Body::Close];
+    let for_entry = [
+        Body::Opened { held: vec![32, 0, 32], tally: tally.clone() },
+        Body::Alive { sent: 1 },
+        Body::Done(Done { number: 1, answer: vec![8], tally }),
+        Body::Failed(Fault::ExpertsAway("why".into())),
+        Body::Failed(Fault::TooLong { limit: 32 }),
+    ];
+    let message = |device, body| Message { request: REQUEST, attempt: 1, device, body };
+    [for_stage.map(|body| message(1, body)).into(), for_entry.map(|body| message(2, body)).into()]
+}
+
+/// Bytes that [`accepts`] accepts.
+pub fn samples() -> Vec<Vec<u8>> {
+    let encode = |messages: Vec<Message>| {
+        let mut bytes = Vec::new();
+        messages.iter().for_each(|message| message.encode(&mut bytes));
+        bytes
+    };
+    messages().map(encode).into()
+}

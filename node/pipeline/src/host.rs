@@ -1,0 +1,230 @@
+//! A stage's side of the protocol: the sessions of one slot, their leases, and the limits on them.
+//!
+//! A session accepts chunks and heartbeats only from the node before it on its route, and `Renew` and `Close` only from its
+//! entry. Every session that started a job ends in one [`HostEffect::Release`].
+
+mod job;
+mod session;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Instant;
+
+use coel_store::{NodeId, Slot};
+
+use crate::message::{Body, Fault, Message, Open, RequestId};
+use crate::settings::Settings;
+pub use job::{Job, Outcome, Resume, Run, SessionKey};
+use session::Session;
+
+/// Closed requests that are remembered. `Close` comes straight from the entry and may overtake `Open`.
+const CLOSED_MAX: usize = 256;
+
+/// What a slot's engine runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Serving {
+    /// Identifies the model.
+    pub model: u64,
+    /// The engine's layers.
+    pub layers: Range<u16>,
+    /// The model's number of layers.
+    pub layers_total: u16,
+    /// The values in a row.
+    pub width: usize,
+}
+
+impl Serving {
+    /// These layers of a model with `layers_total` layers and rows of `width` values.
+    pub const fn new(model: u64, layers: Range<u16>, layers_total: u16, width: usize) -> Self {
+        Self { model, layers, layers_total, width }
+    }
+}
+
+/// What the driver of a [`Host`] does, in order.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum HostEffect {
+    /// Sends a message to a stage or an entry, which may be on this node.
+    Send {
+        /// The receiver's node.
+        to: NodeId,
+        /// The message.
+        message: Message,
+    },
+    /// Runs a job and reports it to [`Host::finished`]. A new key opens an engine session.
+    Start {
+        /// The session.
+        session: SessionKey,
+        /// The job.
+        job: Job,
+    },
+    /// Drops an engine session, and cancels its job.
+    Release {
+        /// The session.
+        session: SessionKey,
+    },
+}
+
+/// The stage of one slot.
+#[derive(Debug)]
+pub struct Host {
+    slot: Slot,
+    settings: Settings,
+    serving: Option<Serving>,
+    sessions: BTreeMap<RequestId, Session>,
+    requests: BTreeMap<SessionKey, RequestId>,
+    keys: u64,
+    closed: VecDeque<(RequestId, u32)>,
+}
+
+impl Host {
+    /// A host that refuses everything until it is told what it [serves](Self::serve).
+    pub fn new(slot: Slot, settings: Settings) -> Self {
+        let (sessions, requests) = (BTreeMap::new(), BTreeMap::new());
+        Self { slot, settings, serving: None, sessions, requests, keys: 0, closed: VecDeque::new() }
+    }
+
+    /// The slot has a new engine, or none. All sessions end.
+    pub fn serve(&mut self, serving: Option<Serving>) -> Vec<HostEffect> {
+        self.serving = serving;
+        self.end(Some(Fault::NotServing), |_, _| true)
+    }
+
+    /// Handles a message for this slot.
+    pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Vec<HostEffect> {
+        let Message { request, attempt, body, .. } = message;
+        let mut effects = Vec::new();
+        let has_space = |bytes| self.queued_bytes() + bytes <= self.settings.queued_bytes_max;
+        // Decode steps are small and one at a time, so a stage that is full of prompts still takes them.
+        let has_space = matches!(&body, Body::Forward(chunk) if chunk.tokens.len() == 1) || has_space(body.bytes());
+        match (body, self.sessions.get_mut(&request)) {
+            (Body::Open(open), _) => {
+                if let Err(fault) = self.open(from, (request, attempt), open, has_space, now, &mut effects) {
+                    effects.push(self.refusal(request, attempt, fault));
+                }
+            }
+            (Body::Close, _) if from == request.entry => {
+                self.closed.truncate(CLOSED_MAX - 1);
+                self.closed.push_front((request, attempt));
+                return self.end(None, |id, session| id == request && session.attempt <= attempt);
+            }
+            (Body::Renew, Some(session)) if from == request.entry => session.heard_at = now,
+            (Body::Forward(_) | Body::Heartbeat { .. }, Some(session)) if attempt < session.attempt => {}
+            (body, Some(session)) if attempt == session.attempt => match body {
+                Body::Forward(chunk) if from == session.sender() => {
+                    session.heard_at = now;
+                    session.forward(chunk, has_space, &mut effects);
+                }
+                Body::Heartbeat { sent } if from == session.sender() => {
+                    session.heard_at = now;
+                    session.heartbeat(sent, &mut effects);
+                }
+                _ => {}
+            },
+            (Body::Forward(_) | Body::Heartbeat { .. }, _) => effects.push(self.refusal(request, attempt, Fault::Lost)),
+            _ => {}
+        }
+        effects
+    }
+
+    fn refusal(&self, request: RequestId, attempt: u32, fault: Fault) -> HostEffect {
+        let message = Message { request, attempt, device: self.slot.device, body: Body::Failed(fault) };
+        HostEffect::Send { to: request.entry, message }
+    }
+
+    fn open(
+        &mut self,
+        from: NodeId,
+        (request, attempt): (RequestId, u32),
+        open: Open,
+        has_space: bool,
+        now: Instant,
+        effects: &mut Vec<HostEffect>,
+    ) -> Result<(), Fault> {
+        let hop = open.held.len();
+        let is_on_route = open.hops.get(hop).is_some_and(|own| own.slot == self.slot)
+            && from == session::sender(request, &open.hops, hop);
+        let is_stale = self.sessions.get(&request).is_some_and(|session| session.attempt >= attempt)
+            || self.closed.iter().any(|&(id, closed)| id == request && closed >= attempt);
+        if !is_on_route || is_stale {
+            return Ok(());
+        }
+        let serving = self.serving.as_ref().ok_or(Fault::NotServing)?;
+        session::check_open(&open, serving)?;
+        let width = serving.width;
+        if !open.standby {
+            // Requests come before standbys that compute here.
+            effects.extend(self.end(Some(Fault::Busy), |_, session| session.is_standby && session.next().is_none()));
+        }
+        let is_full = self.sessions.len() >= self.settings.sessions_max && !self.sessions.contains_key(&request);
+        let declines = open.standby && hop + 1 == open.hops.len() && self.load() > 0;
+        if is_full || declines || !has_space {
+            return Err(Fault::Busy);
+        }
+        let session = self.sessions.entry(request).or_insert_with(|| {
+            self.keys += 1;
+            self.requests.insert(SessionKey(self.keys), request);
+            Session::new(SessionKey(self.keys), request, width, now)
+        });
+        session.heard_at = now;
+        session.open(attempt, open, effects);
+        Ok(())
+    }
+
+    /// A job has ended. One of a released session is ignored.
+    pub fn finished(&mut self, session: SessionKey, result: Result<Outcome, Fault>) -> Vec<HostEffect> {
+        let mut effects = Vec::new();
+        if let Some(session) = self.requests.get(&session).and_then(|request| self.sessions.get_mut(request)) {
+            session.finished(result, &mut effects);
+        }
+        effects
+    }
+
+    /// The link to `node` broke or could not be opened. Attempts that send to it end.
+    pub fn link_broken(&mut self, node: NodeId) -> Vec<HostEffect> {
+        let mut effects = Vec::new();
+        for (request, session) in &mut self.sessions {
+            if session.next().map_or(request.entry, |next| next.node) == node {
+                session.fail(Fault::Unreachable, &mut effects);
+            }
+        }
+        effects
+    }
+
+    /// Gossip has declared `node` down. The sessions of its requests end.
+    pub fn node_down(&mut self, node: NodeId) -> Vec<HostEffect> {
+        self.end(None, |request, _| request.entry == node)
+    }
+
+    /// Ends the sessions whose leases have run out.
+    pub fn tick(&mut self, now: Instant) -> Vec<HostEffect> {
+        let lease = self.settings.lease;
+        self.end(None, |_, session| now.saturating_duration_since(session.heard_at) >= lease)
+    }
+
+    fn end(&mut self, fault: Option<Fault>, ends: impl Fn(RequestId, &Session) -> bool) -> Vec<HostEffect> {
+        let mut effects = Vec::new();
+        for (_, mut session) in self.sessions.extract_if(.., |&request, session| ends(request, session)) {
+            fault.iter().for_each(|fault| session.fail(fault.clone(), &mut effects));
+            self.requests.remove(&session.key);
+            effects.push(HostEffect::Release { session: session.key });
+        }
+        effects
+    }
+
+    /// The sessions that it holds.
+    pub fn sessions(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// Those of them that are requests, and not standbys.
+    pub fn load(&self) -> usize {
+        self.sessions.values().filter(|session| !session.is_standby).count()
+    }
+
+    /// The bytes of chunks that wait for the engine.
+    pub fn queued_bytes(&self) -> usize {
+        self.sessions.values().map(|session| session.queued_bytes).sum()
+    }
+}

@@ -1,0 +1,76 @@
+//! What a [`Host`](super::Host) asks of its engine, and what it expects back.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Identifies an engine session. A host never uses one twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SessionKey(pub(super) u64);
+
+/// Work on one session. A session has one job at a time, and its first is a [`Resume`].
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Job {
+    /// Finds out how much of a sequence is held, without computing.
+    Resume(Resume),
+    /// Reads saved rows, computes positions, and answers a query.
+    Run(Run),
+}
+
+/// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets everything else.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Resume {
+    /// Most tokens that the session can come to.
+    pub capacity: usize,
+    /// The request's [priority](crate::RequestId::priority).
+    pub priority: u64,
+    /// The stages on the request's route; `None` for a standby.
+    pub stages: Option<usize>,
+    /// The sequence.
+    pub tokens: Arc<Vec<u32>>,
+    /// The previous stage's lineage; `None` at the first stage.
+    pub upstream: Option<u64>,
+}
+
+/// One chunk. Its outcome has the output rows of `saved`, followed by those of `compute`.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Run {
+    /// The session's tokens. If anything is computed, they end where `compute` does.
+    pub tokens: Arc<Vec<u32>>,
+    /// Positions that the session holds, and whose output rows the next stage lacks. May be empty.
+    pub saved: Range<usize>,
+    /// Positions to compute, after forgetting any from its start on. If it is empty, nothing is forgotten.
+    pub compute: Range<usize>,
+    /// `[compute, width]`: the input. Empty at the first stage.
+    pub rows: Vec<f32>,
+    /// The previous stage's lineage; `None` at the first stage.
+    pub upstream: Option<u64>,
+    /// Whether a stage follows. If none does, the outcome's rows are ignored.
+    pub has_next: bool,
+    /// To be answered from the output of `compute`. Only the last stage gets one.
+    pub query: Option<Vec<u8>>,
+    /// Whether this only warms a replica.
+    pub is_standby: bool,
+}
+
+/// The result of a [`Job`].
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// Of a `Resume`: the positions that are held.
+    pub held: usize,
+    /// This stage's lineage. `None` leaves it as it was.
+    pub lineage: Option<u64>,
+    /// Of a `Run`: `[saved + compute, width]`.
+    pub rows: Vec<f32>,
+    /// Of a `Run` with a query.
+    pub answer: Vec<u8>,
+    /// (row, expert) pairs computed on this node.
+    pub pairs_here: u64,
+    /// Pairs that other nodes computed for it.
+    pub pairs_elsewhere: u64,
+    /// The kernel classes and precisions that computed the rows.
+    pub classes: Vec<String>,
+}

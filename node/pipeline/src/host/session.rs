@@ -1,0 +1,316 @@
+//! One request at one stage: checks each message against what the stage holds, and turns it into a job and a message onward.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::time::Instant;
+
+use coel_store::{NodeId, Slot};
+
+use super::job::{Job, Outcome, Resume, Run, SessionKey};
+use super::{HostEffect, Serving};
+use crate::message::{Body, Done, Fault, Forward, Message, Open, RequestId, Tally};
+use crate::route::Hop;
+use crate::settings::window;
+use crate::tokens::Tokens;
+use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
+
+/// What the engine is doing for a session.
+#[derive(Debug)]
+enum Work {
+    Idle,
+    /// A job whose outcome nobody wants. It is left to finish, because the next attempt can use what it computes.
+    Abandoned,
+    Resuming(Open),
+    Running(Forward),
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub key: SessionKey,
+    request: RequestId,
+    pub attempt: u32,
+    hops: Vec<Hop>,
+    /// This stage's index in `hops`.
+    hop: usize,
+    width: usize,
+    capacity: usize,
+    pub is_standby: bool,
+    pub heard_at: Instant,
+    /// The tokens that the engine holds, or is working on.
+    tokens: Tokens,
+    lineage: u64,
+    /// Numbered messages of this attempt.
+    received: u32,
+    sent: u32,
+    queue: VecDeque<Body>,
+    pub queued_bytes: usize,
+    work: Work,
+    /// What ended this attempt. It is repeated at each heartbeat, in case the first report is lost.
+    fault: Option<Fault>,
+}
+
+/// Checks that an `Open` describes a route on which this stage has the layers that it runs.
+pub(super) fn check_open(open: &Open, serving: &Serving) -> Result<(), Fault> {
+    if open.model != serving.model || open.hops[open.held.len()].layers != serving.layers {
+        return Err(Fault::NotServing);
+    }
+    let end = open
+        .hops
+        .iter()
+        .try_fold(0, |end, hop| (hop.layers.start == end && !hop.layers.is_empty()).then_some(hop.layers.end));
+    if !end.is_some_and(|end| end == serving.layers_total || (open.standby && end < serving.layers_total)) {
+        return Err(Fault::Internal("the route does not cover the model's layers".into()));
+    }
+    if open.tokens.len() > open.capacity as usize {
+        return Err(Fault::TooLong { limit: open.capacity });
+    }
+    Ok(())
+}
+
+/// The node that sends to stage `hop`.
+pub(super) fn sender(request: RequestId, hops: &[Hop], hop: usize) -> NodeId {
+    hop.checked_sub(1).map_or(request.entry, |before| hops[before].slot.node)
+}
+
+impl Session {
+    /// A session that [`open`](Self::open) must be called on next.
+    pub fn new(key: SessionKey, request: RequestId, width: usize, now: Instant) -> Self {
+        Self {
+            key,
+            request,
+            attempt: 0,
+            hops: Vec::new(),
+            hop: 0,
+            width,
+            capacity: 0,
+            is_standby: false,
+            heard_at: now,
+            tokens: Tokens::default(),
+            lineage: 0,
+            received: 0,
+            sent: 0,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            work: Work::Idle,
+            fault: None,
+        }
+    }
+
+    pub fn sender(&self) -> NodeId {
+        sender(self.request, &self.hops, self.hop)
+    }
+
+    pub fn next(&self) -> Option<Slot> {
+        self.hops.get(self.hop + 1).map(|hop| hop.slot)
+    }
+
+    fn tell_entry(&self, body: Body, effects: &mut Vec<HostEffect>) {
+        let device = self.hops[self.hop].slot.device;
+        let message = Message { request: self.request, attempt: self.attempt, device, body };
+        effects.push(HostEffect::Send { to: self.request.entry, message });
+    }
+
+    fn tell_next(&self, next: Slot, body: Body, effects: &mut Vec<HostEffect>) {
+        let message = Message { request: self.request, attempt: self.attempt, device: next.device, body };
+        effects.push(HostEffect::Send { to: next.node, message });
+    }
+
+    fn abandon(&mut self) {
+        self.queue.clear();
+        self.queued_bytes = 0;
+        if !matches!(self.work, Work::Idle) {
+            self.work = Work::Abandoned;
+        }
+    }
+
+    /// Ends the attempt. The session keeps its KV cache for the next one.
+    pub fn fail(&mut self, fault: Fault, effects: &mut Vec<HostEffect>) {
+        if self.fault.is_none() {
+            self.abandon();
+            self.tell_entry(Body::Failed(fault.clone()), effects);
+            self.fault = Some(fault);
+        }
+    }
+
+    pub fn open(&mut self, attempt: u32, open: Open, effects: &mut Vec<HostEffect>) {
+        self.abandon();
+        (self.attempt, self.hops, self.hop) = (attempt, open.hops.clone(), open.held.len());
+        (self.capacity, self.is_standby) = (open.capacity as usize, open.standby);
+        (self.received, self.sent, self.fault) = (0, 0, None);
+        self.enqueue(Body::Open(open), effects);
+    }
+
+    pub fn forward(&mut self, chunk: Forward, has_space: bool, effects: &mut Vec<HostEffect>) {
+        if self.fault.is_some() || chunk.number < self.received {
+            return;
+        }
+        if chunk.number > self.received {
+            self.fail(Fault::Lost, effects);
+        } else if !has_space || self.queue.len() > window(self.hops.len()) {
+            self.fail(Fault::Busy, effects);
+        } else {
+            self.enqueue(Body::Forward(chunk), effects);
+        }
+    }
+
+    pub fn heartbeat(&mut self, sent: u32, effects: &mut Vec<HostEffect>) {
+        if let Some(fault) = &self.fault {
+            return self.tell_entry(Body::Failed(fault.clone()), effects);
+        }
+        if sent > self.received {
+            return self.fail(Fault::Lost, effects);
+        }
+        self.tell_entry(Body::Alive { sent: self.sent }, effects);
+        if let Some(next) = self.next().filter(|_| self.sent > 0) {
+            self.tell_next(next, Body::Heartbeat { sent: self.sent }, effects);
+        }
+    }
+
+    fn enqueue(&mut self, body: Body, effects: &mut Vec<HostEffect>) {
+        self.received += 1;
+        self.queued_bytes += body.bytes();
+        self.queue.push_back(body);
+        self.work_on(effects);
+    }
+
+    fn work_on(&mut self, effects: &mut Vec<HostEffect>) {
+        while matches!(self.work, Work::Idle)
+            && let Some(body) = self.queue.pop_front()
+        {
+            self.queued_bytes -= body.bytes();
+            let started = match body {
+                Body::Open(open) => {
+                    self.start_resume(open, effects);
+                    Ok(())
+                }
+                Body::Forward(chunk) => self.start_run(chunk, effects),
+                _ => unreachable!("only numbered messages are queued"),
+            };
+            if let Err(fault) = started {
+                self.fail(fault, effects);
+            }
+        }
+    }
+
+    fn start_resume(&mut self, open: Open, effects: &mut Vec<HostEffect>) {
+        self.tokens.splice(0, &open.tokens);
+        let upstream = (self.hop > 0).then_some(open.lineage);
+        let (priority, stages) = (self.request.priority(), (!self.is_standby).then_some(self.hops.len()));
+        let job =
+            Job::Resume(Resume { capacity: self.capacity, priority, stages, tokens: self.tokens.share(), upstream });
+        effects.push(HostEffect::Start { session: self.key, job });
+        self.work = Work::Resuming(open);
+    }
+
+    fn check(&self, chunk: &Forward) -> Result<(), Fault> {
+        let (position, len) = (chunk.position as usize, chunk.tokens.len());
+        let malformed = |what: &str| Err(Fault::Internal(format!("it was sent a chunk with {what}")));
+        if len == 0 || chunk.skips.len() != self.hops.len() || chunk.skips.iter().any(|&skip| usize::from(skip) > len) {
+            return malformed("inconsistent lengths");
+        }
+        let skip = usize::from(chunk.skips[self.hop]);
+        if chunk.rows.len() != if self.hop == 0 { 0 } else { (len - skip) * self.width } {
+            return malformed("rows of the wrong size");
+        }
+        if chunk.query.is_some() && (self.is_standby || (self.next().is_none() && skip == len)) {
+            return malformed("a query that it cannot answer");
+        }
+        if position + len > self.capacity {
+            return Err(Fault::TooLong { limit: self.capacity as u32 });
+        }
+        let continues = self.tokens.digest(position) == Some(chunk.digest)
+            && self.tokens.as_slice().get(position..position + skip) == Some(&chunk.tokens[..skip]);
+        if continues { Ok(()) } else { Err(Fault::Lost) }
+    }
+
+    /// How many of a chunk's tokens this stage skips, and how many of its output rows nobody needs.
+    fn skips(&self, chunk: &Forward) -> (usize, usize) {
+        let next = chunk.skips.get(self.hop + 1).map_or(chunk.tokens.len(), |&skip| skip.into());
+        (chunk.skips[self.hop].into(), next)
+    }
+
+    fn start_run(&mut self, mut chunk: Forward, effects: &mut Vec<HostEffect>) -> Result<(), Fault> {
+        self.check(&chunk)?;
+        let (position, (skip, unneeded)) = (chunk.position as usize, self.skips(&chunk));
+        let saved = position + unneeded.min(skip)..position + skip;
+        let compute = position + skip..position + chunk.tokens.len();
+        if saved.is_empty() && compute.is_empty() {
+            return self.pass_chunk(chunk, Outcome::default(), effects);
+        }
+        if !compute.is_empty() {
+            self.tokens.splice(compute.start, &chunk.tokens[skip..]);
+        }
+        let has_next = self.next().is_some();
+        let run = Run {
+            tokens: self.tokens.share(),
+            saved,
+            compute,
+            rows: mem::take(&mut chunk.rows),
+            upstream: (self.hop > 0).then_some(chunk.lineage),
+            has_next,
+            query: chunk.query.take_if(|_| !has_next),
+            is_standby: self.is_standby,
+        };
+        effects.push(HostEffect::Start { session: self.key, job: Job::Run(run) });
+        self.work = Work::Running(chunk);
+        Ok(())
+    }
+
+    pub fn finished(&mut self, result: Result<Outcome, Fault>, effects: &mut Vec<HostEffect>) {
+        let passed = match mem::replace(&mut self.work, Work::Idle) {
+            Work::Idle | Work::Abandoned => Ok(()),
+            Work::Resuming(open) => result.map(|outcome| self.pass_open(open, outcome, effects)),
+            Work::Running(chunk) => result.and_then(|outcome| self.pass_chunk(chunk, outcome, effects)),
+        };
+        if let Err(fault) = passed {
+            self.fail(fault, effects);
+        }
+        self.work_on(effects);
+    }
+
+    fn account(&mut self, outcome: &mut Outcome, tally: &mut Tally) {
+        let is_local = self.hops[self.hop].slot.node == self.request.entry;
+        let pairs_local = if is_local { outcome.pairs_here } else { 0 };
+        let pairs_remote = outcome.pairs_here - pairs_local + outcome.pairs_elsewhere;
+        tally.add(Tally { pairs_local, pairs_remote, classes: mem::take(&mut outcome.classes) });
+        self.lineage = outcome.lineage.unwrap_or(self.lineage);
+        self.sent += 1;
+    }
+
+    fn pass_open(&mut self, mut open: Open, mut outcome: Outcome, effects: &mut Vec<HostEffect>) {
+        self.account(&mut outcome, &mut open.tally);
+        self.tokens.splice(outcome.held, &[]);
+        open.held.push(self.tokens.len() as u32);
+        open.lineage = self.lineage;
+        match self.next() {
+            Some(next) => self.tell_next(next, Body::Open(open), effects),
+            None => self.tell_entry(Body::Opened { held: open.held, tally: open.tally }, effects),
+        }
+    }
+
+    fn pass_chunk(
+        &mut self,
+        mut chunk: Forward,
+        mut outcome: Outcome,
+        effects: &mut Vec<HostEffect>,
+    ) -> Result<(), Fault> {
+        self.account(&mut outcome, &mut chunk.tally);
+        let Some(next) = self.next() else {
+            if outcome.answer.len() > OPAQUE_BYTES_MAX {
+                return Err(Fault::Internal(format!("its answer exceeds {OPAQUE_BYTES_MAX} bytes")));
+            }
+            let done = Done { number: chunk.number, answer: outcome.answer, tally: chunk.tally };
+            self.tell_entry(Body::Done(done), effects);
+            return Ok(());
+        };
+        let (skip, unneeded) = self.skips(&chunk);
+        let (first, values) = (skip.min(unneeded), outcome.rows.len());
+        if values != (chunk.tokens.len() - first) * self.width || values > ROW_VALUES_MAX {
+            return Err(Fault::Internal(format!("its engine returned {values} values for rows of {}", self.width)));
+        }
+        outcome.rows.drain(..(unneeded - first) * self.width);
+        (chunk.rows, chunk.lineage) = (outcome.rows, self.lineage);
+        self.tell_next(next, Body::Forward(chunk), effects);
+        Ok(())
+    }
+}

@@ -1,0 +1,28 @@
+//! The stage protocol: how a request runs on a chain of stages, each with a range of a model's layers.
+//!
+//! The [`Entry`] node owns a request and its tokens. A [`Host`] keeps leased, soft state for it. Messages travel one way, from
+//! the entry through each stage and back to the entry. After any fault the entry opens a new *attempt*, learns how many
+//! positions each stage still holds, and streams the rest. `docs/design/pipeline.md` explains the design.
+//!
+//! Both state machines take the time as an argument and return effects. The crate knows nothing of engines or transports:
+//! queries and answers are opaque bytes. A transport may lose, repeat or delay messages. It should deliver those of one
+//! request in order, because every gap costs a new attempt.
+
+mod entry;
+#[doc(hidden)]
+pub mod fuzzing;
+mod host;
+mod message;
+mod route;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod tokens;
+mod wire;
+
+pub use entry::{Advance, Entry, EntryEffect, EntryStats, Failure, Reply};
+pub use host::{Host, HostEffect, Job, Outcome, Resume, Run, Serving, SessionKey};
+pub use message::{Body, Done, Fault, Forward, Message, Open, RequestId, Tally};
+pub use route::{Candidate, Gap, Hop, NoRoute, Route, Topology};
+pub use settings::{CHUNK_ROWS_MAX, HOPS_MAX, Settings, TOKENS_MAX};
+pub use wire::{MESSAGE_BYTES_MAX, WireError};

@@ -1,0 +1,234 @@
+//! The messages between an entry node and its stages.
+
+use std::fmt;
+
+use coel_store::NodeId;
+
+use crate::route::Hop;
+
+/// Most kernel classes in a [`Tally`].
+pub(crate) const CLASSES_MAX: usize = 64;
+
+/// Identifies a request in the whole mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub struct RequestId {
+    /// The node that owns it.
+    pub entry: NodeId,
+    /// The upper half is its [priority](Self::priority), below 2^63. The lower half is random, so that the id is not reused
+    /// after a restart and a node outside the route cannot guess it.
+    pub nonce: u128,
+}
+
+impl RequestId {
+    /// The request of `entry` with this nonce.
+    pub const fn new(entry: NodeId, nonce: u128) -> Self {
+        Self { entry, nonce }
+    }
+
+    /// Lower values keep their KV pages longer. All stages see the same, so two of them cannot starve each other's requests.
+    pub const fn priority(self) -> u64 {
+        (self.nonce >> 64) as u64
+    }
+}
+
+impl fmt::Display for RequestId {
+    /// Enough to find a request in logs, and too little to name it in a message.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:08x}", self.entry.0, self.nonce as u32)
+    }
+}
+
+/// One message. The transport supplies the sender's identity.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Message {
+    /// The request.
+    pub request: RequestId,
+    /// Grows with every `Open`. Messages of earlier attempts are ignored.
+    pub attempt: u32,
+    /// The device of the stage that receives it or, if it [is for the entry](Self::is_for_entry), that sent it.
+    pub device: u8,
+    /// What it says.
+    pub body: Body,
+}
+
+/// What a [`Message`] says. `Open` is number 0 of an attempt on every link, and each `Forward` has the next number.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Body {
+    /// Along the route: begins an attempt.
+    Open(Open),
+    /// Along the route: a chunk of positions.
+    Forward(Forward),
+    /// Along the route, without waiting for computation: renews leases and reveals lost messages.
+    Heartbeat {
+        /// Numbered messages sent on this link before it.
+        sent: u32,
+    },
+    /// Entry to one stage: renews the lease while no attempt is open.
+    Renew,
+    /// Entry to one stage: ends this attempt and all earlier ones.
+    Close,
+    /// Last stage to entry: the reply to `Open`.
+    Opened {
+        /// The positions that each stage holds.
+        held: Vec<u32>,
+        /// What computed them.
+        tally: Tally,
+    },
+    /// Last stage to entry: the reply to a `Forward`.
+    Done(Done),
+    /// Any stage to entry: the reply to a heartbeat.
+    Alive {
+        /// Numbered messages that the stage has passed on. With none, the heartbeat ends here.
+        sent: u32,
+    },
+    /// Any stage to entry: the attempt is over.
+    Failed(Fault),
+}
+
+/// Begins an attempt.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Open {
+    /// Identifies the model.
+    pub model: u64,
+    /// The stages, from layer 0 on.
+    pub hops: Vec<Hop>,
+    /// Most tokens that the request can come to.
+    pub capacity: u32,
+    /// Whether it only warms the last hop's prefix cache. Such a route may end before the last layer.
+    pub standby: bool,
+    /// The tokens that stages need not compute again if they hold them.
+    pub tokens: Vec<u32>,
+    /// How many of them each earlier stage holds.
+    pub held: Vec<u32>,
+    /// Identifies what computed the previous stage's rows. 0 for the first stage.
+    pub lineage: u64,
+    /// What computed the positions that earlier stages hold.
+    pub tally: Tally,
+}
+
+/// A chunk of a prompt, or one decode step.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Forward {
+    /// Its number within the attempt.
+    pub number: u32,
+    /// The absolute position of its first token.
+    pub position: u32,
+    /// The hash of all tokens before `position`.
+    pub digest: u64,
+    /// Its tokens; never empty.
+    pub tokens: Vec<u32>,
+    /// For each stage, how many of these tokens it holds already. It computes the others, and forgets any later ones if it does.
+    pub skips: Vec<u16>,
+    /// `[tokens - skip, width]`: the receiver's input. Empty for the first stage.
+    pub rows: Vec<f32>,
+    /// Identifies what computed `rows`. 0 for the first stage.
+    pub lineage: u64,
+    /// What the last stage is to answer.
+    pub query: Option<Vec<u8>>,
+    /// The work of earlier stages on this chunk.
+    pub tally: Tally,
+}
+
+/// Acknowledges a chunk.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Done {
+    /// The chunk's number.
+    pub number: u32,
+    /// Empty if it had no query.
+    pub answer: Vec<u8>,
+    /// The work of all stages on it.
+    pub tally: Tally,
+}
+
+/// Work done for a request, for its usage record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tally {
+    /// (row, expert) pairs that stages of the entry node computed themselves.
+    pub pairs_local: u64,
+    /// All other pairs.
+    pub pairs_remote: u64,
+    /// The kernel classes that took part, with their precisions, each once.
+    pub classes: Vec<String>,
+}
+
+impl Tally {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.pairs_local = self.pairs_local.saturating_add(other.pairs_local);
+        self.pairs_remote = self.pairs_remote.saturating_add(other.pairs_remote);
+        for class in other.classes {
+            if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
+                self.classes.push(class);
+            }
+        }
+    }
+}
+
+/// Why a stage ends an attempt.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Fault {
+    /// Its pages, or an expert that it was about to use, were dropped. Another attempt recomputes what is missing.
+    #[error("it had to free memory")]
+    Evicted,
+    /// It has no such session, missed a message, or holds other tokens than the chunk continues.
+    #[error("it lost a message or the session")]
+    Lost,
+    /// Its link to the next stage broke.
+    #[error("it cannot reach the next stage")]
+    Unreachable,
+    /// It does not run these layers of this model now.
+    #[error("it does not run these layers now")]
+    NotServing,
+    /// It is at its limit of sessions or queued bytes, or declines to be a standby.
+    #[error("it is at its limit of sessions or queued prompts")]
+    Busy,
+    /// The hosts of some experts are away, and may return.
+    #[error("{0}")]
+    ExpertsAway(String),
+    /// Some experts are placed nowhere.
+    #[error("{0}")]
+    ExpertsMissing(String),
+    /// The request does not fit its KV cache.
+    #[error("its KV cache holds only {limit} tokens")]
+    TooLong {
+        /// The tokens that fit.
+        limit: u32,
+    },
+    /// Anything that another attempt would not change.
+    #[error("{0}")]
+    Internal(String),
+}
+
+impl Message {
+    /// Whether it goes to the [`Entry`](crate::Entry), and not to the [`Host`](crate::Host) of `device`.
+    pub fn is_for_entry(&self) -> bool {
+        matches!(self.body, Body::Opened { .. } | Body::Done(_) | Body::Alive { .. } | Body::Failed(_))
+    }
+
+    /// Roughly its size, in memory and on the wire.
+    pub fn bytes(&self) -> usize {
+        self.body.bytes()
+    }
+}
+
+impl Body {
+    pub(crate) fn bytes(&self) -> usize {
+        let classes = |tally: &Tally| tally.classes.iter().map(String::len).sum::<usize>();
+        128 + match self {
+            Self::Open(open) => 4 * open.tokens.len() + classes(&open.tally),
+            Self::Forward(chunk) => {
+                let query = chunk.query.as_ref().map_or(0, Vec::len);
+                4 * (chunk.tokens.len() + chunk.rows.len()) + query + classes(&chunk.tally)
+            }
+            Self::Done(done) => done.answer.len() + classes(&done.tally),
+            _ => 0,
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! The stages that an entry node knows of, and the cheapest chain through them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use coel_store::{NodeId, Precision, Slot};
+
+use crate::settings::HOPS_MAX;
+
+/// Assumed for a link that has not been measured.
+const ROUND_TRIP_UNKNOWN: Duration = Duration::from_millis(10);
+
+/// One stage of a route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Hop {
+    /// Where it runs.
+    pub slot: Slot,
+    /// What it runs.
+    pub layers: Range<u16>,
+}
+
+impl Hop {
+    /// These layers on this slot.
+    pub const fn new(slot: Slot, layers: Range<u16>) -> Self {
+        Self { slot, layers }
+    }
+}
+
+/// A chain of stages that covers every layer once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Route {
+    /// From layer 0 on.
+    pub hops: Vec<Hop>,
+    /// The smallest KV pool among them.
+    pub kv_tokens: usize,
+}
+
+/// A stage that is deployed, whether or not it can be used now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Candidate {
+    /// Its slot and layers.
+    pub hop: Hop,
+    /// Whether it is loaded, on a live node.
+    pub is_usable: bool,
+    /// The size of its KV pool.
+    pub kv_tokens: usize,
+    /// The precision of its trunk.
+    pub trunk: Precision,
+    /// Its kernel class, or empty if that is unknown. Replicas of equal class and precision give equal bits.
+    pub class: String,
+    /// What it takes to decode one token.
+    pub step: Duration,
+    /// The sessions that its node last reported.
+    pub sessions: usize,
+}
+
+impl Candidate {
+    /// A usable, idle stage with an exact trunk that takes 1 ms per layer.
+    pub fn new(slot: Slot, layers: Range<u16>, kv_tokens: usize) -> Self {
+        let step = Duration::from_millis(layers.len() as u64);
+        let (hop, class) = (Hop::new(slot, layers), String::new());
+        Self { hop, is_usable: true, kv_tokens, trunk: Precision::Exact, class, step, sessions: 0 }
+    }
+
+    /// Whether both would compute the same bits, as far as is known.
+    pub(crate) fn has_bits_of(&self, other: &Self) -> bool {
+        self.trunk == other.trunk && (self.class == other.class || self.class.is_empty() || other.class.is_empty())
+    }
+}
+
+/// What an entry node knows of the mesh. The default has no model.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Topology {
+    /// Identifies the model that is served.
+    pub model: Option<u64>,
+    /// Its number of layers.
+    pub layers: u16,
+    /// At most one for each slot.
+    pub stages: Vec<Candidate>,
+    /// Measured round trips. Either direction stands for both.
+    pub round_trips: BTreeMap<(NodeId, NodeId), Duration>,
+    /// The names of nodes, for messages.
+    pub names: BTreeMap<NodeId, String>,
+    /// Whether a more precise trunk is worth a slower route.
+    pub prefers_exact: bool,
+}
+
+/// Layers that no usable stage runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Gap {
+    /// The layers.
+    pub layers: Range<u16>,
+    /// The nodes that should run them, but are down or still loading.
+    pub nodes: Vec<String>,
+}
+
+/// No chain of usable stages covers the model.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NoRoute {
+    /// Empty only if no model is served.
+    pub gaps: Vec<Gap>,
+}
+
+impl std::error::Error for NoRoute {}
+
+impl fmt::Display for NoRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.gaps.is_empty() {
+            return f.write_str("no model is deployed");
+        }
+        for (index, Gap { layers, nodes }) in self.gaps.iter().enumerate() {
+            write!(f, "{}no node runs {}", if index > 0 { "; " } else { "" }, describe_layers(layers))?;
+            if !nodes.is_empty() {
+                write!(f, " (down or still loading: {})", nodes.join(", "))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn describe_layers(layers: &Range<u16>) -> String {
+    match layers.len() {
+        0 | 1 => format!("layer {}", layers.start),
+        _ => format!("layers {}-{}", layers.start, layers.end - 1),
+    }
+}
+
+impl Topology {
+    /// A model with these stages, and no measured links.
+    pub fn new(model: u64, layers: u16, stages: Vec<Candidate>) -> Self {
+        Self { model: Some(model), layers, stages, ..Self::default() }
+    }
+
+    pub(crate) fn round_trip(&self, from: NodeId, to: NodeId) -> Duration {
+        let measured = self.round_trips.get(&(from, to)).or_else(|| self.round_trips.get(&(to, from)));
+        if from == to { Duration::ZERO } else { measured.copied().unwrap_or(ROUND_TRIP_UNKNOWN) }
+    }
+
+    pub(crate) fn usable(&self, hop: &Hop) -> Option<&Candidate> {
+        self.stages.iter().find(|stage| stage.is_usable && stage.hop == *hop)
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.names.get(&node).cloned().unwrap_or_else(|| format!("node {}", node.0))
+    }
+
+    /// Such as "layers 0-11 on a".
+    pub(crate) fn describe(&self, hop: &Hop) -> String {
+        format!("{} on {}", describe_layers(&hop.layers), self.name(hop.slot.node))
+    }
+
+    /// The chain from `entry` back to `entry` with the least sum of costs, which may be negative. A stage without a cost is
+    /// left out.
+    pub(crate) fn cheapest(
+        &self,
+        entry: NodeId,
+        stage_cost: impl Fn(&Candidate) -> Option<f64>,
+        link_cost: impl Fn(NodeId, NodeId) -> f64,
+    ) -> Option<Vec<&Candidate>> {
+        struct Reached<'a> {
+            stage: &'a Candidate,
+            cost: f64,
+            hops: usize,
+            previous: Option<usize>,
+        }
+        let mut stages: Vec<_> = self.stages.iter().filter(|it| it.is_usable && !it.hop.layers.is_empty()).collect();
+        stages.sort_by_key(|stage| (stage.hop.layers.start, stage.hop.slot));
+        // The cheapest way to arrive at `node` with all layers before `layer` done, and with at most `hops_max` hops.
+        let arrive = |reached: &[Reached<'_>], layer: u16, node: NodeId, hops_max: usize| {
+            let before = reached.iter().enumerate().filter(|(_, it)| it.stage.hop.layers.end == layer);
+            let before = before.filter(|(_, it)| it.hops <= hops_max);
+            let costs = before.map(|(index, it)| (it.cost + link_cost(it.stage.hop.slot.node, node), index));
+            costs.min_by(|a, b| a.0.total_cmp(&b.0))
+        };
+        let mut reached: Vec<Reached<'_>> = Vec::new();
+        for stage in stages {
+            let (Some(own), node) = (stage_cost(stage), stage.hop.slot.node) else { continue };
+            if stage.hop.layers.start == 0 {
+                reached.push(Reached { stage, cost: link_cost(entry, node) + own, hops: 1, previous: None });
+            } else if let Some((cost, index)) = arrive(&reached, stage.hop.layers.start, node, HOPS_MAX - 1) {
+                reached.push(Reached { stage, cost: cost + own, hops: reached[index].hops + 1, previous: Some(index) });
+            }
+        }
+        let (_, last) = arrive(&reached, self.layers, entry, HOPS_MAX)?;
+        let indices = std::iter::successors(Some(last), |&index| reached[index].previous);
+        let mut chain: Vec<_> = indices.map(|index| reached[index].stage).collect();
+        chain.reverse();
+        Some(chain)
+    }
+
+    /// Why there is no chain.
+    pub(crate) fn no_route(&self) -> NoRoute {
+        let usable = || self.stages.iter().filter(|stage| stage.is_usable).map(|stage| &stage.hop.layers);
+        let mut missing: Vec<Range<u16>> = Vec::new();
+        for layer in (0..self.layers).filter(|layer| !usable().any(|layers| layers.contains(layer))) {
+            match missing.last_mut() {
+                Some(gap) if gap.end == layer => gap.end += 1,
+                _ => missing.push(layer..layer + 1),
+            }
+        }
+        if missing.is_empty() && self.layers > 0 {
+            // Every layer runs somewhere, but the ranges do not join up.
+            let mut ends = BTreeSet::from([0]);
+            for layer in 0..self.layers {
+                if ends.contains(&layer) {
+                    ends.extend(usable().filter(|layers| layers.start == layer).map(|layers| layers.end));
+                }
+            }
+            missing.push(ends.range(..self.layers).next_back().copied().unwrap_or(0)..self.layers);
+        }
+        let gap = |layers: Range<u16>| {
+            let absent = self.stages.iter().filter(|stage| !stage.is_usable && overlap(&stage.hop.layers, &layers) > 0);
+            let nodes: BTreeSet<_> = absent.map(|stage| self.name(stage.hop.slot.node)).collect();
+            Gap { layers, nodes: nodes.into_iter().collect() }
+        };
+        NoRoute { gaps: missing.into_iter().map(gap).collect() }
+    }
+}
+
+impl Route {
+    pub(crate) fn through(chain: &[&Candidate]) -> Self {
+        let kv_tokens = chain.iter().map(|stage| stage.kv_tokens).min().unwrap_or(0);
+        Self { hops: chain.iter().map(|stage| stage.hop.clone()).collect(), kv_tokens }
+    }
+}
+
+/// The number of layers in both ranges.
+pub(crate) fn overlap(a: &Range<u16>, b: &Range<u16>) -> u16 {
+    a.end.min(b.end).saturating_sub(a.start.max(b.start))
+}

@@ -1,0 +1,68 @@
+//! The protocol's limits and timeouts.
+
+use std::time::Duration;
+
+/// Most positions in one chunk. With 4 KiB rows, a chunk stays below 1 MiB.
+pub const CHUNK_ROWS_MAX: usize = 224;
+/// Most stages on a route.
+pub const HOPS_MAX: usize = 64;
+/// Most tokens of one request.
+pub const TOKENS_MAX: usize = 1 << 21;
+
+/// Most messages of one attempt that the last stage has not acknowledged: one at each stage, and two on the links.
+pub(crate) const fn window(hops: usize) -> usize {
+    hops + 2
+}
+
+/// Timeouts and sizes. The defaults are those of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Settings {
+    /// A route that has sent nothing for this long gets a heartbeat.
+    pub heartbeat: Duration,
+    /// A route that answers no heartbeat for this long has failed. It doubles, twice at most, while no attempt makes progress,
+    /// because heartbeats queue behind rows on a slow link.
+    pub silence: Duration,
+    /// A stage drops a session of which it hears nothing for this long.
+    pub lease: Duration,
+    /// How long a request waits for a working route, and how long in all for absent experts.
+    pub wait_max: Duration,
+    /// The longest pause between two attempts.
+    pub pause_max: Duration,
+    /// How long new routes avoid a stage or link that failed.
+    pub avoid: Duration,
+    /// Tokens in a KV page. A prefix cache has nothing for a shorter prompt.
+    pub page_tokens: usize,
+    /// The fewest positions in a chunk of a long prompt. Smaller chunks fill the pipeline sooner but compute more slowly.
+    pub chunk_rows_min: usize,
+    /// Most sessions of one stage.
+    pub sessions_max: usize,
+    /// Most bytes of chunks that wait at one stage.
+    pub queued_bytes_max: usize,
+    /// Whether idle replicas are kept warm.
+    pub standby: bool,
+    /// The shortest request that gets a standby. A shorter one is replayed quickly enough.
+    pub standby_tokens_min: usize,
+    /// How far a standby may fall behind before it is primed again.
+    pub standby_lag_tokens: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            heartbeat: Duration::from_secs(1),
+            silence: Duration::from_secs(8),
+            lease: Duration::from_secs(40),
+            wait_max: Duration::from_secs(120),
+            pause_max: Duration::from_secs(1),
+            avoid: Duration::from_secs(60),
+            page_tokens: 32,
+            chunk_rows_min: 64,
+            sessions_max: 512,
+            queued_bytes_max: 256 << 20,
+            standby: true,
+            standby_tokens_min: 256,
+            standby_lag_tokens: 64,
+        }
+    }
+}

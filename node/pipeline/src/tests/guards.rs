@@ -1,0 +1,134 @@
+//! Messages that are malformed, misdirected or too many.
+
+use coel_store::NodeId;
+
+use super::world::{ENTRY, World, expected, prompt};
+use super::{SECOND, replicated};
+use crate::{Advance, Body, CHUNK_ROWS_MAX, Failure, Fault, Forward, Message, Settings, WireError, fuzzing};
+
+#[test]
+fn every_message_round_trips_and_no_prefix_of_it_decodes() {
+    for message in fuzzing::messages().concat() {
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        assert_eq!(Message::decode(&mut bytes.as_slice()), Ok(message));
+        assert!((0..bytes.len()).all(|len| Message::decode(&mut &bytes[..len]) == Err(WireError::Truncated)));
+    }
+    assert!(fuzzing::samples().iter().all(|sample| fuzzing::accepts(sample)));
+}
+
+#[test]
+fn a_length_over_its_limit_is_refused() {
+    let mut message = fuzzing::messages()[0][1].clone();
+    let Body::Forward(chunk) = &mut message.body else { panic!("{message:?}") };
+    chunk.tokens = vec![0; CHUNK_ROWS_MAX + 1];
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes);
+    let error = Message::decode(&mut bytes.as_slice()).unwrap_err();
+    assert_eq!(error.to_string(), "a stage message has 225 tokens; the limit is 224");
+}
+
+/// A world after a prompt of 10 tokens, and the next decode step on its way from node 2 to node 3.
+fn intercepted() -> (World, Message) {
+    let mut world = World::new(&[(2, 0..2), (3, 2..4)]);
+    let id = world.open();
+    world.advance(id, 0, &prompt(10)).unwrap();
+    let (taken, step) = std::sync::mpsc::channel();
+    world.loses = Box::new(move |_, to, message| to.0 == 3 && taken.send(message.clone()).is_ok());
+    world.begin(id, Advance::new(10, &prompt(11)[10..], Vec::new()));
+    world.take_computed();
+    world.delivered.clear();
+    (world, step.try_recv().unwrap())
+}
+
+#[test]
+fn a_chunk_that_does_not_continue_the_session_is_not_computed() {
+    let malformed = |what| Fault::Internal(format!("it was sent a chunk with {what}"));
+    let cases: [(fn(&mut Forward), _); 6] = [
+        (|chunk| chunk.digest ^= 1, Fault::Lost),
+        (|chunk| chunk.position += 1, Fault::Lost),
+        (|chunk| chunk.number += 1, Fault::Lost),
+        (|chunk| chunk.position = u32::MAX, Fault::TooLong { limit: 4096 }),
+        (|chunk| chunk.rows.push(0.0), malformed("rows of the wrong size")),
+        (|chunk| chunk.skips[1] = 2, malformed("inconsistent lengths")),
+    ];
+    for (change, fault) in cases {
+        let (mut world, mut step) = intercepted();
+        let Body::Forward(chunk) = &mut step.body else { panic!("{step:?}") };
+        change(chunk);
+        world.host(3, |host, now| host.receive(NodeId(2), step, now));
+        assert_eq!(world.network.pop_front().map(|(_, _, message)| message.body), Some(Body::Failed(fault)));
+        world.settle();
+        assert_eq!(world.take_computed(), []);
+    }
+}
+
+#[test]
+fn only_the_legitimate_sender_is_heard() {
+    let (mut world, step) = intercepted();
+    let (id, stranger) = (step.request, NodeId(9));
+    let with = |body| Message { body, ..step.clone() };
+    for (from, to, message) in [
+        (stranger, 3, step.clone()),
+        (ENTRY, 3, step.clone()),
+        (NodeId(2), 3, with(Body::Close)),
+        (stranger, 3, with(Body::Heartbeat { sent: 99 })),
+        (stranger, 1, with(Body::Failed(Fault::Lost))),
+        (NodeId(2), 1, with(Body::Done(crate::Done { number: 2, answer: vec![0], tally: Default::default() }))),
+    ] {
+        world.network.push_back((from, NodeId(to), message));
+    }
+    world.settle();
+    assert_eq!((world.delivered.len(), world.sessions()), (6, 2));
+    world.network.push_back((NodeId(2), NodeId(3), step));
+    assert_eq!((world.wait(id).unwrap().answer, world.entry.stats().retries), (expected(&prompt(11)), 0));
+}
+
+#[test]
+fn an_open_that_arrives_after_its_close_makes_no_session() {
+    let mut world = World::new(&[(2, 0..2), (3, 2..4)]);
+    let id = world.open();
+    world.advance(id, 0, &prompt(10)).unwrap();
+    world.close(id);
+    world.network.extend(world.delivered.drain(..).filter(|(_, _, message)| matches!(message.body, Body::Open(_))));
+    world.settle();
+    assert_eq!(world.sessions(), 0);
+}
+
+#[test]
+fn a_full_stage_takes_a_request_once_another_has_ended() {
+    let mut world = World::with(&[(2, 0..4)], &Settings { sessions_max: 1, ..Settings::default() });
+    let (first, second) = (world.open(), world.open());
+    world.advance(first, 0, &[1]).unwrap();
+    world.begin(second, Advance::new(0, &[2], Vec::new()));
+    world.pass(5 * SECOND);
+    assert_eq!((world.sessions(), world.entry.waiting()), (1, 1));
+    world.close(first);
+    assert_eq!(world.wait(second).unwrap().answer, expected(&[2]));
+}
+
+#[test]
+fn a_busy_replica_declines_to_be_a_standby() {
+    let mut world = replicated();
+    let (long, other) = (world.open(), world.open());
+    world.advance(long, 0, &prompt(500)).unwrap();
+    world.advance(other, 0, &[1]).unwrap();
+    // As with another entry's request, the stages hold a session that this entry does not know of.
+    world.loses = Box::new(move |_, _, message| message.request == other);
+    world.close(other);
+    world.take_computed();
+    world.pass(5 * SECOND);
+    assert_eq!(world.take_computed(), []);
+    assert!(world.delivered.iter().any(|(_, _, message)| message.body == Body::Failed(Fault::Busy)));
+}
+
+#[test]
+fn an_invalid_advance_fails_at_once() {
+    let mut world = replicated();
+    let id = world.open();
+    assert!(matches!(world.advance(id, 1, &[1]), Err(Failure::Internal(_))));
+    assert!(matches!(world.advance(id, 0, &[]), Err(Failure::Internal(_))));
+    assert_eq!(world.advance(id, 0, &[1; 4097]), Err(Failure::TooLong { limit: 4096 }));
+    world.change(|topology| topology.model = Some(1));
+    assert_eq!(world.advance(id, 0, &[1]), Err(Failure::ModelChanged));
+}

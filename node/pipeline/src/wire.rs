@@ -1,0 +1,298 @@
+//! The encoding of messages: fixed-width little-endian fields, and lists that start with their length.
+//!
+//! Messages delimit themselves, so a frame may hold several. Every length is checked against its limit and against the
+//! remaining bytes before anything is allocated. Rows are raw `f32`, so a split model gives the bits of an unsplit one.
+
+use coel_store::{NodeId, Slot};
+
+use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, RequestId, Tally};
+use crate::route::Hop;
+use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
+
+/// Most values in the rows of a chunk: a full chunk of a model that is 16,384 wide.
+pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 14;
+/// Most bytes of a query or an answer.
+pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
+/// Longer text is cut.
+const TEXT_BYTES_MAX: usize = 1024;
+/// No encoded message is longer.
+pub const MESSAGE_BYTES_MAX: usize = 4 * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (1 << 17);
+
+/// Bytes that are not a message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum WireError {
+    /// The bytes end within a message.
+    #[error("a stage message is cut short")]
+    Truncated,
+    /// A list exceeds its limit.
+    #[error("a stage message has {len} {what}; the limit is {max}")]
+    TooLong {
+        /// What is listed.
+        what: &'static str,
+        /// The length that was given.
+        len: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// A field has a value that means nothing.
+    #[error("a stage message has an invalid {0}")]
+    Invalid(&'static str),
+}
+
+impl Message {
+    /// Appends its encoding.
+    pub fn encode(&self, bytes: &mut Vec<u8>) {
+        bytes.reserve(self.bytes());
+        let mut out = Writer(bytes);
+        out.put(self.request.entry.0.to_le_bytes());
+        out.put(self.request.nonce.to_le_bytes());
+        out.u32(self.attempt);
+        out.put([self.device]);
+        out.body(&self.body);
+    }
+
+    /// Takes one message from the front of `bytes`.
+    pub fn decode(bytes: &mut &[u8]) -> Result<Self, WireError> {
+        let mut input = Reader(bytes);
+        let request = RequestId::new(NodeId(input.u64()?), u128::from_le_bytes(input.take()?));
+        let message = Self { request, attempt: input.u32()?, device: input.u8()?, body: input.body()? };
+        *bytes = input.0;
+        Ok(message)
+    }
+}
+
+struct Writer<'a>(&'a mut Vec<u8>);
+
+impl Writer<'_> {
+    fn put<const N: usize>(&mut self, bytes: [u8; N]) {
+        self.0.extend_from_slice(&bytes);
+    }
+
+    fn u32(&mut self, value: u32) {
+        self.put(value.to_le_bytes());
+    }
+
+    fn list<T: Copy, const N: usize>(&mut self, items: &[T], encode: impl Fn(T) -> [u8; N]) {
+        self.u32(items.len() as u32);
+        self.0.extend(items.iter().flat_map(|&item| encode(item)));
+    }
+
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.u32(bytes.len() as u32);
+        self.0.extend_from_slice(bytes);
+    }
+
+    fn text(&mut self, text: &str) {
+        self.bytes(&text.as_bytes()[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
+    }
+
+    fn tally(&mut self, tally: &Tally) {
+        self.put(tally.pairs_local.to_le_bytes());
+        self.put(tally.pairs_remote.to_le_bytes());
+        self.u32(tally.classes.len() as u32);
+        tally.classes.iter().for_each(|class| self.text(class));
+    }
+
+    fn body(&mut self, body: &Body) {
+        match body {
+            Body::Open(open) => {
+                self.put([0]);
+                self.put(open.model.to_le_bytes());
+                self.u32(open.hops.len() as u32);
+                for hop in &open.hops {
+                    self.put(hop.slot.node.0.to_le_bytes());
+                    self.put([hop.slot.device]);
+                    self.put(hop.layers.start.to_le_bytes());
+                    self.put(hop.layers.end.to_le_bytes());
+                }
+                self.u32(open.capacity);
+                self.put([u8::from(open.standby)]);
+                self.list(&open.tokens, u32::to_le_bytes);
+                self.list(&open.held, u32::to_le_bytes);
+                self.put(open.lineage.to_le_bytes());
+                self.tally(&open.tally);
+            }
+            Body::Forward(chunk) => {
+                self.put([1]);
+                self.u32(chunk.number);
+                self.u32(chunk.position);
+                self.put(chunk.digest.to_le_bytes());
+                self.list(&chunk.tokens, u32::to_le_bytes);
+                self.list(&chunk.skips, u16::to_le_bytes);
+                self.put(chunk.lineage.to_le_bytes());
+                self.put([u8::from(chunk.query.is_some())]);
+                chunk.query.iter().for_each(|query| self.bytes(query));
+                self.tally(&chunk.tally);
+                self.list(&chunk.rows, f32::to_le_bytes);
+            }
+            Body::Heartbeat { sent } => {
+                self.put([2]);
+                self.u32(*sent);
+            }
+            Body::Renew => self.put([3]),
+            Body::Close => self.put([4]),
+            Body::Opened { held, tally } => {
+                self.put([5]);
+                self.list(held, u32::to_le_bytes);
+                self.tally(tally);
+            }
+            Body::Done(done) => {
+                self.put([6]);
+                self.u32(done.number);
+                self.bytes(&done.answer);
+                self.tally(&done.tally);
+            }
+            Body::Alive { sent } => {
+                self.put([7]);
+                self.u32(*sent);
+            }
+            Body::Failed(fault) => {
+                self.put([8]);
+                self.fault(fault);
+            }
+        }
+    }
+
+    fn fault(&mut self, fault: &Fault) {
+        let (tag, text) = match fault {
+            Fault::Evicted => (0, None),
+            Fault::Lost => (1, None),
+            Fault::Unreachable => (2, None),
+            Fault::NotServing => (3, None),
+            Fault::Busy => (4, None),
+            Fault::ExpertsAway(why) => (5, Some(why)),
+            Fault::ExpertsMissing(why) => (6, Some(why)),
+            Fault::Internal(why) => (7, Some(why)),
+            Fault::TooLong { limit } => {
+                self.put([8]);
+                return self.u32(*limit);
+            }
+        };
+        self.put([tag]);
+        text.into_iter().for_each(|text| self.text(text));
+    }
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn take<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
+        let (first, rest) = self.0.split_first_chunk().ok_or(WireError::Truncated)?;
+        self.0 = rest;
+        Ok(*first)
+    }
+
+    fn u8(&mut self) -> Result<u8, WireError> {
+        self.take().map(u8::from_le_bytes)
+    }
+
+    fn u16(&mut self) -> Result<u16, WireError> {
+        self.take().map(u16::from_le_bytes)
+    }
+
+    fn u32(&mut self) -> Result<u32, WireError> {
+        self.take().map(u32::from_le_bytes)
+    }
+
+    fn u64(&mut self) -> Result<u64, WireError> {
+        self.take().map(u64::from_le_bytes)
+    }
+
+    fn flag(&mut self) -> Result<bool, WireError> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(WireError::Invalid("flag")),
+        }
+    }
+
+    fn len(&mut self, what: &'static str, max: usize) -> Result<usize, WireError> {
+        let len = self.u32()? as usize;
+        if len > max { Err(WireError::TooLong { what, len, max }) } else { Ok(len) }
+    }
+
+    /// The bytes of a list whose items have `size` bytes each.
+    fn slice(&mut self, what: &'static str, max: usize, size: usize) -> Result<&'a [u8], WireError> {
+        let len = self.len(what, max)?;
+        self.0.split_off(..len * size).ok_or(WireError::Truncated)
+    }
+
+    fn list<T, const N: usize>(
+        &mut self,
+        what: &'static str,
+        max: usize,
+        decode: impl Fn([u8; N]) -> T,
+    ) -> Result<Vec<T>, WireError> {
+        Ok(self.slice(what, max, N)?.as_chunks().0.iter().map(|&item| decode(item)).collect())
+    }
+
+    fn opaque(&mut self) -> Result<Vec<u8>, WireError> {
+        Ok(self.slice("bytes of query or answer", OPAQUE_BYTES_MAX, 1)?.to_vec())
+    }
+
+    /// Text ends up in logs and terminals, so control characters are replaced.
+    fn text(&mut self) -> Result<String, WireError> {
+        let text = str::from_utf8(self.slice("bytes of text", TEXT_BYTES_MAX, 1)?);
+        Ok(text.map_err(|_| WireError::Invalid("text"))?.replace(char::is_control, " "))
+    }
+
+    fn tally(&mut self) -> Result<Tally, WireError> {
+        let (pairs_local, pairs_remote) = (self.u64()?, self.u64()?);
+        let classes = (0..self.len("classes", CLASSES_MAX)?).map(|_| self.text()).collect::<Result<_, _>>()?;
+        Ok(Tally { pairs_local, pairs_remote, classes })
+    }
+
+    fn hop(&mut self) -> Result<Hop, WireError> {
+        Ok(Hop::new(Slot::new(NodeId(self.u64()?), self.u8()?), self.u16()?..self.u16()?))
+    }
+
+    fn body(&mut self) -> Result<Body, WireError> {
+        Ok(match self.u8()? {
+            0 => Body::Open(Open {
+                model: self.u64()?,
+                hops: (0..self.len("stages", HOPS_MAX)?).map(|_| self.hop()).collect::<Result<_, _>>()?,
+                capacity: self.u32()?,
+                standby: self.flag()?,
+                tokens: self.list("tokens", TOKENS_MAX, u32::from_le_bytes)?,
+                held: self.list("stages", HOPS_MAX, u32::from_le_bytes)?,
+                lineage: self.u64()?,
+                tally: self.tally()?,
+            }),
+            1 => Body::Forward(Forward {
+                number: self.u32()?,
+                position: self.u32()?,
+                digest: self.u64()?,
+                tokens: self.list("tokens", CHUNK_ROWS_MAX, u32::from_le_bytes)?,
+                skips: self.list("stages", HOPS_MAX, u16::from_le_bytes)?,
+                lineage: self.u64()?,
+                query: if self.flag()? { Some(self.opaque()?) } else { None },
+                tally: self.tally()?,
+                rows: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
+            }),
+            2 => Body::Heartbeat { sent: self.u32()? },
+            3 => Body::Renew,
+            4 => Body::Close,
+            5 => Body::Opened { held: self.list("stages", HOPS_MAX, u32::from_le_bytes)?, tally: self.tally()? },
+            6 => Body::Done(Done { number: self.u32()?, answer: self.opaque()?, tally: self.tally()? }),
+            7 => Body::Alive { sent: self.u32()? },
+            8 => Body::Failed(self.fault()?),
+            _ => return Err(WireError::Invalid("kind")),
+        })
+    }
+
+    fn fault(&mut self) -> Result<Fault, WireError> {
+        Ok(match self.u8()? {
+            0 => Fault::Evicted,
+            1 => Fault::Lost,
+            2 => Fault::Unreachable,
+            3 => Fault::NotServing,
+            4 => Fault::Busy,
+            5 => Fault::ExpertsAway(self.text()?),
+            6 => Fault::ExpertsMissing(self.text()?),
+            7 => Fault::Internal(self.text()?),
+            8 => Fault::TooLong { limit: self.u32()? },
+            _ => return Err(WireError::Invalid("fault")),
+        })
+    }
+}
