@@ -129,6 +129,8 @@ pub struct Metrics {
     pub stages: Gauge,
     /// 1 while nodes download another layout.
     pub layout_pending: Gauge,
+    /// The stage protocol.
+    pub stage: StageMetrics,
     /// Outside load and mesh settings.
     pub load: LoadMetrics,
     /// Replicas changed in the whole mesh since it was created.
@@ -179,6 +181,7 @@ impl Default for Metrics {
             layers: Gauge::default(),
             stages: Gauge::default(),
             layout_pending: Gauge::default(),
+            stage: StageMetrics::register(&mut registry),
             load: LoadMetrics::register(&mut registry),
             moves: Family::default(),
         };
@@ -391,6 +394,43 @@ impl LoadMetrics {
             registry.register_with_unit(name, help, Unit::Bytes, counter.clone());
         }
         load
+    }
+}
+
+/// The stages that this node hosts, and its requests that run on stages.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct StageMetrics {
+    pub sessions: Gauge,
+    pub positions_computed: Counter,
+    pub positions_replayed: Counter,
+    pub positions_primed: Counter,
+    pub retries: Counter,
+    pub failovers: Counter,
+    pub bytes_sent: Counter,
+    pub bytes_received: Counter,
+}
+
+impl StageMetrics {
+    fn register(registry: &mut Registry) -> Self {
+        let stage = Self::default();
+        registry.register("stage_sessions", "Sessions that this node's stages hold", stage.sessions.clone());
+        for (name, help, counter) in [
+            ("stage_positions_computed", "Positions computed by this node's stages", &stage.positions_computed),
+            ("stage_positions_replayed", "Positions of this node's requests sent again", &stage.positions_replayed),
+            ("stage_positions_primed", "Positions of this node's requests sent to standbys", &stage.positions_primed),
+            ("stage_retries", "Attempts of this node's requests that a stage or link ended", &stage.retries),
+            ("stage_failovers", "Times that this node's requests went on after a failure", &stage.failovers),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        for (name, help, counter) in [
+            ("stage_sent", "Stage messages sent to peers", &stage.bytes_sent),
+            ("stage_received", "Stage messages received from peers", &stage.bytes_received),
+        ] {
+            registry.register_with_unit(name, help, Unit::Bytes, counter.clone());
+        }
+        stage
     }
 }
 

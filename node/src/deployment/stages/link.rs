@@ -1,0 +1,117 @@
+//! The streams between this node and its peers: one outgoing stream per peer, kept open, and whatever peers open to it.
+//!
+//! A link never resends. When it breaks, its queue is dropped and the state machines are told, and the next message opens a
+//! new one.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use coel_gossip::{Frame, FrameStream, Incoming};
+use coel_pipeline::Message;
+use coel_store::NodeId;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use super::outbox::Outbox;
+use super::{PROTOCOL, Stages};
+use crate::base::ids;
+
+/// The outgoing stream to one peer. Dropping it resets the stream.
+pub(super) struct Link {
+    queue: Arc<Queue>,
+    _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Default)]
+struct Queue {
+    outbox: Mutex<Outbox>,
+    filled: Notify,
+    overflowed: Notify,
+}
+
+impl Queue {
+    fn outbox(&self) -> MutexGuard<'_, Outbox> {
+        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Link {
+    pub fn open(stages: &Stages, node: NodeId) -> Self {
+        let (stages, queue) = (stages.clone(), Arc::<Queue>::default());
+        let waiting = queue.clone();
+        let task = tokio::spawn(async move {
+            let error = tokio::select! {
+                biased;
+                () = waiting.overflowed.notified() => "the peer does not read".to_owned(),
+                Err(error) = write(&stages, node, &waiting) => error,
+            };
+            debug!(%node, error, "a stage link ended");
+            stages.switchboard().link_broken(node);
+        });
+        Self { queue, _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub fn send(&self, message: Message) {
+        let is_queued = self.queue.outbox().push(message);
+        if is_queued { &self.queue.filled } else { &self.queue.overflowed }.notify_one();
+    }
+}
+
+/// Sends what is queued, until that fails.
+async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::convert::Infallible, String> {
+    let (view, metrics) = (&stages.0.node.view, &stages.0.node.metrics);
+    let peer = view.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer)).ok_or("not a member")?;
+    let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+    let error = loop {
+        let messages = queue.outbox().take();
+        if messages.is_empty() {
+            tokio::select! {
+                biased;
+                () = queue.filled.notified() => continue,
+                // The peer never writes, so this only tells that the stream has ended.
+                ended = stream.recv() => break ended.err().map_or("the peer closed it".into(), |error| error.to_string()),
+            }
+        }
+        let mut payload = Vec::new();
+        messages.into_iter().for_each(|message| message.encode(&mut payload));
+        metrics.stage.bytes_sent.inc_by(payload.len() as u64);
+        let _first = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
+        if let Err(error) = stream.send(&Frame::new(Bytes::new(), payload)).await {
+            break error.to_string();
+        }
+    };
+    view.gossip().doubt(peer);
+    Err(error)
+}
+
+/// Reads the streams that members open, until the swarm stops.
+pub(super) async fn accept(stages: &Stages, mut incoming: Incoming) {
+    let mut readers = JoinSet::new();
+    while let Some((peer, stream)) = incoming.next().await {
+        while readers.try_join_next().is_some() {}
+        // Without the sender in this node's log, the stream is dropped and the sender tries again.
+        let Some(node) = stages.0.node.view.state().node_of(&ids::peer_key(peer)) else { continue };
+        let stages = stages.clone();
+        readers.spawn(async move {
+            if let Err(error) = read(&stages, node, stream).await {
+                debug!(%node, error, "a stage stream ended");
+            }
+            stages.switchboard().replies_lost(node);
+        });
+    }
+}
+
+async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<(), String> {
+    while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
+        stages.0.node.metrics.stage.bytes_received.inc_by(frame.payload.len() as u64);
+        let mut bytes = &frame.payload[..];
+        while !bytes.is_empty() {
+            let message = Message::decode(&mut bytes).map_err(|error| error.to_string())?;
+            stages.switchboard().receive(node, message);
+            tokio::task::consume_budget().await;
+        }
+    }
+    Ok(())
+}

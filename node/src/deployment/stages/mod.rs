@@ -1,0 +1,126 @@
+//! Runs the stage protocol of `coel-pipeline`: this node's requests that use stages, and the stages that it hosts.
+//!
+//! The protocol's state machines sit behind one lock, in [`switchboard`], and whichever task has an event runs them. A decode
+//! step therefore passes through no dispatcher task, and a message between two stages of one node is never encoded.
+
+mod client;
+mod link;
+mod outbox;
+mod switchboard;
+mod topology;
+mod worker;
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use coel_gossip::{Incoming, Protocol};
+pub(crate) use coel_pipeline::{CHUNK_ROWS_MAX, Failure as StageFailure};
+use coel_pipeline::{MESSAGE_BYTES_MAX, Settings};
+use coel_transfer::uploads::Uploads;
+use tokio::sync::Notify;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::hosting::Loaded;
+use crate::base::metrics::Metrics;
+use crate::mesh::admission::formats::STAGE_PROTOCOL;
+use crate::mesh::reports::OwnTraffic;
+use crate::mesh::{MeshView, OwnOffer};
+pub(crate) use client::{StageClient, StageReply};
+use switchboard::Switchboard;
+pub(crate) use topology::route;
+
+/// A frame's payload is one or more messages. Nothing is sent back on a stream.
+pub(crate) const PROTOCOL: Protocol = Protocol::new(STAGE_PROTOCOL, MESSAGE_BYTES_MAX as u32 + 64);
+/// How often timeouts are checked while there are requests or sessions.
+const TICK: Duration = Duration::from_millis(100);
+
+/// What stages need of their node.
+pub(crate) struct StageHandles {
+    pub view: MeshView,
+    pub loaded: Loaded,
+    /// Tells other entry nodes how busy this node's stages are.
+    pub offer: OwnOffer,
+    pub traffic: OwnTraffic,
+    pub metrics: Arc<Metrics>,
+    /// `--standby`.
+    pub keeps_standby: bool,
+}
+
+/// This node's part in the stage protocol. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Stages(Arc<Inner>);
+
+struct Inner {
+    node: StageHandles,
+    switchboard: Mutex<Switchboard>,
+    /// Signalled when a request or session begins.
+    busy: Notify,
+    uploads: OnceLock<Uploads>,
+}
+
+impl Stages {
+    /// Requests make no progress after a fault, and peers are not served, until [`run`](Self::run) is started.
+    pub fn new(node: StageHandles) -> Self {
+        let mut settings = Settings::default();
+        settings.standby = node.keeps_standby;
+        settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
+        let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
+        Self(Arc::new(Inner { node, switchboard, busy: Notify::new(), uploads: OnceLock::new() }))
+    }
+
+    /// Serves peers, follows the mesh and keeps time until the swarm stops. Dropping the future ends all links and sessions.
+    pub async fn run(self, incoming: Incoming, uploads: Uploads) {
+        struct Stop<'a>(&'a Stages);
+        impl Drop for Stop<'_> {
+            fn drop(&mut self) {
+                self.0.switchboard().stop();
+            }
+        }
+        let _stop = Stop(&self);
+        self.0.uploads.get_or_init(|| uploads);
+        tokio::select! {
+            () = link::accept(&self, incoming) => {}
+            () = self.follow() => {}
+            () = self.keep_time() => {}
+        }
+    }
+
+    async fn follow(&self) {
+        let StageHandles { view, loaded, .. } = &self.0.node;
+        let (mut mesh, mut extensions, mut engines) = (view.changes(), view.log().extensions(), loaded.model_changes());
+        loop {
+            // A node that runs the whole model and has no guests needs no routes.
+            let is_needed = loaded.whole().is_none() || self.switchboard().is_busy();
+            if is_needed {
+                self.refresh();
+            }
+            let is_running = tokio::select! {
+                is_running = mesh.changed() => is_running,
+                changed = extensions.changed() => changed.is_ok(),
+                changed = engines.changed() => changed.is_ok(),
+            };
+            if !is_running {
+                return;
+            }
+        }
+    }
+
+    async fn keep_time(&self) {
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if !self.switchboard().tick() {
+                self.0.busy.notified().await;
+            }
+        }
+    }
+
+    /// Tells the state machines what the mesh looks like now.
+    fn refresh(&self) {
+        let StageHandles { view, loaded, .. } = &self.0.node;
+        // Read under the lock, so that an older view never replaces a newer one.
+        let mut switchboard = self.switchboard();
+        switchboard.update(topology::of_served_model(view, loaded), &view.down());
+    }
+}

@@ -1,0 +1,293 @@
+//! Feeds events to the entry and host state machines, and carries out their effects.
+//!
+//! Nothing here waits or computes: effects only wake a link, a session's worker or a generation. Messages for this node are
+//! delivered before the lock is released.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use coel_pipeline::{
+    Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, NoRoute, Outcome, Reply, RequestId,
+    Route, Serving, SessionKey, Settings, Topology,
+};
+use coel_store::{NodeId, Slot};
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+use super::Stages;
+use super::link::Link;
+use super::worker::{self, Worker};
+use crate::mesh::advert::StageLoad;
+
+/// In a mesh of at most this many nodes, a stage opens links to all of them ahead of need.
+const EAGER_NODES_MAX: usize = 16;
+/// The least time between two changes of the load that this node gossips.
+const LOAD_PERIOD: Duration = Duration::from_secs(1);
+
+/// The stage of one device.
+struct Hosted {
+    host: Host,
+    serving: Option<Serving>,
+    workers: BTreeMap<SessionKey, Worker>,
+}
+
+pub(super) struct Switchboard {
+    node: NodeId,
+    settings: Settings,
+    entry: Entry,
+    waiters: BTreeMap<RequestId, oneshot::Sender<Result<Reply, Failure>>>,
+    hosts: BTreeMap<u8, Hosted>,
+    links: BTreeMap<NodeId, Link>,
+    /// Messages from this node to itself.
+    loopback: VecDeque<Message>,
+    /// This module's share of the `answers_waiting` gauge.
+    waiting: i64,
+    load_said_at: Option<Instant>,
+    is_stopped: bool,
+}
+
+impl Switchboard {
+    pub fn new(node: NodeId, settings: Settings) -> Self {
+        Self {
+            node,
+            entry: Entry::new(node, settings.clone()),
+            settings,
+            waiters: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            links: BTreeMap::new(),
+            loopback: VecDeque::new(),
+            waiting: 0,
+            load_said_at: None,
+            is_stopped: false,
+        }
+    }
+}
+
+/// The locked switchboard.
+pub(super) struct Locked<'a> {
+    stages: &'a Stages,
+    board: MutexGuard<'a, Switchboard>,
+    now: Instant,
+}
+
+impl Stages {
+    pub(super) fn switchboard(&self) -> Locked<'_> {
+        let board = self.0.switchboard.lock().unwrap_or_else(PoisonError::into_inner);
+        Locked { stages: self, board, now: Instant::now() }
+    }
+}
+
+impl Locked<'_> {
+    pub fn route(&self) -> Result<Route, NoRoute> {
+        self.board.entry.route(self.now)
+    }
+
+    pub fn open(&mut self, nonce: u128, model: u64, capacity: usize) -> RequestId {
+        self.stages.0.busy.notify_one();
+        self.board.entry.open(nonce, model, capacity, self.now)
+    }
+
+    pub fn advance(&mut self, id: RequestId, advance: Advance<'_>) -> oneshot::Receiver<Result<Reply, Failure>> {
+        let (finished, result) = oneshot::channel();
+        if !self.board.is_stopped {
+            self.board.waiters.insert(id, finished);
+            self.entry(|entry, now| entry.advance(id, advance, now));
+            self.deliver_own();
+        }
+        result
+    }
+
+    pub fn close(&mut self, id: RequestId) {
+        self.board.waiters.remove(&id);
+        self.entry(|entry, now| entry.close(id, now));
+        self.deliver_own();
+    }
+
+    pub fn receive(&mut self, from: NodeId, message: Message) {
+        self.deliver(from, message);
+        self.deliver_own();
+    }
+
+    pub fn finished(&mut self, device: u8, session: SessionKey, result: Result<Outcome, Fault>) {
+        self.host(device, |host, _| host.finished(session, result));
+        self.deliver_own();
+    }
+
+    /// The outgoing link to `node` has ended.
+    pub fn link_broken(&mut self, node: NodeId) {
+        self.board.links.remove(&node);
+        self.hosts(|host, _| host.link_broken(node));
+        self.replies_lost(node);
+    }
+
+    /// A stream from `node` has ended.
+    pub fn replies_lost(&mut self, node: NodeId) {
+        self.entry(|entry, now| entry.link_broken(node, now));
+        self.deliver_own();
+    }
+
+    pub fn update(&mut self, topology: Topology, down: &BTreeSet<NodeId>) {
+        let devices: BTreeSet<_> = self.stages.0.node.loaded.stages().iter().map(|(device, _)| *device).collect();
+        let known: BTreeSet<_> = self.board.hosts.keys().copied().collect();
+        devices.union(&known).for_each(|&device| self.follow_engine(device));
+        down.iter().for_each(|&node| self.hosts(|host, _| host.node_down(node)));
+        let mut peers = BTreeSet::new();
+        if topology.names.len() <= EAGER_NODES_MAX && !topology.stages.is_empty() {
+            if devices.is_empty() {
+                peers.extend(topology.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node));
+            } else {
+                peers.extend(topology.names.keys());
+            }
+        }
+        self.entry(|entry, now| entry.update(topology, now));
+        peers.remove(&self.board.node);
+        peers.difference(down).for_each(|&node| _ = self.link(node));
+        self.deliver_own();
+        self.report_load();
+    }
+
+    /// Returns whether another tick is needed.
+    pub fn tick(&mut self) -> bool {
+        self.entry(Entry::tick);
+        self.hosts(Host::tick);
+        self.deliver_own();
+        self.report_metrics();
+        !self.report_load() || self.is_busy()
+    }
+
+    pub fn is_busy(&self) -> bool {
+        self.board.entry.requests() > 0 || self.board.hosts.values().any(|hosted| hosted.host.sessions() > 0)
+    }
+
+    /// Ends all links, sessions and advances.
+    pub fn stop(&mut self) {
+        self.board.is_stopped = true;
+        self.board.waiters.clear();
+        self.board.hosts.clear();
+        self.board.links.clear();
+    }
+
+    /// Has the host of `device` serve what its engine runs now.
+    fn follow_engine(&mut self, device: u8) {
+        if usize::from(device) >= Slot::DEVICES_MAX || self.board.is_stopped {
+            return;
+        }
+        let serving = self.stages.0.node.loaded.stage(device).as_ref().map(worker::serving);
+        let Switchboard { node, settings, hosts, .. } = &mut *self.board;
+        let hosted = hosts.entry(device).or_insert_with(|| Hosted {
+            host: Host::new(Slot::new(*node, device), settings.clone()),
+            serving: None,
+            workers: BTreeMap::new(),
+        });
+        if hosted.serving != serving {
+            hosted.serving.clone_from(&serving);
+            self.host(device, |host, _| host.serve(serving));
+        }
+    }
+
+    fn deliver(&mut self, from: NodeId, message: Message) {
+        if message.is_for_entry() {
+            return self.entry(|entry, now| entry.receive(from, message, now));
+        }
+        if matches!(message.body, Body::Open(_)) || !self.board.hosts.contains_key(&message.device) {
+            self.follow_engine(message.device);
+            self.stages.0.busy.notify_one();
+        }
+        self.host(message.device, |host, now| host.receive(from, message, now));
+    }
+
+    fn deliver_own(&mut self) {
+        while let Some(message) = self.board.loopback.pop_front() {
+            self.deliver(self.board.node, message);
+        }
+    }
+
+    fn link(&mut self, node: NodeId) -> Option<&Link> {
+        // A client may be dropped while the runtime shuts down.
+        let can_spawn = !self.board.is_stopped && tokio::runtime::Handle::try_current().is_ok();
+        can_spawn.then(|| &*self.board.links.entry(node).or_insert_with(|| Link::open(self.stages, node)))
+    }
+
+    fn send(&mut self, to: NodeId, message: Message) {
+        if to == self.board.node {
+            self.board.loopback.push_back(message);
+        } else if let Some(link) = self.link(to) {
+            link.send(message);
+        }
+    }
+
+    fn entry(&mut self, step: impl FnOnce(&mut Entry, Instant) -> Vec<EntryEffect>) {
+        for effect in step(&mut self.board.entry, self.now) {
+            match effect {
+                EntryEffect::Send { to, message } => self.send(to, message),
+                EntryEffect::Finished { request, result } => {
+                    if let Some(waiter) = self.board.waiters.remove(&request) {
+                        // The generation may have been cancelled.
+                        let _ = waiter.send(result);
+                    }
+                }
+                EntryEffect::Interrupted { request, cause } => info!(%request, cause, "a request was interrupted"),
+                effect => warn!(?effect, "unknown effect"),
+            }
+        }
+    }
+
+    fn hosts(&mut self, step: impl Fn(&mut Host, Instant) -> Vec<HostEffect>) {
+        let devices: Vec<_> = self.board.hosts.keys().copied().collect();
+        devices.into_iter().for_each(|device| self.host(device, &step));
+    }
+
+    fn host(&mut self, device: u8, step: impl FnOnce(&mut Host, Instant) -> Vec<HostEffect>) {
+        let Some(hosted) = self.board.hosts.get_mut(&device) else { return };
+        let mut sends = Vec::new();
+        for effect in step(&mut hosted.host, self.now) {
+            match (effect, &hosted.serving) {
+                (HostEffect::Send { to, message }, _) => sends.push((to, message)),
+                (HostEffect::Start { session, job }, Some(serving)) => {
+                    let spawn = || Worker::spawn(self.stages, device, session, serving.clone());
+                    hosted.workers.entry(session).or_insert_with(spawn).start(job);
+                }
+                (HostEffect::Release { session }, _) => _ = hosted.workers.remove(&session),
+                _ => warn!(device, "unknown effect"),
+            }
+        }
+        sends.into_iter().for_each(|(to, message)| self.send(to, message));
+    }
+
+    fn report_metrics(&mut self) {
+        let (metrics, stats) = (&self.stages.0.node.metrics, self.board.entry.stats());
+        let stage = &metrics.stage;
+        stage.sessions.set(self.board.hosts.values().map(|hosted| hosted.workers.len() as i64).sum());
+        for (counter, count) in [
+            (&stage.retries, stats.retries),
+            (&stage.failovers, stats.failovers),
+            (&stage.positions_replayed, stats.positions_replayed),
+            (&stage.positions_primed, stats.positions_primed),
+        ] {
+            counter.inc_by(count - counter.get());
+        }
+        let waiting = self.board.entry.waiting() as i64;
+        metrics.answers_waiting.inc_by(waiting - std::mem::replace(&mut self.board.waiting, waiting));
+    }
+
+    /// Gossips the class and load of each stage. Returns whether what was said last is current.
+    fn report_load(&mut self) -> bool {
+        let node = &self.stages.0.node;
+        let load = |(&device, hosted): (&u8, &Hosted)| {
+            let class = node.loaded.stage(device)?.engine.class().to_string();
+            Some(StageLoad { device, class, sessions: u16::try_from(hosted.host.load()).unwrap_or(u16::MAX) })
+        };
+        let loads: Vec<_> = self.board.hosts.iter().filter_map(load).collect();
+        if loads == node.offer.stage_loads() {
+            return true;
+        }
+        if self.board.load_said_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD) {
+            self.stages.0.busy.notify_one();
+            return false;
+        }
+        self.board.load_said_at = Some(self.now);
+        node.offer.set_stage_loads(loads);
+        true
+    }
+}

@@ -1,0 +1,196 @@
+//! Runs the jobs of one stage session on its engine. Each session has a task, so one that waits for pages holds up no other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+
+use coel_model::nn::batch::{DecodeError, Want};
+use coel_model::serve::engine::EngineError;
+use coel_model::serve::expert_source::SourceError;
+use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
+use coel_model::text::query::Query;
+use coel_model::weights::slices::Precision;
+use coel_pipeline::{Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
+use futures::FutureExt;
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Stages;
+use super::topology::{layers_of, model_tag};
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::deployment::hosting::LoadedModel;
+use crate::mesh::routing;
+
+/// Sampling from this few logits takes less than moving to another thread.
+const TRIVIAL_LOGITS_MAX: usize = 2048;
+
+/// A session's task. Dropping it cancels the job and frees the session's pages.
+pub(super) struct Worker {
+    jobs: mpsc::Sender<Job>,
+    _task: AbortOnDropHandle<()>,
+}
+
+struct Work {
+    stages: Stages,
+    device: u8,
+    serving: Serving,
+    session: Option<StageSession>,
+}
+
+/// What an engine runs, as the protocol describes it.
+pub(super) fn serving(model: &LoadedModel) -> Serving {
+    let config = &model.meta.config;
+    Serving::new(model_tag(model.meta.id), layers_of(model), config.num_hidden_layers as u16, config.hidden_size)
+}
+
+impl Worker {
+    pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving) -> Self {
+        let (jobs, mut queued) = mpsc::channel(1);
+        let mut work = Work { stages: stages.clone(), device, serving, session: None };
+        let task = tokio::spawn(async move {
+            while let Some(job) = queued.recv().await {
+                // Heartbeats would keep a request waiting for ever if this task died without a result.
+                let job = AssertUnwindSafe(work.run(job)).catch_unwind();
+                let result = job.await.unwrap_or_else(|_| Err(Fault::Internal("it panicked; see its log".into())));
+                if matches!(result, Err(Fault::NotServing | Fault::Internal(_) | Fault::TooLong { .. })) {
+                    work.session = None;
+                }
+                work.stages.switchboard().finished(device, key, result);
+            }
+        });
+        Self { jobs, _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub fn start(&self, job: Job) {
+        // A session has one job at a time, so this fails only while the runtime shuts down.
+        let _ = self.jobs.try_send(job);
+    }
+}
+
+impl Drop for Work {
+    /// Routing counts are recorded once per request, by the node whose routers chose the experts.
+    fn drop(&mut self) {
+        let node = &self.stages.0.node;
+        if let Ok(model) = self.model() {
+            routing::record_request(&node.view, &node.traffic, &model.engine);
+        }
+    }
+}
+
+impl Work {
+    fn model(&self) -> Result<LoadedModel, Fault> {
+        let model = self.stages.0.node.loaded.stage(self.device);
+        model.filter(|model| serving(model) == self.serving).ok_or(Fault::NotServing)
+    }
+
+    async fn run(&mut self, job: Job) -> Result<Outcome, Fault> {
+        let model = self.model()?;
+        let mut outcome = match job {
+            Job::Resume(job) => self.resume(&model, job).await?,
+            Job::Run(job) => self.compute(&model, job).await?,
+            _ => return Err(Fault::Internal("it was given an unknown kind of job".into())),
+        };
+        // The trunk may have been replaced meanwhile.
+        let trunk = self.model().map_or(model.trunk, |now| now.trunk.min(model.trunk));
+        outcome.classes.push(model.class(&[trunk].into()));
+        Ok(outcome)
+    }
+
+    async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
+        let engine = &model.engine;
+        job.stages.into_iter().for_each(|stages| engine.set_pipeline_depth(stages));
+        let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
+        // A standby's capacity grows from one attempt to the next.
+        let session = match self.session.take().filter(|session| session.capacity() >= capacity) {
+            Some(session) => session,
+            None => engine.open_stage(capacity, job.priority).map_err(engine_fault)?,
+        };
+        let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
+        let resumed = self.session.insert(session).resume(&job.tokens, upstream).await.map_err(fault)?;
+        let mut outcome = Outcome::default();
+        (outcome.held, outcome.lineage) = (resumed.held, Some(resumed.lineage.0));
+        outcome.classes = classes(model, resumed.origin.classes, &resumed.origin.precisions);
+        Ok(outcome)
+    }
+
+    async fn compute(&mut self, model: &LoadedModel, job: Run) -> Result<Outcome, Fault> {
+        let internal = |error: &dyn std::fmt::Display| Fault::Internal(error.to_string());
+        let session = self.session.as_mut().ok_or(Fault::Lost)?;
+        let mut outcome = Outcome::default();
+        if !job.saved.is_empty() {
+            outcome.rows = session.saved(job.saved).await.map_err(fault)?;
+        }
+        if job.compute.is_empty() {
+            return Ok(outcome);
+        }
+        let query = job.query.as_deref().map(Query::decode).transpose().map_err(|error| internal(&error))?;
+        let tokens = &job.tokens[job.compute.clone()];
+        if let Some(query) = &query {
+            query.check(tokens.len(), model.meta.config.vocab_size).map_err(|error| internal(&error))?;
+        }
+        let want = query.as_ref().map_or(Want::Nothing, Query::want);
+        let (rows, upstream) = (job.upstream.map(|_| job.rows), job.upstream.map_or(Lineage::TOKENS, Lineage));
+        let ran = session.run(job.compute.start, tokens, rows, upstream, want).await.map_err(fault)?;
+        self.stages.0.node.metrics.stage.positions_computed.inc_by(tokens.len() as u64);
+        if tokens.len() == 1 && !job.is_standby {
+            self.note_traffic(&ran);
+        }
+        let Ran { mut advanced, rows, lineage, .. } = ran;
+        if outcome.rows.is_empty() {
+            outcome.rows = rows;
+        } else {
+            outcome.rows.extend(rows);
+        }
+        outcome.lineage = Some(lineage.0);
+        (outcome.pairs_here, outcome.pairs_elsewhere) = (advanced.pairs_here, advanced.pairs_elsewhere);
+        outcome.classes = classes(model, std::mem::take(&mut advanced.classes), &advanced.precisions);
+        if let Some(query) = query {
+            // The top few of a vocabulary are found in one scan.
+            let is_trivial = matches!(want, Want::Top(_)) || advanced.logits.len() <= TRIVIAL_LOGITS_MAX;
+            let sequence = job.tokens;
+            let answer = move || query.answer(&sequence, &advanced);
+            let answer = if is_trivial { answer() } else { run_blocking(answer).await };
+            outcome.answer = answer.map_err(|error| internal(&error))?.encode();
+        }
+        Ok(outcome)
+    }
+
+    /// Tells the planner which experts a decoded token needed in this stage's layers.
+    fn note_traffic(&self, ran: &Ran) {
+        let layers = (0u16..).zip(&ran.routes).filter_map(|(layer, rows)| Some((layer, rows.first()?)));
+        let chosen = layers.filter(|(_, row)| !row.is_empty());
+        let chosen: BTreeMap<_, _> =
+            chosen.map(|(layer, row)| (layer, row.iter().map(|it| it.expert).collect())).collect();
+        self.stages.0.node.traffic.note(&chosen);
+    }
+}
+
+/// The classes of other machines, and this engine's at the precisions of its own experts.
+fn classes(model: &LoadedModel, mut others: Vec<String>, own: &BTreeSet<Precision>) -> Vec<String> {
+    if !own.is_empty() {
+        others.push(model.class(&own.iter().map(|&precision| ids::to_store_precision(precision)).collect()));
+    }
+    others
+}
+
+fn fault(error: StageError) -> Fault {
+    match error {
+        StageError::Evicted => Fault::Evicted,
+        StageError::Engine(error) => engine_fault(error),
+        error => Fault::Internal(error.to_string()),
+    }
+}
+
+fn engine_fault(error: EngineError) -> Fault {
+    match error {
+        EngineError::Source(SourceError::Unavailable { why, .. }) => Fault::ExpertsAway(why),
+        EngineError::Source(SourceError::Missing(why)) => Fault::ExpertsMissing(why),
+        // A paged expert was dropped while the batch waited for it. The next attempt calls another replica.
+        EngineError::NotHeld(_) => Fault::Lost,
+        EngineError::TooLong { limit, .. } | EngineError::Decode(DecodeError::CacheFull { capacity: limit, .. }) => {
+            Fault::TooLong { limit: u32::try_from(limit).unwrap_or(u32::MAX) }
+        }
+        EngineError::Stopped | EngineError::NoTrunk | EngineError::Failed(_) => Fault::NotServing,
+        error => Fault::Internal(error.to_string()),
+    }
+}
