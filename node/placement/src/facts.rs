@@ -1,6 +1,7 @@
 //! What a node knows of the mesh, and the planner inputs derived from it.
 
 pub(crate) mod context;
+pub(crate) mod devices;
 pub(crate) mod governor;
 pub(crate) mod inputs;
 pub(crate) mod trunks;

@@ -7,6 +7,8 @@
 pub(crate) mod causes;
 pub(crate) mod flips;
 mod placing;
+mod rollout;
+mod staging;
 mod target;
 pub(crate) mod unavailable;
 
@@ -14,9 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, Command, Move, NodeId, Presence};
+use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
 
 use self::placing::PlanInputs;
+use self::rollout::Step;
+use self::staging::Staging;
 use self::target::Target;
 use self::unavailable::Since;
 use crate::cost::report::HomeReport;
@@ -73,6 +77,9 @@ pub struct Decisions {
     /// What the proposed placement begins, and why. The driver sets their epoch and time, and records them once the log has
     /// accepted the placement. Later steps towards the same plan have none.
     pub moves: Vec<Move>,
+    /// A change of the stages to propose before the effects: a layout to prepare, to withdraw or to deploy. `moves` describes a
+    /// deployment as it does a placement.
+    pub update: Option<Update>,
 }
 
 /// What a leader has to say to people. Nodes that do not lead have nothing to say.
@@ -104,6 +111,7 @@ pub struct Leader {
     slowed: BTreeMap<NodeId, Instant>,
     /// When experts moved because of them, within the last hour.
     moved: Vec<Instant>,
+    staging: Staging,
 }
 
 impl Leader {
@@ -128,17 +136,23 @@ impl Leader {
         let incompatible = &context.incompatible;
         self.up_since.update(&facts.up(), now);
         self.down_since.update(&(&facts.down() - incompatible), now);
-        self.mute_since.update(&facts.mute(), now);
+        self.mute_since.update(&context.mute(facts), now);
         let awaited = facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
         self.awaited_since.update(&(&(&awaited - &facts.up()) - incompatible), now);
-        let (mut effects, mut moves) = (Vec::new(), Vec::new());
+        let (mut effects, mut moves, mut update) = (Vec::new(), Vec::new(), None);
         let mut report = LeaderReport::default();
         if facts.leads() {
-            let mut unavailable = self.down_since.unavailable(facts.state.placement.as_ref(), now);
+            let placed = facts.state.placement.as_ref();
+            let holds = |node: &NodeId| {
+                placed.is_some_and(|placed| {
+                    let mut stages = context.extensions.deployment(placed.model).stages_of(*node);
+                    placed.of(*node).next().is_some() || stages.next().is_some()
+                })
+            };
+            let mut unavailable = self.down_since.unavailable_if(holds, now);
             unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
             for &node in incompatible {
-                let holds = facts.state.placement.as_ref().is_some_and(|placed| placed.of(node).next().is_some());
-                if holds { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
+                if holds(&node) { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
             }
             report = self.report.clone();
             let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
@@ -150,11 +164,22 @@ impl Leader {
                 self.take_reports(facts, now);
             }
             // A leader that has left still counts votes until another one leads, and plans no more.
-            if facts.state.members.contains_key(&facts.node)
-                && let Some((effect, begun)) = self.place(facts, context, unavailable, &mut report, now)
-            {
-                effects.push(effect);
-                moves = begun;
+            if facts.state.members.contains_key(&facts.node) {
+                match self.staging.step(facts, context, &unavailable, &self.reports, now) {
+                    Step::Experts => {
+                        if let Some((effect, begun)) = self.place(facts, context, unavailable, &mut report, now) {
+                            effects.push(effect);
+                            moves = begun;
+                        }
+                    }
+                    Step::Wait => {}
+                    Step::Staged(action) => {
+                        (self.settled, self.target) = (None, None);
+                        report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
+                        effects.extend(action.effect);
+                        (moves, update) = (action.moves, action.update);
+                    }
+                }
             }
             effects.extend(self.awaited_since.longer_than(AWAITED_FOR, now).into_iter().map(Effect::Forget));
             // After the plan, which is made of these facts: to bring voters up to date takes time, and facts age.
@@ -166,12 +191,13 @@ impl Leader {
             }));
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
+            self.staging = Staging::default();
         }
         if report != self.report {
             self.report = report.clone();
             effects.insert(0, Effect::Report(report));
         }
-        Decisions { effects, moves }
+        Decisions { effects, moves, update }
     }
 
     fn note_slowed(&mut self, context: &MeshContext, now: Instant) {

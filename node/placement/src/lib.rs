@@ -12,7 +12,8 @@
 //! Where everything is exact, speed is left to gain: [`search::arrange`] moves experts to the homes whose tokens need them. Elsewhere a node that
 //! others would wait for is left out ([`search::region`]).
 //!
-//! A dense model has no experts. Its placement is empty, and each node holds all of it as its trunk.
+//! All of that describes a mesh in which every node runs all layers. [`stages`] decides whether to split the model by layers
+//! instead, and which device then runs which range. A dense model has no experts, so its placement is empty either way.
 //!
 //! Outside load does not change that plan. Each node's [`Governor`] decides when load has lasted, and [`search::shed`] derives the plan to
 //! follow until it ends.
@@ -44,6 +45,7 @@ mod proposal;
 mod routing;
 mod search;
 pub mod size;
+mod stages;
 mod usage;
 
 pub use budget::speed_report::SpeedReport;
@@ -66,6 +68,7 @@ pub use leader::{Decisions, Effect, Leader, LeaderReport};
 pub use plan::{Candidate, Current, Plan};
 pub use proposal::alternatives::{Alternative, Change};
 pub use proposal::machines::Machine;
+pub use proposal::pipeline::{PipelinePlan, RoutePlan, StagePlan};
 pub use proposal::{HomeProposal, JudgedBy, Proposal, Share};
 pub use routing::{RoutingBase, RoutingTracker, RoutingWindow};
 pub use search::arrange::{arrange, submodel_plan};

@@ -48,6 +48,13 @@ impl Plan {
 /// What is kept: `[homes][layers][experts]`.
 pub(crate) type Kept = Vec<Vec<Vec<bool>>>;
 
+/// The replicas there are, at their wanted precisions.
+pub(crate) fn assignment(current: &Current) -> Assignment {
+    let precisions =
+        |nodes: &BTreeMap<NodeId, Replica>| nodes.iter().map(|(&node, held)| (node, held.precision)).collect();
+    current.iter().map(|(&expert, nodes)| (expert, precisions(nodes))).collect()
+}
+
 /// Bytes that a node gets on the way from one assignment to the other. From Q4 to Q8 that is the difference; exact weights come whole.
 pub(crate) fn fetch_bytes(experts: &ExpertSizes, node: NodeId, now: &Assignment, planned: &Assignment) -> u64 {
     let each = planned.iter().filter_map(|(expert, nodes)| {

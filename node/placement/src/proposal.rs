@@ -4,25 +4,33 @@
 
 pub(crate) mod alternatives;
 pub(crate) mod machines;
+pub(crate) mod pipeline;
+mod prefill;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_common::trace::RouteTrace;
-use coel_store::{Assignment, ExpertId, NodeId, Precision};
+use coel_store::{Assignment, ExpertId, Layout, NodeId, Precision, Slot, Split};
 use serde::{Deserialize, Serialize};
 
 use self::alternatives::Alternative;
+use self::pipeline::PipelinePlan;
+use self::prefill::Prefill;
 use crate::budget::ModelSizes;
 use crate::cost::predict::Prediction;
 use crate::facts::context::MeshContext;
 use crate::facts::inputs::{MeshFacts, evidence, why_unobtainable};
-use crate::plan::{Current, fetch_bytes};
+use crate::plan::{Current, assignment, fetch_bytes};
 use crate::search::outlook::{Outlook, PlannerInput};
 use crate::search::shed::Loads;
+use crate::stages::Mode;
 use crate::usage::traffic::Traffic;
 
 /// How much longer than the others a node takes to answer that is called slow.
 const SLOW: f64 = 1.5;
+
+const NO_MODEL: &str = "no model is registered, or this node does not know it yet";
+const NO_BUDGETS: &str = "not every member has reported its budgets yet; try again in a moment";
 
 /// The placement that the planner would aim at.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -133,11 +141,70 @@ impl Proposal {
         trace: Option<&RouteTrace>,
         answers: Option<f64>,
     ) -> Result<Self, String> {
-        let (registered, model) = facts.served().ok_or("no model is registered, or this node does not know it yet")?;
+        Self::with_stages(facts, context, trace, answers, None).map(|(proposal, _)| proposal)
+    }
+
+    /// Like [`Self::with_context`], with the stages and routes. `split` replaces the mesh's setting.
+    ///
+    /// # Errors
+    /// As for [`Self::of`].
+    pub fn with_stages(
+        facts: &MeshFacts,
+        context: &MeshContext,
+        trace: Option<&RouteTrace>,
+        answers: Option<f64>,
+        split: Option<Split>,
+    ) -> Result<(Self, PipelinePlan), String> {
+        let (registered, model) = facts.served().ok_or(NO_MODEL)?;
+        let split = split.unwrap_or(context.extensions.split);
+        let whole =
+            || Self::without_stages(facts, context, trace, answers).map(|whole| (whole, PipelinePlan::whole(split)));
+        if !context.has_stages() || split == Split::Experts {
+            return whole();
+        }
+        trace.map(|trace| traffic_of(trace, &model.sizes)).transpose()?;
+        let resources = context.resources(facts, model, &facts.down(), facts.state.precisions).ok_or(NO_BUDGETS)?;
+        let loss = context.expected_loss(model.id, registered, &facts.state);
+        let mut input = context.stage_input(facts, model, &resources, &loss, &facts.reports);
+        input.split = split;
+        match input.clone().levelled().decide_under(&context.pressure(&resources.devices)).map(|decision| decision.mode)
+        {
+            Ok(Mode::Whole) => whole(),
+            Ok(Mode::Staged(plan)) => {
+                let stages = context.extensions.deployment(model.id).stages.clone();
+                let replicas = facts.placement_of(model.id).map(|placed| assignment(&placed.replicas));
+                let name = |node| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
+                let deployed = Layout::new(stages, replicas.unwrap_or_default());
+                let (mut staged, pipeline) = pipeline::describe(&input, &plan, &deployed, name);
+                if deployed.stages.is_empty() {
+                    for today in whole()?.0.homes {
+                        staged
+                            .homes
+                            .iter_mut()
+                            .filter(|home| home.node == today.node)
+                            .for_each(|home| home.now = today.now);
+                    }
+                }
+                Ok((staged, pipeline))
+            }
+            Err(no_chain) => {
+                let (whole, pipeline) = whole()?;
+                let problem = whole.problem.filter(|_| !whole.homes.is_empty());
+                let problem = problem.or_else(|| Some(context.explain(model.id, no_chain.to_string())));
+                Ok((Self { problem, ..whole }, pipeline))
+            }
+        }
+    }
+
+    fn without_stages(
+        facts: &MeshFacts,
+        context: &MeshContext,
+        trace: Option<&RouteTrace>,
+        answers: Option<f64>,
+    ) -> Result<Self, String> {
+        let (registered, model) = facts.served().ok_or(NO_MODEL)?;
         let gone = facts.down();
-        let candidates = facts
-            .candidates(model, &gone, facts.state.precisions)
-            .ok_or("not every member has reported its budgets yet; try again in a moment")?;
+        let candidates = context.candidates(facts, model, &gone, facts.state.precisions).ok_or(NO_BUDGETS)?;
         let experts = context.plannable(model.id, facts.experts(model, &gone), &facts.state);
         let nothing = Current::new();
         let placement = facts.placement_of(model.id);
@@ -170,6 +237,17 @@ impl Proposal {
             replicas: context.extensions.replicas(),
         };
         let mut proposal = Self::under_load(&input, &context.loads(facts, model, &candidates), name, judged_by);
+        let measured = homes.keys().filter_map(|&node| {
+            let speed = context.speed(facts, model, Slot::new(node, 0), &facts.reports);
+            let trunk = facts.offer(node).and_then(|offer| offer.trunk).unwrap_or(Precision::Exact);
+            speed.is_measured.then_some((node, (speed, trunk)))
+        });
+        let prefill = Prefill { sizes: &model.sizes, nodes: measured.collect() };
+        let [now, planned] = [&input.placed(), &proposal.replicas].map(|replicas| prefill.tokens_s(&input, replicas));
+        for home in &mut proposal.homes {
+            home.now.prompt_tokens_s = now.get(&home.node).copied();
+            home.planned.prompt_tokens_s = planned.get(&home.node).copied();
+        }
         if proposal.problem.is_some() {
             proposal.problem = why_unobtainable(model, &experts, &candidates)
                 .or(proposal.problem)
@@ -214,7 +292,7 @@ impl Proposal {
                     experts: replicas.values().filter(|nodes| nodes.contains_key(&node)).count(),
                     remote_rounds: traffic.remote_rounds(keeps),
                     tokens_s: Some(1.0 / predicted[&node].token_s).filter(|tokens_s| *tokens_s > 0.0),
-                    prompt_tokens_s: predicted[&node].prompt_row_s.map(|row_s| 1.0 / row_s),
+                    prompt_tokens_s: None,
                 }
             };
             let Prediction { token_s, waits_s, .. } = &then[&node];

@@ -3,6 +3,7 @@
 pub(crate) mod arrange;
 pub(crate) mod homes;
 pub(crate) mod layer_order;
+mod layered;
 pub(crate) mod outlook;
 pub(crate) mod region;
 pub(crate) mod shed;

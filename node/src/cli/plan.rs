@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
-use coel_store::{Bounds, Precision};
-use serde::Deserialize;
+use coel_store::{Bounds, Precision, Split};
+use serde::{Deserialize, Serialize};
 
 use super::console::single_line;
 use super::folders::open_headers;
@@ -15,8 +15,8 @@ use super::{ClientArgs, Failure, print};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::{KV_TOKENS, Rate, Size, size};
 use crate::control::{Request, ask};
-use crate::monitor::status::FullPlan;
-use crate::placement::{Machine, Proposal};
+use crate::monitor::status::{Extended, FullPlan};
+use crate::placement::{Machine, PipelinePlan, Proposal};
 
 /// Machines for which a plan is made at most.
 const MACHINES_MAX: usize = 64;
@@ -38,6 +38,16 @@ pub struct Plan {
     /// With --nodes: a model directory, a Hub name, or a URL as for `coel model pull`. Only headers are read.
     #[arg(long, value_name = "MODEL", requires = "nodes")]
     model: Option<String>,
+    /// Plan as if the mesh had this `--split`: auto, experts or layers [default: the mesh's setting, or auto with --nodes].
+    #[arg(long, value_name = "HOW")]
+    split: Option<Split>,
+}
+
+/// The part of a plan's JSON that describes stages and routes.
+#[derive(Debug, Serialize, Deserialize)]
+struct Stages {
+    #[serde(default)]
+    pipeline: PipelinePlan,
 }
 
 /// What the file of `--nodes` holds.
@@ -85,33 +95,42 @@ impl Plan {
         let answers = self.answers.map(f64::from);
         let Some((file, model)) = self.nodes.as_deref().zip(self.model.as_deref()) else {
             let trace = self.trace.map(std::path::absolute).transpose()?;
-            let plan: FullPlan = ask(&self.client.data.dir, &Request::Plan { trace, answers }, |_, _, _| ()).await?;
+            let request = Request::Plan { trace, answers };
+            let plan: Extended<FullPlan, Stages> = ask(&self.client.data.dir, &request, |_, _, _| ()).await?;
             if self.client.output.json {
                 return print::json(&plan);
             }
-            print::proposal(&plan)?;
-            if plan.layers == 0 {
+            show(&plan, &plan.extra.pipeline)?;
+            if plan.layers == 0 && plan.extra.pipeline.stages.is_empty() {
                 return Ok(());
             }
-            return print::placement_details(&mut std::io::stdout(), &plan.extra);
+            return print::placement_details(&mut std::io::stdout(), &plan.base.extra);
         };
         let machines = read_nodes(file).map_err(Failure::usage)?;
         let trace = self.trace.as_deref().map(RouteTrace::read).transpose().map_err(Failure::usage)?;
         let sizes = ModelSizes::of_folder(&open_headers(Path::new(model)).await?);
-        let planned = Proposal::for_machines(model, &sizes, &machines, trace.as_ref(), answers.unwrap_or(1.0));
-        let proposal = planned.map_err(|message| Failure { message, code: 1 })?;
+        let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
+        let planned = Proposal::for_machines_with_stages(model, &sizes, &machines, trace.as_ref(), answers, split);
+        let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
         if self.client.output.json {
-            return print::json(&proposal);
+            return print::json(&Extended { base: proposal, extra: Stages { pipeline } });
         }
-        print::proposal(&proposal)?;
-        for Machine { name, limits, .. } in machines.iter().filter(|_| sizes.is_dense()) {
+        show(&proposal, &pipeline)?;
+        for Machine { name, limits, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
             let precision = sizes.trunk_precision(limits, limits.disk_bytes, machines.len());
-            if precision != Precision::Exact {
-                writeln!(std::io::stdout(), "{} would hold it at {precision}.", single_line(name))?;
+            let (mut out, shown) = (std::io::stdout(), single_line(name));
+            if proposal.homes.iter().all(|home| home.name != *name) {
+                writeln!(out, "{shown} is too small for the trunk, and would forward its requests.")?;
+            } else if sizes.is_dense() && precision != Precision::Exact {
+                writeln!(out, "{shown} would hold it at {precision}.")?;
             }
         }
         Ok(())
     }
+}
+
+fn show(proposal: &Proposal, pipeline: &PipelinePlan) -> Result<(), Failure> {
+    if pipeline.stages.is_empty() { print::proposal(proposal) } else { print::staged_proposal(proposal, pipeline) }
 }
 
 /// The machines of a file.

@@ -3,10 +3,11 @@
 //! No decision is made here. A look at the mesh follows every change, and on the leader also passes at regular intervals, since the
 //! consensus group changes without telling.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Command, Epoch, Move, Outcome, Update};
+use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -15,7 +16,7 @@ use crate::base::system::run_blocking;
 use crate::config::Size;
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
-use crate::placement::{Effect, Leader, LeaderReport};
+use crate::placement::{Effect, Leader, LeaderReport, MeshContext};
 
 /// Time between two looks: at least this, and on the leader no more.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -25,7 +26,7 @@ pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
     loop {
         let facts = view.facts();
-        let (leads, context) = (facts.leads(), view.context());
+        let (leads, context) = (facts.leads(), planning_context(&view));
         let decisions;
         // A plan for a large model takes a moment.
         (leader, decisions) = run_blocking(move || {
@@ -33,6 +34,9 @@ pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
             (leader, decisions)
         })
         .await;
+        if let Some(update) = decisions.update.filter(|_| !view.is_placement_held()) {
+            change_stages(&view, update, &decisions.moves).await;
+        }
         for effect in decisions.effects {
             carry_out(&view, effect, &decisions.moves, &report).await;
         }
@@ -41,6 +45,42 @@ pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
             return;
         }
     }
+}
+
+/// What the planner needs besides the facts, with this node's own round trips.
+pub(crate) fn planning_context(view: &MeshView) -> MeshContext {
+    let mut context = view.context();
+    context.expects_stage_offers = true;
+    context.round_trips_us = view.round_trips_us();
+    context
+}
+
+/// Prepares, withdraws or deploys a layout. One that the log refuses was planned from outdated facts, and is planned again.
+async fn change_stages(view: &MeshView, update: Update, moves: &[Move]) {
+    let (what, stages, epoch) = match &update {
+        Update::Deploy { expect, layout, .. } => ("deployed", describe(view, &layout.stages), Some(expect.next())),
+        Update::Prepare { layout: Some(layout), .. } => ("preparing", describe(view, &layout.stages), None),
+        _ => ("withdrew", "the pending layout".to_owned(), None),
+    };
+    match view.update(update).await {
+        Ok(()) => {
+            info!("{what} {stages}");
+            if let Some(epoch) = epoch {
+                record(view, moves, epoch).await;
+            }
+        }
+        Err(error) => info!(%error, "cannot change the stages; planning again"),
+    }
+}
+
+fn describe(view: &MeshView, stages: &Stages) -> String {
+    let state = view.state();
+    let each = stages.iter().map(|(slot, stage)| {
+        let name = state.members.get(&slot.node).map_or("a former member", |member| &member.name);
+        let Range { start, end } = stage.layers;
+        format!("layers {start}-{} at {} on {name} (device {})", end - 1, stage.trunk, slot.device)
+    });
+    if stages.is_empty() { "a layout without stages".to_owned() } else { each.collect::<Vec<_>>().join(", ") }
 }
 
 /// Puts the causes of the placement change at `epoch` into the log.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coel_gossip::{Incoming, Protocol};
 use coel_model::nn::rounding::WireMode;
-use coel_store::{ExpertId, NodeId, cbor};
+use coel_store::{ExpertId, NodeId, Split, cbor};
 use tokio::time::sleep;
 
 use super::{MeshView, questions};
@@ -28,6 +28,8 @@ pub const PROTOCOL: Protocol = Protocol::new("/coel/report/1", BYTES_MAX as u32 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How often the leader asks.
 const PERIOD: Duration = Duration::from_secs(30);
+/// How often it looks for members that it has not asked yet.
+const NEW_MEMBER_PERIOD: Duration = Duration::from_millis(250);
 
 /// What this home's tokens need. Cloning is cheap; all clones are the same home's.
 #[derive(Debug, Clone, Default)]
@@ -148,11 +150,26 @@ pub async fn follow(own: OwnMeasurements) {
     let mut leader = view.log().leader();
     loop {
         let leads = view.leader() == Some(view.node());
+        let pinged = view.round_trips_us();
         // What was true when it led last may be so no more.
         view.set_reports(if leads { gather(&own).await } else { BTreeMap::new() });
         tokio::select! {
             () = sleep(PERIOD) => {}
+            () = until_new_member(view, &pinged), if leads => {}
             changed = leader.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Resolves once a member answers pings that is not among `pinged`. Whether it should run a stage depends on its round trips
+/// to the others, so the leader asks for those at once.
+async fn until_new_member(view: &MeshView, pinged: &BTreeMap<NodeId, u32>) {
+    loop {
+        sleep(NEW_MEMBER_PERIOD).await;
+        if view.extensions().split != Split::Experts
+            && view.round_trips_us().keys().any(|node| !pinged.contains_key(node))
+        {
+            return;
         }
     }
 }

@@ -40,10 +40,13 @@ pub enum TooSmall {
 }
 
 impl ModelSizes {
-    /// The message for a limit that this model does not fit. For a dense model it adds that other nodes cannot help.
+    /// The message for a limit that this model does not fit. For a dense model it adds that other nodes cannot help unless it
+    /// is split by layers.
     pub fn explain(&self, error: &TooSmall) -> String {
         match self.is_dense() {
-            true => format!("{error}. The model is dense: its trunk is all of it, and is not split between nodes"),
+            true => format!(
+                "{error}. The model is dense: its trunk is all of it, and is not split between nodes under --split experts"
+            ),
             false => error.to_string(),
         }
     }

@@ -7,6 +7,7 @@
 //! know which node holds what, nor what is free at the moment.
 
 mod checks;
+pub(crate) mod layers;
 mod limits;
 mod offer;
 pub(crate) mod speed_report;
@@ -204,6 +205,13 @@ impl ModelSizes {
         }
         sizes.experts.extend(self.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer))));
         sizes
+    }
+
+    /// Like [`of_range`](Self::of_range), for a device that may also host experts of other layers. An empty range has no trunk
+    /// and no KV cache.
+    #[must_use]
+    pub fn of_host(&self, layers: Range<usize>) -> Self {
+        Self { experts: self.experts.clone(), experts_per_token: self.experts_per_token, ..self.of_range(layers) }
     }
 
     /// Whether the model has no routed experts. Its trunk is then all of it, and there is nothing to place.
@@ -423,6 +431,11 @@ impl ModelSizes {
     pub fn paging_bytes_min(&self, precision: Precision) -> u64 {
         let largest = self.largest_expert_bytes(precision).next_multiple_of(PAGE as u64) + 2 * PAGE as u64;
         2 * self.experts_per_token as u64 * largest
+    }
+
+    /// Bytes of the manifest and the files, which every node keeps.
+    pub(crate) fn files_bytes(&self) -> u64 {
+        self.files_bytes
     }
 
     /// Bytes of the blobs that every node keeps, the manifest among them.

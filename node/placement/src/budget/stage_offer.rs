@@ -27,4 +27,14 @@ pub struct DeviceOffer {
     pub fixed_bytes_max: u64,
     /// How fast it computes.
     pub speed: Option<SpeedReport>,
+    /// Its prefill speed with Q4 and with Q8 weights, in percent of that with exact weights.
+    #[serde(default)]
+    pub prefill_percent: Option<[u32; 2]>,
+}
+
+impl DeviceOffer {
+    /// Records how many times as fast it prefills with Q4 and with Q8 weights as with exact ones.
+    pub fn set_prefill_speedup(&mut self, speedup: [f64; 2]) {
+        self.prefill_percent = Some(speedup.map(|times| (times * 100.0).round() as u32));
+    }
 }

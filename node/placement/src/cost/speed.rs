@@ -17,11 +17,11 @@ use crate::plan::Kept;
 
 /// Where nothing was measured: an ordinary LAN, and the memory of an ordinary machine.
 const ROUND_TRIP_S: f64 = 1e-3;
-const BYTES_S: f64 = 17e9;
+pub(crate) const BYTES_S: f64 = 17e9;
 /// What a gigabit carries.
 const LINK_BYTES_S: f64 = 117e6;
 /// What an ordinary solid-state disk gives.
-const DISK_BYTES_S: f64 = 2e9;
+pub(crate) const DISK_BYTES_S: f64 = 2e9;
 /// What a call takes however near the host is: packing, waking threads, unpacking. This where it was not measured, and at least so much.
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
@@ -207,7 +207,12 @@ impl Speeds {
         let share = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
         let exact = if is_sliced { self.sliced_row_bytes } else { self.row_bytes };
         let bytes = exact * self.wire.get(&home).map_or(1.0, share);
-        bytes / self.link_bytes_s.get(&(home.min(host), home.max(host))).copied().unwrap_or(LINK_BYTES_S)
+        bytes / self.link_bytes_s(home, host)
+    }
+
+    /// Bytes that the link between two nodes carries in a second.
+    pub(crate) fn link_bytes_s(&self, a: NodeId, b: NodeId) -> f64 {
+        self.link_bytes_s.get(&(a.min(b), a.max(b))).copied().unwrap_or(LINK_BYTES_S)
     }
 
     /// Bytes a second that a node gets from the others, by its best link.
@@ -278,7 +283,7 @@ pub(crate) fn are_alike(a: f64, b: f64) -> bool {
 }
 
 /// The figures, with one in place of those that are alike.
-fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
+pub(crate) fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
     let mut sorted: Vec<_> = figures.into_iter().collect();
     sorted.sort_by(|(_, a), (_, b)| a.total_cmp(b));
     level_sorted(&mut sorted);

@@ -13,7 +13,11 @@ use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
 
 /// Loss where nothing was measured: the error goes with the square of the step.
-const ASSUMED: Loss = Loss { q4: 1.0, q8: 1.0 / 256.0 };
+pub(crate) const ASSUMED: Loss = Loss { q4: 1.0, q8: 1.0 / 256.0 };
+
+/// Loss of a quantized trunk over that of as many bytes of a token's experts. On Granite 3.1 1B, Q4 costs 0.09 nats for a trunk of
+/// 126 M weights and 0.05 for 302 M weights of experts.
+pub(crate) const TRUNK_SENSITIVITY: f64 = 4.0;
 
 /// How much more the loss of an expert counts that a person wants more exactly: more than that of all others together.
 const PREFERRED: f64 = 1e9;

@@ -72,6 +72,23 @@ pub(crate) fn plan_replicated(
     plan_again(experts, candidates, current, loss, replicas.min(candidates.len()).max(1), MOVES_MAX)
 }
 
+/// A plan with mixed precision that keeps each expert with its host in `seed` where it fits, and does not even out the budgets.
+/// `None` if memory does not hold every expert.
+pub(crate) fn plan_in_place(
+    experts: &ExpertSizes,
+    candidates: &[Candidate],
+    seed: &Current,
+    loss: &ExpectedLoss,
+    replicas: usize,
+) -> Option<Plan> {
+    let (ranked, hot) =
+        (loss.popularity().ranked(experts.keys().copied()), loss.popularity().hot(experts.keys().copied()));
+    let replicas = replicas.min(candidates.len()).max(1);
+    let planner = Planner { experts, candidates, current: seed, loss, replicas, ranked };
+    let (table, missing) = planner.mixed(&hot, |_| 1);
+    missing.is_empty().then(|| planner.refine(table))
+}
+
 fn plan_again(
     experts: &ExpertSizes,
     candidates: &[Candidate],

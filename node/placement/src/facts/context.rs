@@ -29,6 +29,10 @@ pub struct MeshContext {
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
     /// What each member offers for stages, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
+    /// Whether every member that computes will make such an offer, so that the leader must not plan before they have.
+    pub expects_stage_offers: bool,
+    /// Microseconds of a ping from this node to other members. Stages are planned with these until the members report theirs.
+    pub round_trips_us: BTreeMap<NodeId, u32>,
 }
 
 impl MeshContext {

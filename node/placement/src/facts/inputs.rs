@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Bounds, Manifest, Model, ModelId, NodeId, Placement, Precision, State};
+use coel_store::{Bounds, Manifest, Model, ModelId, NodeId, Placement, Precision, Split, State};
 
 use super::context::MeshContext;
 use crate::budget::{ExpertSizes, ModelSizes, Offer, SizeByPrecision};
@@ -17,6 +17,7 @@ use crate::experts::loss::ExpectedLoss;
 use crate::experts::obtainable::{explain_unobtainable, obtainable};
 use crate::experts::planner::plan;
 use crate::plan::{Candidate, Current};
+use crate::stages::{Decision, Mode};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
@@ -193,11 +194,23 @@ impl MeshFacts {
         }
         let (registered, model) =
             self.served().ok_or(Unplaceable::NotYet("this node does not have the model's manifest yet"))?;
-        let candidates = self
-            .candidates(model, gone, precisions)
-            .ok_or(Unplaceable::NotYet("not every member has reported its budgets yet"))?;
+        let not_yet = || Unplaceable::NotYet("not every member has reported its budgets yet");
+        let loss = expected_loss(registered, &self.state);
+        let candidates = context.candidates(self, model, gone, precisions).ok_or_else(not_yet)?;
+        if context.has_stages() && context.extensions.split != Split::Experts {
+            let resources = context.resources(self, model, gone, precisions).ok_or_else(not_yet)?;
+            match context.stage_input(self, model, &resources, &loss, &self.reports).decide() {
+                Ok(Decision { mode: Mode::Staged(_), .. }) => return Ok(()),
+                Err(why) if candidates.is_empty() => {
+                    return Err(Unplaceable::Short(context.explain(model.id, why.to_string())));
+                }
+                _ => {}
+            }
+        } else if context.has_stages() && candidates.is_empty() {
+            return Err(Unplaceable::Short("no node would hold the trunk".into()));
+        }
         let experts = context.plannable(model.id, self.experts(model, gone), &self.state);
-        let planned = plan(&experts, &candidates, &Current::new(), &expected_loss(registered, &self.state));
+        let planned = plan(&experts, &candidates, &Current::new(), &loss);
         planned.map(drop).map_err(|shortfall| {
             let why = why_unobtainable(model, &experts, &candidates);
             Unplaceable::Short(context.explain(model.id, why.unwrap_or_else(|| shortfall.to_string())))
@@ -304,7 +317,7 @@ pub fn can_hold(facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable
 }
 
 impl MeshContext {
-    /// Like [`can_spare`], with a frozen assignment and the trunks that members would accept.
+    /// Like [`can_spare`], with stages, a frozen assignment and the trunks that members would accept.
     ///
     /// # Errors
     /// [`Unplaceable`].
@@ -316,7 +329,7 @@ impl MeshContext {
             .map_err(|why| why.prefixed("without this node"))
     }
 
-    /// Like [`can_hold`], with a frozen assignment and the trunks that members would accept.
+    /// Like [`can_hold`], with stages, a frozen assignment and the trunks that members would accept.
     ///
     /// # Errors
     /// [`Unplaceable`].

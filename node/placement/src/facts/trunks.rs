@@ -12,13 +12,9 @@ use coel_store::{Bounds, NodeId, Precision};
 use super::context::MeshContext;
 use super::inputs::{MeshFacts, ModelFacts};
 use crate::budget::{Limits, ModelSizes, Offer};
-use crate::experts::loss::ExpectedLoss;
+use crate::experts::loss::{ExpectedLoss, TRUNK_SENSITIVITY};
 use crate::experts::planner::exchange_bytes;
 use crate::usage::popularity::Popularity;
-
-/// Loss of a quantized trunk over that of as many bytes of a token's experts. On Granite 3.1 1B, Q4 costs 0.09 nats for a trunk of
-/// 126 M weights and 0.05 for 302 M weights of experts.
-const TRUNK_SENSITIVITY: f64 = 4.0;
 
 /// What one node can do.
 #[derive(Debug, Clone)]
@@ -208,20 +204,22 @@ impl MeshFacts {
             });
             each.collect::<Vec<_>>()
         };
-        let mut members = self.members_with_trunks(gone);
+        let mut trunkless = context.trunkless(self);
+        trunkless.remove(&self.node);
+        let mut members = self.members_with_trunks(&(gone | &trunkless));
         let nodes = choices(&members);
         let pages = members.iter().any(|node| self.offer(*node).is_some_and(|offer| offer.disk_bytes.is_some()));
         if !gone.is_empty()
             && !pages
             && ExpertUpgrades::new(sizes, &loss, &nodes).spare(&nodes, &vec![0; nodes.len()]).is_none()
         {
-            members = self.members_with_trunks(&BTreeSet::new());
+            members = self.members_with_trunks(&trunkless);
         }
         let own = members.iter().position(|node| *node == self.node)?;
         Some(choose(sizes, &loss, &choices(&members))[own])
     }
 
-    fn offer(&self, node: NodeId) -> Option<&Offer> {
+    pub(crate) fn offer(&self, node: NodeId) -> Option<&Offer> {
         self.members.get(&node)?.offer.as_deref()
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{Assignment, Cause, Move, NodeId};
+use coel_store::{Assignment, Cause, Move, NodeId, Stages};
 
 use crate::plan::Plan;
 
@@ -66,6 +66,18 @@ impl Reason {
             }
         }
         moves.into_values().collect()
+    }
+
+    /// Like [`Self::moves`], for a change of stages. One that moves no expert, as in a dense model, still records its cause.
+    pub fn stage_moves(&self, before: (&Stages, &Plan), after: (&Stages, &Plan)) -> Vec<Move> {
+        let moves = self.moves(before.1, after.1);
+        let slots = before.0.keys().chain(after.0.keys()).filter(|slot| before.0.get(slot) != after.0.get(slot));
+        let nodes: BTreeSet<NodeId> = match self {
+            _ if !moves.is_empty() => return moves,
+            Self::Nodes(nodes) => nodes.keys().copied().collect(),
+            Self::Mesh(_) => slots.map(|slot| slot.node).collect(),
+        };
+        nodes.into_iter().map(|node| Move::new(node, self.cause(node))).collect()
     }
 
     fn concerns(&self, node: NodeId) -> bool {

@@ -15,7 +15,7 @@ use crate::experts::planner::{held_as, plan_replicated};
 use crate::experts::safe_step::{is_assigned, next_safe_step};
 use crate::facts::context::MeshContext;
 use crate::facts::inputs::{MeshFacts, ModelFacts, evidence, model_to_serve, why_unobtainable};
-use crate::plan::{Current, Plan};
+use crate::plan::{Current, Plan, assignment};
 use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
 use crate::usage::popularity::Popularity;
@@ -47,15 +47,9 @@ impl Leader {
         }
         let (registered, model) = facts.served()?;
         let absent = unavailable.all();
-        let candidates = facts.candidates(model, &absent, facts.state.precisions)?;
+        let candidates = context.candidates(facts, model, &absent, facts.state.precisions)?;
         let leaving = facts.state.members.iter().filter(|(_, member)| member.leaving).map(|(&node, _)| node);
-        let settings = Settings {
-            preferred: facts.state.preferred.clone(),
-            preference: facts.state.preference,
-            precisions: facts.state.precisions,
-            replicas: context.extensions.replicas(),
-            frozen: context.extensions.frozen_for(model.id).cloned(),
-        };
+        let settings = Settings::of(&facts.state, context, model.id);
         let routing = context.extensions.routing.get(&model.id).cloned();
         let inputs = PlanInputs {
             loads: context.loads(facts, model, &candidates),
@@ -246,9 +240,6 @@ impl Leader {
 }
 
 /// The replicas that are placed, at their wanted precisions.
-fn as_plan(placed: Option<&Placement>) -> Plan {
-    let each = placed.into_iter().flat_map(|placed| &placed.replicas);
-    let replicas =
-        each.map(|(&expert, nodes)| (expert, nodes.iter().map(|(&node, held)| (node, held.precision)).collect()));
-    Plan { replicas: replicas.collect(), ..Plan::default() }
+pub(super) fn as_plan(placed: Option<&Placement>) -> Plan {
+    Plan { replicas: placed.map(|placed| assignment(&placed.replicas)).unwrap_or_default(), ..Plan::default() }
 }

@@ -8,6 +8,7 @@ use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference, 
 use super::causes::{Reason, holders};
 use crate::budget::ExpertSizes;
 use crate::cost::report::HomeReport;
+use crate::facts::context::MeshContext;
 use crate::plan::{Candidate, Plan};
 use crate::search::shed::Loads;
 
@@ -30,6 +31,18 @@ pub(super) struct Settings {
     pub precisions: coel_store::Bounds,
     pub replicas: usize,
     pub frozen: Option<BTreeMap<ExpertId, Precision>>,
+}
+
+impl Settings {
+    pub fn of(state: &State, context: &MeshContext, model: ModelId) -> Self {
+        Self {
+            preferred: state.preferred.clone(),
+            preference: state.preference,
+            precisions: state.precisions,
+            replicas: context.extensions.replicas(),
+            frozen: context.extensions.frozen_for(model).cloned(),
+        }
+    }
 }
 
 /// A plan on its way to being the placement. It stays the target until what it was made from changes. Made again halfway, a plan
@@ -126,6 +139,6 @@ pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Pla
     candidates.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Traffic), Reason::Nodes)
 }
 
-fn why_absent(node: NodeId, state: &State) -> Cause {
+pub(super) fn why_absent(node: NodeId, state: &State) -> Cause {
     if state.members.get(&node).is_none_or(|member| member.leaving) { Cause::Left } else { Cause::Down }
 }

@@ -9,7 +9,7 @@ use crate::plan::Candidate;
 use crate::search::outlook::{Outlook, PlannerInput, WORTH};
 
 /// Bytes of memory that are added.
-const MORE_BYTES: u64 = 1 << 30;
+pub(super) const MORE_BYTES: u64 = 1 << 30;
 /// Nodes on which more memory is tried: each takes a plan.
 const TRIED_MAX: usize = 4;
 

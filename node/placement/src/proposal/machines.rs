@@ -2,22 +2,26 @@
 //!
 //! Owns [`Machine`] and [`Proposal::for_machines`]. It plans as the leader would once all of them had joined and the model was registered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_common::trace::RouteTrace;
-use coel_store::{Bounds, NodeId, Precision, Preference};
+use coel_store::{Bounds, Layout, NodeId, Precision, Preference, Split};
 
+use super::pipeline::{PipelinePlan, describe};
 use super::{JudgedBy, Proposal, traffic_of};
-use crate::budget::{Limits, ModelSizes, Offer};
+use crate::budget::{DeviceOffer, Limits, ModelSizes, Offer, StageOffer};
+use crate::cost::device::DeviceSpeed;
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::Load;
 use crate::cost::speed::{Speeds, round_trip_s};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::REPLICAS_DEFAULT;
+use crate::facts::devices::devices_of;
 use crate::facts::inputs::candidate;
 use crate::facts::trunks::{Choices, choose};
 use crate::plan::Current;
 use crate::search::outlook::{Outlook, PlannerInput};
+use crate::stages::{GAIN_MIN, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
@@ -53,6 +57,67 @@ impl Proposal {
         let name = |node: NodeId| machines[node.0 as usize - 1].name.clone();
         with_input(model, sizes, machines, trace, answers, |input| Self::from_input(input, name, |_| judged_by))
     }
+
+    /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a machine that is
+    /// too small for the whole trunk is no error.
+    ///
+    /// # Errors
+    /// As for [`Self::for_machines`]; or why the model fits in neither way.
+    pub fn for_machines_with_stages(
+        model: &str,
+        sizes: &ModelSizes,
+        machines: &[Machine],
+        trace: Option<&RouteTrace>,
+        answers: f64,
+        split: Split,
+    ) -> Result<(Self, PipelinePlan), String> {
+        let whole = |machines: &[Machine]| {
+            Self::for_machines(model, sizes, machines, trace, answers).map(|whole| (whole, PipelinePlan::whole(split)))
+        };
+        if split == Split::Experts {
+            return whole(machines);
+        }
+        trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
+        let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
+        let loss = ExpectedLoss::new(popularity, Vec::new());
+        let nodes: BTreeMap<NodeId, &Machine> = (1..).map(NodeId).zip(machines).collect();
+        let has_trunk =
+            |machine: &Machine| machine.check(model, sizes, sizes.trunk_bounds(&machine.limits).lowest()).is_ok();
+        let homes: Vec<Machine> = machines.iter().filter(|machine| has_trunk(machine)).cloned().collect();
+        let mut trunks = trunks(sizes, &loss, &homes).into_iter();
+        let devices = nodes.iter().flat_map(|(&node, machine)| {
+            let (limits, trunk) = (&machine.limits, has_trunk(machine).then(|| trunks.next()).flatten());
+            let offer = Offer { trunk, ..sizes.offer(limits, trunk.unwrap_or(Precision::Exact)) };
+            let device = DeviceOffer {
+                memory_bytes: offer.memory_bytes,
+                fixed_bytes_max: limits.fixed_budget().1,
+                ..DeviceOffer::default()
+            };
+            let stage_offer = StageOffer { devices: vec![device], trunk: sizes.trunk_bounds(limits) };
+            devices_of(sizes, node, (&offer, &stage_offer), false, Bounds::AUTO)
+        });
+        let input = StageInput {
+            sizes,
+            experts: sizes.experts(),
+            loss: &loss,
+            trunk_max: vec![Precision::Exact; sizes.spec().layers().len()],
+            devices: devices.collect(),
+            speeds: machines.iter().map(|machine| DeviceSpeed::assumed(machine.bytes_s)).collect(),
+            links: speeds(&nodes),
+            written: BTreeMap::new(),
+            sources: BTreeSet::new(),
+            split,
+            preference: Preference::Exact,
+            replicas: REPLICAS_DEFAULT,
+            incumbents: Vec::new(),
+            gain_min: GAIN_MIN,
+        };
+        match input.clone().levelled().decide().map(|decision| decision.mode) {
+            Ok(Mode::Staged(plan)) => Ok(describe(&input, &plan, &Layout::default(), |node| nodes[&node].name.clone())),
+            Err(no_chain) if homes.is_empty() => Err(no_chain.to_string()),
+            _ => whole(&homes),
+        }
+    }
 }
 
 impl Outlook {
@@ -78,9 +143,7 @@ fn with_input<T>(
     let nodes: BTreeMap<NodeId, &Machine> = (1..).map(NodeId).zip(machines).collect();
     let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
     let loss = ExpectedLoss::new(popularity.clone(), Vec::new());
-    let choices =
-        |Machine { limits, .. }: &Machine| Choices::new(sizes, limits, limits.disk_bytes, machines.len(), Bounds::AUTO);
-    let trunks = choose(sizes, &loss, &machines.iter().map(choices).collect::<Vec<_>>());
+    let trunks = trunks(sizes, &loss, machines);
     let too_small = machines.iter().zip(&trunks).filter_map(|(machine, trunk)| {
         let error = machine.check(model, sizes, *trunk).err()?;
         Some(format!("{}: {}", machine.name, sizes.explain(&error)))
@@ -113,6 +176,13 @@ fn with_input<T>(
         preference: Preference::Exact,
         replicas: REPLICAS_DEFAULT,
     }))
+}
+
+/// The precision at which each machine would hold the whole trunk.
+fn trunks(sizes: &ModelSizes, loss: &ExpectedLoss, machines: &[Machine]) -> Vec<Precision> {
+    let choices =
+        |Machine { limits, .. }: &Machine| Choices::new(sizes, limits, limits.disk_bytes, machines.len(), Bounds::AUTO);
+    choose(sizes, loss, &machines.iter().map(choices).collect::<Vec<_>>())
 }
 
 impl Machine {

@@ -24,7 +24,7 @@ use crate::plan::{Candidate, Current, Kept, Plan};
 use crate::usage::written::weights;
 
 /// Share of its time that some home must gain.
-const GAIN_MIN: f64 = 0.05;
+pub(super) const GAIN_MIN: f64 = 0.05;
 /// Steps in which a plan must be reached. Each frees room for the next.
 const STEPS_MAX: usize = 16;
 /// Most that slower homes may lose when a complete placement is replaced, as a share of what faster homes gain. Passing layers

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{Assignment, Bounds, NodeId, Precision, Preference, Replica};
+use coel_store::{Assignment, Bounds, NodeId, Precision, Preference};
 use serde::{Deserialize, Serialize};
 
 use super::arrange::{arrange_replicated, is_reachable};
@@ -15,7 +15,7 @@ use crate::cost::predict::{Prediction, predict};
 use crate::cost::speed::{Held, Speeds};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::{Shortfall, held_as, plan_replicated};
-use crate::plan::{Candidate, Current, Plan};
+use crate::plan::{Candidate, Current, Plan, assignment};
 
 /// How much faster answers must be for fewer bits.
 pub(crate) const WORTH: f64 = 1.1;
@@ -79,7 +79,7 @@ impl PlannerInput<'_> {
         let covered = plan_replicated(self.experts, candidates, self.current, self.loss, self.replicas)?;
         let arranged =
             arrange_replicated(covered, self.experts, candidates, self.current, self.evidence, self.replicas);
-        Ok(self.without_slow(arranged, candidates))
+        Ok(self.without_slow(self.with_whole_layers(arranged, candidates), candidates))
     }
 
     /// The plan, or one with fewer bits that is clearly faster. What is placed counts as faster than it is, so that little changes do not move
@@ -170,8 +170,6 @@ impl PlannerInput<'_> {
 
     /// What is placed.
     pub(crate) fn placed(&self) -> Assignment {
-        let precisions =
-            |nodes: &BTreeMap<NodeId, Replica>| nodes.iter().map(|(&node, held)| (node, held.precision)).collect();
-        self.current.iter().map(|(&expert, nodes)| (expert, precisions(nodes))).collect()
+        assignment(self.current)
     }
 }

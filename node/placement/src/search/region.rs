@@ -20,7 +20,7 @@ const LATER: f64 = 1.25;
 /// Ways to leave slow nodes out that are tried: each takes as long as a plan with all of them.
 const REGIONS_MAX: usize = 3;
 /// How much faster answers must be without a node, although others then hold some experts less exactly.
-const WORTH_BITS: f64 = 2.0;
+pub(crate) const WORTH_BITS: f64 = 2.0;
 /// The same for a node that is left out already, by share, so that it does not come and go.
 const STAYS_OUT: f64 = 0.75;
 /// What is moved must save so many times the seconds of its fetching, if answers were written for an hour on end.
@@ -72,6 +72,7 @@ impl PlannerInput<'_> {
                 return None;
             }
             let plan = plan_replicated(self.experts, &fast, self.current, self.loss, self.replicas).ok()?;
+            let plan = self.with_whole_layers(plan, &fast);
             let plan = self.with_spares(plan, hosts.iter().copied().filter(|host| slow.contains(&host.node)));
             let needed = match self.preference {
                 Preference::Exact => WORTH_BITS,
@@ -131,7 +132,7 @@ impl PlannerInput<'_> {
     }
 
     /// Seconds until each of the `nodes` has what the plan gives it.
-    fn fetch_s(&self, plan: &Plan, nodes: &[NodeId]) -> f64 {
+    pub(super) fn fetch_s(&self, plan: &Plan, nodes: &[NodeId]) -> f64 {
         let now = self.placed();
         let each = nodes.iter().map(|&node| {
             fetch_bytes(self.experts, node, &now, &plan.replicas) as f64

@@ -6,7 +6,7 @@ use super::table;
 use crate::cli::Failure;
 use crate::cli::console::printable;
 use crate::config::Size;
-use crate::placement::{Alternative, Change, JudgedBy, Proposal, Share};
+use crate::placement::{Alternative, Change, JudgedBy, PipelinePlan, Proposal, Share, StagePlan};
 
 /// `coel plan` for people.
 pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
@@ -79,6 +79,10 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
             proposal.others_answer_s() * 1e3
         )?;
     }
+    alternatives_and_problem(&mut out, proposal)
+}
+
+fn alternatives_and_problem(out: &mut impl Write, proposal: &Proposal) -> Result<(), Failure> {
     for alternative in &proposal.alternatives {
         writeln!(out, "{}", describe_alternative(alternative, proposal))?;
     }
@@ -86,6 +90,55 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
         writeln!(out, "problem   {}", printable(problem))?;
     }
     Ok(())
+}
+
+/// `coel plan` for a model that is split by layers: what each node would hold, then the route of its requests.
+pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan) -> Result<(), Failure> {
+    let layers = |stage: &StagePlan| format!("{}-{}", stage.layers[0], stage.layers[1].saturating_sub(1));
+    let device = |stage: &StagePlan| {
+        let has_several = pipeline.stages.iter().any(|other| other.node == stage.node && other.device > 0);
+        if has_several { format!("{}/{}", stage.name, stage.device) } else { stage.name.clone() }
+    };
+    let holdings = proposal.homes.iter().map(|home| {
+        let own = |of: &dyn Fn(&StagePlan) -> String| {
+            let each: Vec<_> = pipeline.stages.iter().filter(|stage| stage.node == home.node).map(of).collect();
+            if each.is_empty() { "-".to_owned() } else { each.join(", ") }
+        };
+        vec![
+            home.name.clone(),
+            own(&layers),
+            own(&|stage| stage.trunk.to_string()),
+            home.planned.experts.to_string(),
+            Size(home.fetch_bytes).to_string(),
+            Size(home.free_bytes).to_string(),
+        ]
+    });
+    let mut out = std::io::stdout();
+    writeln!(out, "{}", table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holdings))?;
+    let routes = pipeline.routes.iter().map(|route| {
+        let hops = route.stages.iter().filter_map(|&index| pipeline.stages.get(index));
+        let hops: Vec<_> = hops.map(|stage| format!("{} {}", device(stage), layers(stage))).collect();
+        let now = proposal.homes.iter().find(|home| home.node == route.entry).map(|home| home.now);
+        let rate = |now: Option<f64>, planned: Option<f64>| match [now, planned]
+            .map(|rate| rate.map(|rate| format!("{rate:.1}")))
+        {
+            [Some(now), Some(planned)] if now != planned => format!("{now} → {planned}"),
+            [_, planned] => planned.unwrap_or_else(|| "-".to_owned()),
+        };
+        vec![
+            route.name.clone(),
+            hops.join(" → "),
+            rate(now.and_then(|now| now.tokens_s), Some(route.tokens_s)),
+            rate(now.and_then(|now| now.prompt_tokens_s), route.prompt_tokens_s),
+        ]
+    });
+    writeln!(out, "{}", table(&["entry", "route", "decode tokens/s", "prefill tokens/s"], 2, routes))?;
+    writeln!(
+        out,
+        "The model is split by layers (--split {}). Speeds are predicted for one request with a prompt of {} tokens.",
+        pipeline.split, pipeline.prompt_tokens
+    )?;
+    alternatives_and_problem(&mut out, proposal)
 }
 
 /// `coel plan` for a dense model, which has nothing to place.
@@ -101,7 +154,7 @@ fn dense_proposal(proposal: &Proposal) -> Result<(), Failure> {
         out,
         "The model is dense: each node holds all of it and serves its own requests. Speeds are predicted for one request per node."
     )?;
-    Ok(())
+    alternatives_and_problem(&mut out, proposal)
 }
 
 /// What it would bring.

@@ -1,0 +1,115 @@
+//! The trunk and KV cache of any range of layers in constant time, for searches that try thousands of ranges.
+//!
+//! The results are never less than those of [`ModelSizes::of_range`], and equal to them if all layers are alike.
+
+use std::ops::Range;
+
+use coel_common::CHUNK_ROWS;
+use coel_common::footprint::Footprint;
+use coel_kernels::kv::KvPrecision;
+use coel_store::Precision;
+
+use super::{EMBEDDINGS, LAYER, ModelSizes};
+
+/// Running totals of a quantity per layer.
+#[derive(Debug, Clone)]
+pub(crate) struct LayerSums(Vec<u64>);
+
+impl LayerSums {
+    pub fn new(each: impl IntoIterator<Item = u64>) -> Self {
+        let mut total = 0u64;
+        let sums = each.into_iter().map(|value| {
+            total = total.saturating_add(value);
+            total
+        });
+        Self([0].into_iter().chain(sums).collect())
+    }
+
+    pub fn of(&self, layers: &Range<usize>) -> u64 {
+        self.0[layers.end] - self.0[layers.start]
+    }
+}
+
+/// The trunk of a model, by layer. Arrays are in the order of [`Precision::ALL`].
+#[derive(Debug)]
+pub(crate) struct LayerSizes {
+    layers: [LayerSums; 3],
+    embeddings: [u64; 3],
+    /// The final norm and the output head, unless that is the embedding table.
+    head: [u64; 3],
+    is_head_tied: bool,
+    footprints: Vec<Footprint>,
+    /// Working buffers of one device.
+    pub buffer_bytes: u64,
+}
+
+/// A KV pool of one size and format, by layer.
+#[derive(Debug, Clone)]
+pub(crate) struct PoolSizes {
+    layers: LayerSums,
+    saved_row_bytes: u64,
+    layer_count: usize,
+}
+
+impl LayerSizes {
+    pub fn new(sizes: &ModelSizes) -> Self {
+        let count = sizes.spec.layers().len();
+        let (mut layers, mut embeddings, mut head) = (vec![[0; 3]; count], [0; 3], [0; 3]);
+        for (name, bytes) in &sizes.trunk {
+            let layer = name.strip_prefix(LAYER).and_then(|layer| layer.parse::<usize>().ok());
+            let total = match layer.and_then(|layer| layers.get_mut(layer)) {
+                Some(layer) => layer,
+                None if name == EMBEDDINGS => &mut embeddings,
+                None => &mut head,
+            };
+            Precision::ALL.into_iter().for_each(|precision| total[precision as usize] += bytes.nearest(precision));
+        }
+        Self {
+            layers: [0, 1, 2].map(|precision| LayerSums::new(layers.iter().map(|layer| layer[precision]))),
+            embeddings,
+            head,
+            is_head_tied: sizes.is_head_tied,
+            footprints: (0..count).map(|layer| Footprint::of_range(&sizes.spec, layer..layer + 1)).collect(),
+            buffer_bytes: sizes.footprint.buffer_bytes(CHUNK_ROWS),
+        }
+    }
+
+    /// The number of layers.
+    pub fn count(&self) -> usize {
+        self.footprints.len()
+    }
+
+    /// Bytes of the layers themselves, without embeddings and head.
+    pub fn layer_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        self.layers[precision as usize].of(layers)
+    }
+
+    /// Bytes that a stage reads for one token. It needs only a row of the embedding table, unless that is also the head.
+    pub fn read_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        let tied = if self.is_head_tied { self.embeddings[precision as usize] } else { 0 };
+        let head = if layers.end == self.count() { self.head[precision as usize] + tied } else { 0 };
+        self.layer_bytes(layers, precision) + head
+    }
+
+    /// Bytes of trunk that a stage holds.
+    pub fn trunk_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        let is_counted = self.is_head_tied && layers.end == self.count();
+        let embeddings = if layers.start == 0 && !is_counted { self.embeddings[precision as usize] } else { 0 };
+        self.read_bytes(layers, precision) + embeddings
+    }
+
+    /// The pool of `tokens`, a whole number of pages.
+    pub fn pool(&self, tokens: usize, kv: KvPrecision) -> PoolSizes {
+        let saved = |footprint: &Footprint| footprint.saved_row_bytes().saturating_mul(tokens as u64);
+        let each = self.footprints.iter().map(|layer| layer.kv_bytes(kv, tokens).saturating_sub(saved(layer)));
+        let saved_row_bytes = self.footprints.first().map_or(0, saved);
+        PoolSizes { layers: LayerSums::new(each), saved_row_bytes, layer_count: self.count() }
+    }
+}
+
+impl PoolSizes {
+    /// Bytes of a stage's pool, with the output rows that every stage but the last saves.
+    pub fn bytes(&self, layers: &Range<usize>) -> u64 {
+        self.layers.of(layers).saturating_add(if layers.end < self.layer_count { self.saved_row_bytes } else { 0 })
+    }
+}

@@ -1,0 +1,81 @@
+//! What one device takes per byte of decode and per multiply-add of prefill, and the request that predictions are made for.
+
+use coel_store::Precision;
+use coel_weights::config::LayerSpec;
+
+use super::speed::{BYTES_S, level};
+use crate::budget::speed_report::SpeedReport;
+
+/// The typical request: prompt tokens, and generated tokens.
+pub(crate) const PROMPT_TOKENS: usize = 512;
+pub(crate) const OUTPUT_TOKENS: usize = 128;
+/// The mean context of its prompt's rows, and of its generated tokens.
+pub(crate) const PREFILL_CONTEXT: usize = PROMPT_TOKENS / 2;
+pub(crate) const DECODE_CONTEXT: usize = PROMPT_TOKENS + OUTPUT_TOKENS / 2;
+/// What a multiply-add of attention costs, in those of a matmul with exact weights. Attention also converts the cache and
+/// takes a softmax, and reuses less of what it loads.
+const ATTENTION_COST: f64 = 2.0;
+/// Multiply-adds per byte of memory bandwidth on a device that was not measured. A guess from desktop CPUs.
+const MACS_PER_BYTE: f64 = 4.0;
+
+/// The speed of one device. Arrays are in the order of [`Precision::ALL`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct DeviceSpeed {
+    /// Seconds per byte of weights in decode.
+    pub byte_s: [f64; 3],
+    /// Seconds per multiply-add in prefill.
+    pub mac_s: [f64; 3],
+    /// Whether `mac_s` was measured.
+    pub is_measured: bool,
+}
+
+impl DeviceSpeed {
+    /// A device of which at most the memory bandwidth is known.
+    pub fn assumed(bytes_s: Option<f64>) -> Self {
+        let byte_s = 1.0 / bytes_s.unwrap_or(BYTES_S);
+        Self { byte_s: [byte_s; 3], mac_s: [byte_s / MACS_PER_BYTE; 3], is_measured: false }
+    }
+
+    /// A device that was measured on blocks of `block_weights`.
+    pub fn measured(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, block_weights: u64) -> Self {
+        let [q4, q8] = speed.sliced_bytes_s.unwrap_or([speed.bytes_s; 2]);
+        let exact_s = 1.0 / (speed.rows_s as f64 * block_weights.max(1) as f64);
+        // Bounded, because a peer reports it.
+        let sliced_s =
+            prefill_percent.unwrap_or([100; 2]).map(|percent| exact_s * 100.0 / f64::from(percent.clamp(5, 2000)));
+        Self {
+            byte_s: [q4, q8, speed.bytes_s].map(|bytes_s| 1.0 / bytes_s as f64),
+            mac_s: [sliced_s[0], sliced_s[1], exact_s],
+            is_measured: true,
+        }
+    }
+
+    /// The same device, so many times as slow.
+    pub fn slowed(self, times: f64) -> Self {
+        Self { byte_s: self.byte_s.map(|s| s * times), mac_s: self.mac_s.map(|s| s * times), ..self }
+    }
+
+    /// Seconds of so many multiply-adds of attention.
+    pub fn attention_s(&self, macs: u64) -> f64 {
+        ATTENTION_COST * macs as f64 * self.mac_s[Precision::Exact as usize]
+    }
+
+    /// Replaces speeds that differ by no more than measurement noise with their median.
+    pub fn level(speeds: &mut [Self]) {
+        let mut level_by = |figure: &dyn Fn(&mut Self) -> &mut f64| {
+            for (index, value) in level(speeds.iter_mut().map(|speed| *figure(speed)).enumerate().collect()) {
+                *figure(&mut speeds[index]) = value;
+            }
+        };
+        for precision in 0..Precision::ALL.len() {
+            level_by(&|speed| &mut speed.byte_s[precision]);
+            level_by(&|speed| &mut speed.mac_s[precision]);
+        }
+    }
+}
+
+/// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values.
+pub(crate) fn attention_macs(layer: &LayerSpec, context: usize) -> u64 {
+    let seen = layer.cache.window().map_or(context, |window| window.min(context));
+    layer.attention().map_or(0, |attention| 2 * attention.q_width() as u64 * seen as u64)
+}

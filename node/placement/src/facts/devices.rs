@@ -1,0 +1,228 @@
+//! The stage planner's input, made from the members' offers and reports and from the deployment in the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_kernels::kv::KvPrecision;
+use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
+
+use super::context::MeshContext;
+use super::inputs::{Liveness, MemberFacts, MeshFacts, ModelFacts, candidate};
+use crate::budget::{ExpertSizes, ModelSizes, Offer, StageOffer};
+use crate::cost::device::DeviceSpeed;
+use crate::cost::report::HomeReport;
+use crate::cost::speed::{Speeds, round_trip_s};
+use crate::experts::loss::ExpectedLoss;
+use crate::plan::Candidate;
+use crate::stages::{Device, GAIN_MIN, Pressure, StageInput};
+
+/// What a layout must respect: budgets, and the weights that can be obtained. Measurements are not part of it.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Resources {
+    pub devices: Vec<Device>,
+    pub experts: ExpertSizes,
+    pub trunk_max: Vec<Precision>,
+}
+
+/// The devices of a node that has all blobs of the model or not, while the mesh wants these precisions. They share its disk
+/// in proportion to their memory.
+pub(crate) fn devices_of(
+    sizes: &ModelSizes,
+    node: NodeId,
+    (offer, stage_offer): (&Offer, &StageOffer),
+    has_all: bool,
+    precisions: Bounds,
+) -> Vec<Device> {
+    let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
+    let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
+    let disk =
+        sizes.offered_disk(&Offer { disk_bytes: offer.disk_bytes, ..Offer::default() }, false).filter(|_| !has_all);
+    let each = (0..).zip(devices).map(|(index, device)| Device {
+        slot: Slot::new(node, index),
+        memory_bytes: device.memory_bytes,
+        fixed_bytes_max: device.fixed_bytes_max,
+        disk_bytes: disk.map(|bytes| {
+            let weights = u128::from(bytes.saturating_sub(sizes.files_bytes()));
+            (weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
+        }),
+        pages: offer.disk_bytes.is_some(),
+        kv_tokens: offer.kv_tokens as usize,
+        kv: offer.kv.unwrap_or(KvPrecision::F32),
+        trunk: stage_offer.trunk,
+        accepts: offer.accepts.and(precisions),
+        whole_trunk: offer.trunk.filter(|_| index == 0),
+    });
+    each.collect()
+}
+
+impl MeshContext {
+    /// Whether members run stages. A mesh of simulated nodes does not.
+    pub(crate) fn has_stages(&self) -> bool {
+        self.expects_stage_offers || !self.stage_offers.is_empty()
+    }
+
+    /// Members that are up and have not said what they can hold, although there is a model to hold.
+    pub(crate) fn mute(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
+        let offered = self.stage_offers.keys().copied().collect();
+        if !self.has_stages() || self.extensions.split == Split::Experts || facts.state.models.is_empty() {
+            return &facts.mute() - &offered;
+        }
+        let computes = |node: &NodeId| facts.offer(*node).is_none_or(|offer| !offer.store_only);
+        (&facts.up() - &offered).into_iter().filter(computes).collect()
+    }
+
+    /// Members that are too small for the whole trunk.
+    pub(crate) fn trunkless(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
+        let lacks_trunk = |node: &NodeId| facts.offer(*node).is_some_and(|offer| offer.trunk.is_none());
+        self.stage_offers.keys().copied().filter(lacks_trunk).collect()
+    }
+
+    /// Like [`MeshFacts::candidates`]. Without stages, a member that is too small for the trunk holds nothing.
+    pub(crate) fn candidates(
+        &self,
+        facts: &MeshFacts,
+        model: &ModelFacts,
+        gone: &BTreeSet<NodeId>,
+        precisions: Bounds,
+    ) -> Option<Vec<Candidate>> {
+        facts.candidates(model, &(gone | &self.trunkless(facts)), precisions)
+    }
+
+    /// What the members other than `gone` can give. `None` while one that is up, or that has a part in the layout, has not said.
+    pub(crate) fn resources(
+        &self,
+        facts: &MeshFacts,
+        model: &ModelFacts,
+        gone: &BTreeSet<NodeId>,
+        precisions: Bounds,
+    ) -> Option<Resources> {
+        let deployment = self.extensions.deployment(model.id);
+        let has_part = |node: NodeId| {
+            deployment.stages_of(node).next().is_some()
+                || facts.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
+        };
+        let mut devices = Vec::new();
+        for (&node, _) in facts.state.members.iter().filter(|(node, member)| !member.leaving && !gone.contains(node)) {
+            match (facts.members.get(&node), self.stage_offers.get(&node)) {
+                (Some(MemberFacts { offer: Some(offer), .. }), _) if offer.store_only => {}
+                (Some(MemberFacts { offer: Some(offer), .. }), Some(stage_offer)) => {
+                    let has_all = offer.has_all_of(model.id);
+                    devices.extend(devices_of(&model.sizes, node, (offer, stage_offer), has_all, precisions));
+                }
+                (Some(MemberFacts { liveness: Liveness::Up, .. }), _) => return None,
+                _ if has_part(node) => return None,
+                _ => {}
+            }
+        }
+        let experts = self.plannable(model.id, facts.experts(model, gone), &facts.state);
+        Some(Resources { devices, experts, trunk_max: trunk_max(facts, model, deployment, gone) })
+    }
+
+    /// The planner's input for `resources`, with the measurements of `reports`.
+    pub(crate) fn stage_input<'a>(
+        &self,
+        facts: &MeshFacts,
+        model: &'a ModelFacts,
+        resources: &'a Resources,
+        loss: &'a ExpectedLoss,
+        reports: &BTreeMap<NodeId, HomeReport>,
+    ) -> StageInput<'a> {
+        let mut links = Speeds::measured([], reports);
+        // Until two nodes report the round trip between them, the one that is farther from this node decides it.
+        let ping_us =
+            |node: &NodeId| if *node == facts.node { Some(0) } else { self.round_trips_us.get(node).copied() };
+        let nodes: BTreeSet<NodeId> = resources.devices.iter().map(|device| device.slot.node).collect();
+        for (a, b) in nodes.iter().flat_map(|a| nodes.range(a..).skip(1).map(move |b| (a, b))) {
+            if let Some((one, other)) = ping_us(a).zip(ping_us(b)) {
+                links.round_trip_s.entry((*a, *b)).or_insert(round_trip_s(one.max(other)));
+            }
+        }
+        let has_all = |node: &NodeId| facts.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
+        StageInput {
+            sizes: &model.sizes,
+            experts: &resources.experts,
+            loss,
+            trunk_max: resources.trunk_max.clone(),
+            speeds: resources.devices.iter().map(|device| self.speed(facts, model, device.slot, reports)).collect(),
+            devices: resources.devices.clone(),
+            links,
+            written: reports.iter().map(|(&node, report)| (node, f64::from(report.written))).collect(),
+            sources: nodes.into_iter().filter(has_all).collect(),
+            split: self.extensions.split,
+            preference: facts.state.preference,
+            replicas: self.extensions.replicas(),
+            incumbents: self.incumbents(facts, model),
+            gain_min: GAIN_MIN,
+        }
+    }
+
+    /// The speed of a device. A report covers the node's first device, and is newer than the offer.
+    pub(crate) fn speed(
+        &self,
+        facts: &MeshFacts,
+        model: &ModelFacts,
+        Slot { node, device, .. }: Slot,
+        reports: &BTreeMap<NodeId, HomeReport>,
+    ) -> DeviceSpeed {
+        let offered = self.stage_offers.get(&node).and_then(|offer| offer.devices.get(usize::from(device)));
+        let first =
+            [reports.get(&node).and_then(|report| report.speed), facts.offer(node).and_then(|offer| offer.speed)];
+        let [reported, at_start] = first.map(|speed| speed.filter(|_| device == 0));
+        let known = [reported, offered.and_then(|device| device.speed), at_start];
+        let measured = |speed| {
+            DeviceSpeed::measured(speed, offered.and_then(|device| device.prefill_percent), model.sizes.block_weights())
+        };
+        known.into_iter().flatten().find(|speed| speed.is_plausible()).map_or(DeviceSpeed::assumed(None), measured)
+    }
+
+    /// The deployed and the pending stages. A placement without stages counts only if it is complete and within the budgets.
+    fn incumbents(&self, facts: &MeshFacts, model: &ModelFacts) -> Vec<Stages> {
+        let deployment = self.extensions.deployment(model.id);
+        let is_sound = facts.placement_of(model.id).is_some_and(|placed| {
+            let fits = |(&node, offer): (&NodeId, &Offer)| {
+                let room = candidate(&model.sizes, node, offer, offer.has_all_of(model.id), Bounds::AUTO);
+                let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
+                held.sum::<u64>() <= room.expert_bytes_max.max(room.page_bytes_max)
+            };
+            placed.replicas.values().all(|hosts| !hosts.is_empty())
+                && facts.members.iter().filter_map(|(node, member)| Some((node, member.offer.as_deref()?))).all(fits)
+        });
+        let deployed = Some(&deployment.stages).filter(|_| deployment.is_staged() || is_sound);
+        deployed.into_iter().chain(deployment.pending.iter().map(|pending| &pending.layout.stages)).cloned().collect()
+    }
+
+    /// The outside load on these devices.
+    pub(crate) fn pressure(&self, devices: &[Device]) -> Pressure {
+        let loaded =
+            || self.allowances.iter().filter(|(node, _)| devices.iter().any(|device| device.slot.node == **node));
+        Pressure {
+            memory_bytes: loaded().filter_map(|(&node, allowance)| Some((node, allowance.memory_bytes?))).collect(),
+            busy: loaded().filter(|(_, allowance)| allowance.busy).map(|(&node, _)| node).collect(),
+        }
+    }
+}
+
+/// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that is the
+/// best that a member runs it at. A layer that nobody runs is not limited: its source has to come back anyway.
+fn trunk_max(
+    facts: &MeshFacts,
+    model: &ModelFacts,
+    deployment: &Deployment,
+    gone: &BTreeSet<NodeId>,
+) -> Vec<Precision> {
+    let present = || facts.state.members.keys().filter(|node| !gone.contains(node));
+    let is_complete = |node: &&NodeId| {
+        !facts.state.members[node].leaving && facts.offer(**node).is_some_and(|offer| offer.has_all_of(model.id))
+    };
+    let has_source = present().any(|node| is_complete(&node))
+        || facts.state.models.get(&model.id).is_some_and(|registered| registered.source.is_some());
+    let is_whole = |node: &&NodeId| {
+        !deployment.is_staged() && facts.placement_of(model.id).is_some_and(|placed| placed.trunk_ready.contains(node))
+    };
+    let whole = present().filter(is_whole).filter_map(|node| facts.offer(*node)?.trunk).max();
+    let best = |layer: u16| {
+        let stages = present().flat_map(|node| deployment.stages_of(*node));
+        stages.filter(|(_, stage)| stage.layers.contains(&layer)).map(|(_, stage)| stage.trunk).max().or(whole)
+    };
+    let layers = 0..model.sizes.spec().layers().len() as u16;
+    layers.map(|layer| best(layer).filter(|_| !has_source).unwrap_or(Precision::Exact)).collect()
+}

@@ -1,0 +1,273 @@
+//! Takes the mesh from the deployed layout to the one that the leader aims at.
+//!
+//! A node whose layers change restarts its engines. If such a node serves now, the layout is prepared first: nodes download
+//! their parts while the old one still serves. Any other change is made at once, and experts move in safe steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use coel_store::{Assignment, Cause, Command, Deployment, Layout, Move, NodeId, Placement, Precision, Stages, Update};
+
+use super::Effect;
+use super::causes::Reason;
+use super::placing::as_plan;
+use super::staging::Aim;
+use crate::experts::safe_step::{is_assigned, next_safe_step};
+use crate::facts::context::MeshContext;
+use crate::facts::inputs::{MeshFacts, ModelFacts};
+use crate::plan::Plan;
+use crate::stages::{StageInput, StagedPlan};
+
+/// Nodes get this long to download a pending layout, and a second more for every [`FETCH_BYTES_S_MIN`] of the largest part.
+const FETCH_WAIT: Duration = Duration::from_secs(600);
+const FETCH_BYTES_S_MIN: u64 = 10_000_000;
+/// A layout that was not downloaded in time is withdrawn, and prepared again after this long.
+const RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// What the leader does next.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// The mesh has no stages, and the expert planner is in charge.
+    Experts,
+    /// Facts are missing that arrive in a moment.
+    Wait,
+    Staged(Box<Action>),
+}
+
+/// A step in a mesh that has stages or is about to get them. The default changes nothing.
+#[derive(Debug, Default)]
+pub(super) struct Action {
+    pub effect: Option<Effect>,
+    pub update: Option<Update>,
+    pub moves: Vec<Move>,
+    pub problem: Option<String>,
+}
+
+impl From<Action> for Step {
+    fn from(action: Action) -> Self {
+        Self::Staged(Box::new(action))
+    }
+}
+
+/// The progress of a change.
+#[derive(Debug, Default)]
+pub(super) struct Rollout {
+    /// The revision of the pending layout, and since when this leader has waited for it.
+    waiting: Option<(u64, Instant)>,
+    /// Stages that were not downloaded in time, when that was, and the message for it.
+    failed: Option<(Stages, Instant, String)>,
+    /// The experts that the latest records describe, and the step that was proposed with them.
+    recorded: Option<(Plan, Assignment)>,
+}
+
+impl Rollout {
+    pub fn step(
+        &mut self,
+        facts: &MeshFacts,
+        context: &MeshContext,
+        model: &ModelFacts,
+        aim: &Aim,
+        reason: &Reason,
+        now: Instant,
+    ) -> Step {
+        let deployment = context.extensions.deployment(model.id);
+        let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
+        let plan = match aim {
+            Aim::Layout(plan) => plan,
+            Aim::Experts if withdrawal.is_none() => return Step::Experts,
+            Aim::Experts => return Action { update: withdrawal, ..Action::default() }.into(),
+            Aim::Problem(why) => {
+                return Action { update: withdrawal, problem: Some(why.clone()), ..Action::default() }.into();
+            }
+        };
+        let placed = facts.placement_of(model.id);
+        let mut action = match placed
+            .filter(|placed| plan.stages == deployment.stages || is_serving(facts, model, deployment, placed))
+        {
+            None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
+            Some(placed) if interrupts(facts, deployment, placed, &plan.stages) => {
+                match self.prepare(facts, model, deployment, plan, now) {
+                    Some(step) => return step,
+                    None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
+                }
+            }
+            Some(placed) => {
+                let present: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
+                // A node that is up and has no part any more serves its experts until their new hosts do.
+                let leaving = facts.up().into_iter().filter(|node| !present.contains(node)).collect();
+                let next =
+                    next_safe_step(plan.experts.clone(), placed, &plan.candidates, &leaving, model.sizes.experts());
+                match (plan.stages == deployment.stages, withdrawal) {
+                    (false, _) => self.deploy(
+                        facts,
+                        model,
+                        deployment,
+                        plan,
+                        Layout::new(plan.stages.clone(), next.replicas),
+                        reason,
+                    ),
+                    (true, None) => self.place(facts, model, placed, plan, next, reason),
+                    (true, update) => Action { update, ..Action::default() },
+                }
+            }
+        };
+        action.problem = context.frozen_problem(model.id, &plan.experts);
+        action.into()
+    }
+
+    /// Gives the layers of absent nodes to idle ones, and changes nothing else.
+    pub fn cover(
+        facts: &MeshFacts,
+        context: &MeshContext,
+        model: &ModelFacts,
+        input: &StageInput<'_>,
+        absent: &BTreeSet<NodeId>,
+    ) -> Step {
+        let (mut stages, before) =
+            (context.extensions.deployment(model.id).stages.clone(), as_plan(facts.placement_of(model.id)));
+        stages.retain(|slot, _| facts.state.members.contains_key(&slot.node));
+        let deployed = Layout::new(stages, before.replicas.clone());
+        let layout = input.cover(&deployed);
+        if layout == deployed {
+            return Action::default().into();
+        }
+        let reason = Reason::Nodes(absent.iter().map(|&node| (node, Cause::Down)).collect());
+        let after = Plan { replicas: layout.replicas.clone(), ..Plan::default() };
+        let moves = reason.stage_moves((&deployed.stages, &before), (&layout.stages, &after));
+        let update = Some(Update::Deploy { expect: facts.state.epoch(), model: model.id, layout });
+        Action { update, moves, ..Action::default() }.into()
+    }
+
+    /// The step while `plan` is being downloaded; `None` once every node that is up has its part.
+    fn prepare(
+        &mut self,
+        facts: &MeshFacts,
+        model: &ModelFacts,
+        deployment: &Deployment,
+        plan: &StagedPlan,
+        now: Instant,
+    ) -> Option<Step> {
+        let prepare = |layout| Some(Update::Prepare { model: model.id, layout });
+        self.failed.take_if(|(stages, at, _)| *stages != plan.stages || now >= *at + RETRY_AFTER);
+        if let Some((.., why)) = &self.failed {
+            let update = deployment.pending.as_ref().and_then(|_| prepare(None));
+            let is_whole = update.is_none() && !deployment.is_staged();
+            return Some(if is_whole {
+                Step::Experts
+            } else {
+                Action { update, problem: Some(why.clone()), ..Action::default() }.into()
+            });
+        }
+        let layout = plan.layout();
+        let Some(pending) = deployment.pending.as_ref().filter(|pending| pending.layout == layout) else {
+            return Some(Action { update: prepare(Some(layout)), ..Action::default() }.into());
+        };
+        let takers =
+            layout.stages.keys().map(|slot| slot.node).chain(plan.candidates.iter().map(|candidate| candidate.node));
+        let missing = &(&takers.collect::<BTreeSet<_>>() - &pending.fetched) - &facts.down();
+        if missing.is_empty() {
+            return None;
+        }
+        self.waiting.take_if(|(revision, _)| *revision != pending.revision);
+        let (_, since) = *self.waiting.get_or_insert((pending.revision, now));
+        let bytes = missing.iter().map(|&node| plan.experts.bytes_on(model.sizes.experts(), node)).max().unwrap_or(0);
+        let wait =
+            FETCH_WAIT + Duration::from_secs((bytes + model.sizes.trunk_bytes(Precision::Exact)) / FETCH_BYTES_S_MIN);
+        if now < since + wait {
+            return Some(Action::default().into());
+        }
+        let names: Vec<_> =
+            missing.iter().filter_map(|node| Some(facts.state.members.get(node)?.name.as_str())).collect();
+        let why = format!(
+            "{} did not download the weights for new stages within {} minutes, so the present layout stays and the change is \
+             tried again later; `coel status` on that node shows why",
+            names.join(", "),
+            wait.as_secs() / 60
+        );
+        self.failed = Some((plan.stages.clone(), now, why.clone()));
+        Some(Action { update: prepare(None), problem: Some(why), ..Action::default() }.into())
+    }
+
+    fn deploy(
+        &mut self,
+        facts: &MeshFacts,
+        model: &ModelFacts,
+        deployment: &Deployment,
+        plan: &StagedPlan,
+        layout: Layout,
+        reason: &Reason,
+    ) -> Action {
+        let before = as_plan(facts.placement_of(model.id));
+        let moves = reason.stage_moves((&deployment.stages, &before), (&plan.stages, &plan.experts));
+        self.recorded = Some((plan.experts.clone(), layout.replicas.clone()));
+        let update = Some(Update::Deploy { expect: facts.state.epoch(), model: model.id, layout });
+        Action { update, moves, ..Action::default() }
+    }
+
+    /// A change of experts under the same stages. Only its first step carries records.
+    fn place(
+        &mut self,
+        facts: &MeshFacts,
+        model: &ModelFacts,
+        placed: &Placement,
+        plan: &StagedPlan,
+        next: Plan,
+        reason: &Reason,
+    ) -> Action {
+        let is_placed = is_assigned(placed, &next.replicas);
+        let (is_recorded, paged_bytes) = match &self.recorded {
+            // A first step that the log has not accepted is proposed again as it was.
+            Some((recorded, first)) => {
+                (*recorded == plan.experts && (is_placed || *first != next.replicas), recorded.paged_bytes.clone())
+            }
+            None => (false, if is_placed { plan.experts.paged_bytes.clone() } else { BTreeMap::new() }),
+        };
+        let before = Plan { paged_bytes, ..as_plan(Some(placed)) };
+        let moves = if is_recorded { Vec::new() } else { reason.moves(&before, &plan.experts) };
+        if !is_recorded {
+            self.recorded = Some((plan.experts.clone(), next.replicas.clone()));
+        }
+        // Where only paging changes, the same replicas are proposed once, so that the cause is recorded.
+        if is_placed && moves.is_empty() {
+            return Action::default();
+        }
+        let command = Command::Place { expect: facts.state.epoch(), model: model.id, replicas: next.replicas };
+        let effect = Effect::Propose { command, nodes: plan.candidates.len(), paged_bytes: next.paged_bytes };
+        Action { effect: Some(effect), moves, ..Action::default() }
+    }
+}
+
+/// Whether the nodes that are not down can run every layer and every expert now.
+fn is_serving(facts: &MeshFacts, model: &ModelFacts, deployment: &Deployment, placed: &Placement) -> bool {
+    let down = facts.down();
+    let mut running: Vec<_> = deployment.running.iter().filter(|(slot, _)| !down.contains(&slot.node)).collect();
+    running.sort_by_key(|(_, running)| running.stage.layers.start);
+    let mut reached = BTreeSet::from([0]);
+    for (_, running) in running {
+        if reached.contains(&running.stage.layers.start) {
+            reached.insert(running.stage.layers.end);
+        }
+    }
+    let has_route = match deployment.is_staged() {
+        true => reached.contains(&(model.sizes.spec().layers().len() as u16)),
+        false => !placed.trunk_ready.is_subset(&down),
+    };
+    has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
+}
+
+/// Whether `stages` restart the engines of a node that serves now.
+fn interrupts(facts: &MeshFacts, deployment: &Deployment, placed: &Placement, stages: &Stages) -> bool {
+    let ranges = |stages: &Stages, node: NodeId| -> Vec<_> {
+        stages.iter().filter(|(slot, _)| slot.node == node).map(|(slot, stage)| (*slot, stage.layers.clone())).collect()
+    };
+    let serves = |node: NodeId| {
+        placed.trunk_ready.contains(&node)
+            || deployment.running.keys().any(|slot| slot.node == node)
+            || placed.of(node).any(|(_, replica)| replica.ready.is_some())
+    };
+    let restarts = |node| {
+        deployment.stages.is_empty() != stages.is_empty() || ranges(&deployment.stages, node) != ranges(stages, node)
+    };
+    let down = facts.down();
+    facts.state.members.keys().any(|&node| !down.contains(&node) && restarts(node) && serves(node))
+}

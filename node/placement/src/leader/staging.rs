@@ -1,0 +1,256 @@
+//! Which layout the leader aims at, and when it plans again.
+//!
+//! A change of budgets, members or settings is acted on at once. A change of measurements alone must gain more the more
+//! recently layers moved, because each move costs downloads and a pause. A new leader counts its election as such a move.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_store::{Cause, ModelId, NodeId, Split, Stages, State};
+
+use super::HOUR;
+use super::causes::Reason;
+use super::rollout::{Rollout, Step};
+use super::target::{Settings, why_absent};
+use super::unavailable::Unavailable;
+use crate::cost::report::HomeReport;
+use crate::facts::context::MeshContext;
+use crate::facts::devices::Resources;
+use crate::facts::inputs::{MeshFacts, ModelFacts, evidence, why_unobtainable};
+use crate::plan::Current;
+use crate::search::outlook::PlannerInput;
+use crate::stages::{GAIN_MIN, Mode, Pressure, StagedPlan};
+
+/// After layers have moved, they stay this long unless a layout is [`LARGE_GAIN`] times as fast.
+const SETTLE_FOR: Duration = Duration::from_secs(600);
+const LARGE_GAIN: f64 = 1.5;
+/// Even then they stay this long. It doubles with each move that measurements caused in the last hour.
+const HOLD_FOR: Duration = Duration::from_secs(15);
+/// How long a plan waits for the first round trip to a new member.
+const PING_WAIT: Duration = Duration::from_secs(2);
+
+const NO_TRUNK: &str = "the stages stay, because --split experts needs a node that holds the whole trunk; raise --memory on a \
+                        node, or use --split auto";
+
+/// What a layout is made from, besides measurements.
+#[derive(Debug, Clone, PartialEq)]
+struct Goal {
+    model: ModelId,
+    resources: Resources,
+    split: Split,
+    settings: Settings,
+    pressure: Pressure,
+    routing: Option<Vec<Vec<u32>>>,
+}
+
+/// What the leader aims at.
+#[derive(Debug)]
+pub(super) enum Aim {
+    /// There are no stages and none are wanted, so the expert planner is in charge.
+    Experts,
+    /// This layout, which has no stages if the mesh returns to the whole mode.
+    Layout(StagedPlan),
+    /// Nothing fits, for this reason.
+    Problem(String),
+}
+
+#[derive(Debug)]
+struct Target {
+    goal: Goal,
+    /// What else it was planned with: the reports, the least gain, and the deployed stages.
+    seen: (Arc<BTreeMap<NodeId, HomeReport>>, f64, Stages),
+    aim: Aim,
+    reason: Reason,
+}
+
+/// The leader's state for stages.
+#[derive(Debug, Default)]
+pub(super) struct Staging {
+    target: Option<Target>,
+    rollout: Rollout,
+    /// The deployed stages, and since when this leader has seen them.
+    deployed: Option<(Stages, Instant)>,
+    /// When measurements moved layers, within the last hour.
+    moved: Vec<Instant>,
+    /// Since when a plan has been waiting for a round trip.
+    unpinged_since: Option<Instant>,
+}
+
+impl Staging {
+    /// The next step towards the layout that the facts call for.
+    pub fn step(
+        &mut self,
+        facts: &MeshFacts,
+        context: &MeshContext,
+        unavailable: &Unavailable,
+        reports: &Arc<BTreeMap<NodeId, HomeReport>>,
+        now: Instant,
+    ) -> Step {
+        let Some((registered, model)) = facts.served() else { return Step::Experts };
+        let deployment = context.extensions.deployment(model.id);
+        if !deployment.is_staged() && (!context.has_stages() || context.extensions.split == Split::Experts) {
+            self.target = None;
+            return self.rollout.step(facts, context, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
+        }
+        if self.deployed.as_ref().is_none_or(|(stages, _)| *stages != deployment.stages) {
+            self.deployed = Some((deployment.stages.clone(), now));
+        }
+        let absent = unavailable.all();
+        if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
+            return Step::Experts;
+        }
+        let Some(resources) = context.resources(facts, model, &absent, facts.state.precisions) else {
+            return Step::Wait;
+        };
+        let loss = context.expected_loss(model.id, registered, &facts.state);
+        if !unavailable.waited_for.is_empty() {
+            let input = context.stage_input(facts, model, &resources, &loss, reports);
+            return Rollout::cover(facts, context, model, &input, &unavailable.waited_for);
+        }
+        let goal = Goal {
+            model: model.id,
+            split: context.extensions.split,
+            settings: Settings::of(&facts.state, context, model.id),
+            pressure: context.pressure(&resources.devices),
+            routing: context.extensions.routing.get(&model.id).cloned(),
+            resources,
+        };
+        let seen = (reports.clone(), self.gain_min(now), deployment.stages.clone());
+        let change = self.target.as_ref().and_then(|target| target.goal.change_to(&goal, &facts.state));
+        // Measurements change all the time, so a layout is carried out before they are looked at again.
+        let holds = |target: &Target| {
+            let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
+            let is_under_way = matches!(&target.aim, Aim::Layout(plan) if pending == Some(&plan.stages));
+            target.goal == goal && (target.seen == seen || is_under_way)
+        };
+        if !self.target.as_ref().is_some_and(holds) {
+            let mut input = context.stage_input(facts, model, &goal.resources, &loss, reports).levelled();
+            input.gain_min = if change.is_some() { GAIN_MIN } else { seen.1 };
+            let is_pinged = |node: NodeId| node == facts.node || context.round_trips_us.contains_key(&node);
+            let is_known =
+                !context.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node));
+            self.unpinged_since = (!is_known).then(|| self.unpinged_since.unwrap_or(now));
+            if self.unpinged_since.is_some_and(|since| now < since + PING_WAIT) && !input.is_plainly_whole() {
+                return Step::Wait;
+            }
+            let decision = input.decide_under(&goal.pressure);
+            let is_by_speed = self.target.is_some() && change.is_none();
+            if is_by_speed && decision.as_ref().is_ok_and(|decision| !decision.is_incumbent) {
+                self.moved.push(now);
+            }
+            let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
+            let aim = match decision.map(|decision| decision.mode) {
+                Ok(Mode::Staged(plan)) => Aim::Layout(plan),
+                Ok(Mode::Whole) if deployment.is_staged() => {
+                    without_stages(facts, context, model, &goal, &absent, reports)
+                }
+                Ok(Mode::Whole) => Aim::Experts,
+                // The expert planner says what is missing, and keeps a partial placement true.
+                Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
+                Err(no_chain) => Aim::Problem(context.explain(model.id, no_chain.to_string())),
+            };
+            let reason = match &self.target {
+                _ if facts.placement_of(model.id).is_none() => Reason::Mesh(Cause::FirstPlacement),
+                Some(target) if target.goal.routing != goal.routing => {
+                    change.unwrap_or(Reason::Mesh(Cause::Popularity))
+                }
+                Some(_) => change.unwrap_or(Reason::Mesh(Cause::Traffic)),
+                None => first_reason(&goal, &deployment.stages, &facts.state),
+            };
+            self.target = Some(Target { goal, seen, aim, reason });
+        }
+        let Some(Target { aim, reason, .. }) = &self.target else { return Step::Wait };
+        self.rollout.step(facts, context, model, aim, reason, now)
+    }
+
+    /// The gain for which measurements alone may move layers now.
+    fn gain_min(&mut self, now: Instant) -> f64 {
+        self.moved.retain(|at| now < *at + HOUR);
+        let hold = HOLD_FOR * 2u32.pow(self.moved.len().min(8) as u32);
+        match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
+            age if age < hold => f64::INFINITY,
+            age if age < SETTLE_FOR => LARGE_GAIN,
+            _ => GAIN_MIN,
+        }
+    }
+}
+
+/// The layout with which a mesh that has stages returns to the whole mode.
+fn without_stages(
+    facts: &MeshFacts,
+    context: &MeshContext,
+    model: &ModelFacts,
+    goal: &Goal,
+    absent: &BTreeSet<NodeId>,
+    reports: &BTreeMap<NodeId, HomeReport>,
+) -> Aim {
+    let candidates = context.candidates(facts, model, absent, facts.state.precisions).unwrap_or_default();
+    let Some(registered) = facts.state.models.get(&model.id).filter(|_| !candidates.is_empty()) else {
+        return Aim::Problem(NO_TRUNK.into());
+    };
+    let (experts, nothing) = (&goal.resources.experts, Current::new());
+    let homes = facts.trunk_bytes(model, candidates.iter().map(|candidate| candidate.node));
+    let input = PlannerInput {
+        experts,
+        candidates: &candidates,
+        current: facts.placement_of(model.id).map_or(&nothing, |placed| &placed.replicas),
+        loss: &context.expected_loss(model.id, registered, &facts.state),
+        evidence: &evidence(registered, model, &facts.members, reports, homes.clone()),
+        homes: &homes,
+        preference: goal.settings.preference,
+        replicas: goal.settings.replicas,
+    };
+    match input.plan() {
+        Ok(full) => {
+            let experts = context.loads(facts, model, &candidates).shed(&full, &input);
+            Aim::Layout(StagedPlan { stages: Stages::new(), experts, candidates })
+        }
+        Err(shortfall) => {
+            let why = why_unobtainable(model, experts, &candidates).unwrap_or_else(|| shortfall.to_string());
+            Aim::Problem(context.explain(model.id, format!("the stages stay, because without them {why}")))
+        }
+    }
+}
+
+impl Goal {
+    fn nodes(&self) -> BTreeSet<NodeId> {
+        self.resources.devices.iter().map(|device| device.slot.node).collect()
+    }
+
+    /// Why `new` differs from this goal. Routing counts only change the precisions of experts, and do not count.
+    fn change_to(&self, new: &Self, state: &State) -> Option<Reason> {
+        let (before, after) = (self.nodes(), new.nodes());
+        let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));
+        let members = absent.chain(after.difference(&before).map(|&node| (node, Cause::Joined))).collect();
+        let load = after.iter().filter_map(|&node| {
+            let [was, is] = [self, new].map(|goal| goal.pressure.memory_bytes.get(&node).copied().unwrap_or(u64::MAX));
+            let [was_busy, is_busy] = [self, new].map(|goal| goal.pressure.busy.contains(&node));
+            match () {
+                () if is < was => Some((node, Cause::MemoryPressure)),
+                () if is_busy && !was_busy => Some((node, Cause::Busy)),
+                () => (is > was || is_busy != was_busy).then_some((node, Cause::LoadEnded)),
+            }
+        });
+        let resized = new.resources.devices.iter().filter(|device| !self.resources.devices.contains(device));
+        let nodes = |causes: BTreeMap<NodeId, Cause>| (!causes.is_empty()).then_some(Reason::Nodes(causes));
+        let is_set = self.settings != new.settings || self.split != new.split;
+        nodes(members)
+            .or_else(|| is_set.then_some(Reason::Mesh(Cause::Setting)))
+            .or_else(|| nodes(load.collect()))
+            .or_else(|| nodes(resized.map(|device| (device.slot.node, Cause::Budget)).collect()))
+            .or_else(|| (self.resources != new.resources).then_some(Reason::Mesh(Cause::Budget)))
+    }
+}
+
+/// The likely reason for a change by a leader that has no earlier goal to compare with.
+fn first_reason(goal: &Goal, deployed: &Stages, state: &State) -> Reason {
+    let present = goal.nodes();
+    let absent = deployed.keys().filter(|slot| !present.contains(&slot.node));
+    let causes: [BTreeMap<_, _>; 3] = [
+        absent.map(|slot| (slot.node, why_absent(slot.node, state))).collect(),
+        goal.pressure.memory_bytes.keys().map(|&node| (node, Cause::MemoryPressure)).collect(),
+        goal.pressure.busy.iter().map(|&node| (node, Cause::Busy)).collect(),
+    ];
+    causes.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Budget), Reason::Nodes)
+}

@@ -1,0 +1,203 @@
+//! The stages and routes of a proposal, with their predicted speeds.
+
+use std::collections::BTreeMap;
+
+use coel_store::{Bounds, Layout, NodeId, Precision, Slot, Split};
+use serde::{Deserialize, Serialize};
+
+use super::alternatives::{Alternative, Change, MORE_BYTES};
+use super::{HomeProposal, JudgedBy, Proposal, Share};
+use crate::cost::device::PROMPT_TOKENS;
+use crate::plan::fetch_bytes;
+use crate::search::outlook::{Outlook, WORTH};
+use crate::stages::{Device, Forecast, StageInput, StagedPlan};
+
+/// How a [`Proposal`] divides the model by layers. It has no stages if every node runs all layers.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct PipelinePlan {
+    /// The setting that it was planned with.
+    pub split: Split,
+    /// The length of the prompt that prefill is predicted for.
+    pub prompt_tokens: usize,
+    /// By their first layer.
+    pub stages: Vec<StagePlan>,
+    /// One for each node that takes requests.
+    pub routes: Vec<RoutePlan>,
+}
+
+/// A range of layers on one device.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StagePlan {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// The device's position in that node's `--device` list.
+    pub device: u8,
+    /// The first layer, and the one after the last.
+    pub layers: [u16; 2],
+    /// The precision of their trunk.
+    pub trunk: Precision,
+    /// The experts of those layers that the node holds.
+    pub experts: usize,
+}
+
+/// The way of the requests that arrive at one node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RoutePlan {
+    /// That node.
+    pub entry: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Indices into [`PipelinePlan::stages`], in the order of the layers.
+    pub stages: Vec<usize>,
+    /// Decode speed of a single request.
+    pub tokens_s: f64,
+    /// Prefill speed; `None` if a device on the route was not measured.
+    pub prompt_tokens_s: Option<f64>,
+}
+
+impl PipelinePlan {
+    pub(super) fn whole(split: Split) -> Self {
+        Self { split, prompt_tokens: PROMPT_TOKENS, ..Self::default() }
+    }
+}
+
+/// Describes `plan` beside the `deployed` layout.
+pub(super) fn describe(
+    input: &StageInput<'_>,
+    plan: &StagedPlan,
+    deployed: &Layout,
+    name: impl Fn(NodeId) -> String,
+) -> (Proposal, PipelinePlan) {
+    let planned = plan.layout();
+    let [today, then] = [deployed, &planned].map(|layout| input.forecast(layout));
+    let mut slots: Vec<Slot> = plan.stages.keys().copied().collect();
+    slots.sort_by_key(|slot| plan.stages[slot].layers.start);
+    let stage = |slot: &Slot| {
+        let stage = &plan.stages[slot];
+        let held = planned
+            .replicas
+            .iter()
+            .filter(|(expert, hosts)| stage.layers.contains(&expert.layer) && hosts.contains_key(&slot.node));
+        let layers = [stage.layers.start, stage.layers.end];
+        StagePlan {
+            node: slot.node,
+            name: name(slot.node),
+            device: slot.device,
+            layers,
+            trunk: stage.trunk,
+            experts: held.count(),
+        }
+    };
+    let prompt_tokens_s =
+        |forecast: &Forecast| forecast.is_measured.then(|| PROMPT_TOKENS as f64 / forecast.timing.prefill_s());
+    let route = |(&entry, forecast): (&NodeId, &Forecast)| RoutePlan {
+        entry,
+        name: name(entry),
+        stages: forecast.route.iter().filter_map(|slot| slots.iter().position(|other| other == slot)).collect(),
+        tokens_s: 1.0 / forecast.timing.token_s(),
+        prompt_tokens_s: prompt_tokens_s(forecast),
+    };
+    let routes: Vec<RoutePlan> = then.iter().map(route).collect();
+    let home = |&node: &NodeId| {
+        let share = |layout: &Layout, forecasts: &BTreeMap<NodeId, Forecast>| Share {
+            experts: layout.replicas.values().filter(|hosts| hosts.contains_key(&node)).count(),
+            remote_rounds: forecasts.get(&node).map_or(0.0, |forecast| forecast.remote_layers as f64),
+            tokens_s: forecasts.get(&node).map(|forecast| 1.0 / forecast.timing.token_s()),
+            prompt_tokens_s: forecasts.get(&node).and_then(prompt_tokens_s),
+        };
+        let (trunk_bytes, used_bytes) = trunk_bytes(input, node, deployed, &planned);
+        let held_bytes = plan.experts.bytes_on(input.experts, node);
+        let own = input.devices.iter().filter(|device| device.slot.node == node);
+        let memory_bytes = own.map(|device| device.memory_bytes).fold(0, u64::saturating_add);
+        HomeProposal {
+            node,
+            name: name(node),
+            judged_by: JudgedBy::Chance,
+            now: share(deployed, &today),
+            planned: share(&planned, &then),
+            fetch_bytes: trunk_bytes + fetch_bytes(input.experts, node, &deployed.replicas, &planned.replicas),
+            free_bytes: memory_bytes.saturating_sub(used_bytes + held_bytes),
+            answer_s: 0.0,
+            is_asked: held_bytes > 0,
+            waits_for: None,
+        }
+    };
+    let homes = then.keys().map(home).collect();
+    let exact = planned.replicas.values().filter(|hosts| hosts.values().any(|held| *held == Precision::Exact)).count();
+    let outlook = Outlook {
+        tokens_s: routes.iter().map(|route| route.tokens_s).sum::<f64>() / routes.len().max(1) as f64,
+        exact: exact as f64 / input.experts.len().max(1) as f64,
+    };
+    let layers = input.sizes.spec().layers().iter().filter(|layer| layer.experts().is_some()).count();
+    let alternatives = alternatives(input, outlook);
+    let pipeline =
+        PipelinePlan { stages: slots.iter().map(stage).collect(), routes, ..PipelinePlan::whole(input.split) };
+    (
+        Proposal { layers, answers: 1.0, problem: None, homes, replicas: planned.replicas, outlook, alternatives },
+        pipeline,
+    )
+}
+
+/// The bytes of trunk that a node must download for `planned`, and the bytes that its stages take besides experts.
+fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned: &Layout) -> (u64, u64) {
+    let (mut fetched, mut fixed) = (0, 0);
+    for device in input.devices.iter().filter(|device| device.slot.node == node) {
+        let Some(stage) = planned.stages.get(&device.slot) else { continue };
+        let sizes = input.sizes.of_range(stage.layers.start.into()..stage.layers.end.into());
+        let has = |layer: &u16| match deployed.stages.is_empty() {
+            true => !deployed.replicas.is_empty() && device.whole_trunk >= Some(stage.trunk),
+            false => deployed
+                .stages
+                .iter()
+                .any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk),
+        };
+        let new = stage.layers.clone().filter(|layer| !has(layer)).count();
+        fetched += sizes.trunk_bytes(stage.trunk) * new as u64 / stage.layers.len() as u64;
+        fixed += sizes.fixed_bytes_with(device.kv_tokens, device.kv, stage.trunk);
+    }
+    (fetched, fixed)
+}
+
+/// What more memory on the smallest node, another node like the median one, and Q4 experts would bring. They are estimates,
+/// so each is given as a change of the `planned` outlook.
+fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alternative> {
+    let mut by_size: Vec<usize> = (0..input.devices.len()).collect();
+    by_size.sort_by_key(|&index| input.devices[index].memory_bytes);
+    let (Some(&smallest), false) = (by_size.first(), input.experts.is_empty()) else { return Vec::new() };
+    let before = input.outlook();
+    let with = |change: Change, apply: &dyn Fn(&mut StageInput<'_>)| {
+        let mut changed = input.clone();
+        apply(&mut changed);
+        let after = changed.outlook();
+        let tokens_s = planned.tokens_s * after.tokens_s / before.tokens_s.max(f64::MIN_POSITIVE);
+        let exact = if after.exact >= 1.0 { 1.0 } else { (planned.exact + after.exact - before.exact).clamp(0.0, 1.0) };
+        Alternative { change, outlook: Outlook { tokens_s, exact } }
+    };
+    let memory = with(Change::Memory(input.devices[smallest].slot.node), &|changed| {
+        let device = &mut changed.devices[smallest];
+        device.memory_bytes = device.memory_bytes.saturating_add(MORE_BYTES);
+        device.fixed_bytes_max = device.fixed_bytes_max.saturating_add(MORE_BYTES);
+    });
+    let median = by_size[by_size.len() / 2];
+    let like = &input.devices[median];
+    let another = NodeId(input.devices.iter().map(|device| device.slot.node.0).max().unwrap_or(0).saturating_add(1));
+    let node = with(Change::Node(like.slot.node), &|changed| {
+        changed.devices.push(Device { slot: Slot::new(another, 0), ..like.clone() });
+        changed.speeds.push(input.speeds[median]);
+        changed.links.add_like(another, like.slot.node);
+    });
+    let q4 = Bounds::only(Precision::Q4);
+    let fewer_bits = with(Change::Precision(q4), &|changed| {
+        changed.devices.iter_mut().for_each(|device| device.accepts = device.accepts.and_then(|own| own.and(q4)));
+    });
+    [memory, node]
+        .into_iter()
+        .chain(Some(fewer_bits).filter(|one| one.outlook.tokens_s > WORTH * planned.tokens_s))
+        .collect()
+}

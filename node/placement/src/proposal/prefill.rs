@@ -1,0 +1,48 @@
+//! Predicts prefill where every node runs all layers.
+//!
+//! Nodes measure one prefill rate on exact weights and how much faster quantized ones are. Each node's experts and trunk count
+//! at the rate of the precision that it holds them at, and attention adds its share for the typical prompt.
+
+use std::collections::BTreeMap;
+
+use coel_store::{Assignment, NodeId, Precision};
+
+use crate::budget::ModelSizes;
+use crate::cost::device::{DeviceSpeed, PREFILL_CONTEXT, attention_macs};
+use crate::cost::evidence::Evidence;
+use crate::search::outlook::PlannerInput;
+
+/// The nodes whose prefill speed is known.
+pub(super) struct Prefill<'a> {
+    pub sizes: &'a ModelSizes,
+    /// Each with its speed and the precision of its trunk.
+    pub nodes: BTreeMap<NodeId, (DeviceSpeed, Precision)>,
+}
+
+impl Prefill<'_> {
+    /// Prompt tokens a second at each home, with these `replicas`.
+    pub fn tokens_s(&self, input: &PlannerInput<'_>, replicas: &Assignment) -> BTreeMap<NodeId, f64> {
+        let block_weights = self.sizes.block_weights() as f64;
+        let mut evidence = Evidence::clone(input.evidence);
+        let rows_s = self.nodes.iter().map(|(&node, (speed, trunk))| {
+            let held = replicas.iter().filter_map(|(&expert, hosts)| {
+                Some((f64::from(evidence.popularity.of(expert)) + 1.0, speed.mac_s[*hosts.get(&node)? as usize]))
+            });
+            let (uses, seconds) =
+                held.fold((0.0, 0.0), |(all, seconds), (uses, mac_s)| (all + uses, seconds + uses * mac_s));
+            let mac_s = if uses > 0.0 { seconds / uses } else { speed.mac_s[*trunk as usize] };
+            (node, 1.0 / (mac_s * block_weights))
+        });
+        evidence.speeds.rows_s = rows_s.collect();
+        let trunk_macs = std::mem::take(&mut evidence.speeds.trunk_experts) * block_weights;
+        let attention = self.sizes.spec().layers().iter().map(|layer| attention_macs(layer, PREFILL_CONTEXT)).sum();
+        let predicted = PlannerInput { evidence: &evidence, ..*input }.predict(replicas);
+        let tokens_s = predicted.into_iter().filter_map(|(node, prediction)| {
+            let (speed, trunk) = self.nodes.get(&node)?;
+            let row_s =
+                prediction.prompt_row_s? + trunk_macs * speed.mac_s[*trunk as usize] + speed.attention_s(attention);
+            Some((node, 1.0 / row_s))
+        });
+        tokens_s.collect()
+    }
+}

@@ -1,0 +1,87 @@
+//! Gives nodes whole layers where memory forces mixed precision.
+//!
+//! The precision planner spreads every layer over all nodes, so a token makes a call in each. This deals out whole layers in
+//! proportion to memory instead, and lets the planner choose precisions from there. Layers are dealt by their expected loss,
+//! so that each node gets sensitive and robust ones alike and its spare memory buys as much as another's.
+
+use std::collections::BTreeMap;
+
+use coel_store::{ExpertId, NodeId, Precision, Replica};
+
+use super::arrange::{GAIN_MIN, is_reachable};
+use super::outlook::PlannerInput;
+use super::region::{HORIZON_S, REPAID};
+use crate::cost::evidence::Evidence;
+use crate::experts::planner::{exchange_bytes, plan_in_place};
+use crate::plan::{Candidate, Current, Plan};
+
+/// The share by which whole layers may raise the expected loss.
+const LOSS_MAX: f64 = 0.1;
+
+impl PlannerInput<'_> {
+    /// `spread`, or a plan of nearly the same quality in which nodes hold whole layers, if that is faster and repays its moves.
+    pub(crate) fn with_whole_layers(&self, spread: Plan, candidates: &[Candidate]) -> Plan {
+        let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
+        let highest = hosts.iter().map(|host| host.accepts.highest()).max();
+        let is_ample = spread.uniform_precision().is_some_and(|precision| Some(precision) == highest);
+        if hosts.len() < 2 || is_ample || !spread.paged_bytes.is_empty() {
+            return spread;
+        }
+        let Some(layered) = plan_in_place(self.experts, candidates, &self.deal(&hosts), self.loss, self.replicas)
+        else {
+            return spread;
+        };
+        if self.loss.saves(&spread, &layered, LOSS_MAX) {
+            return spread;
+        }
+        let evidence = Evidence { speeds: self.evidence.speeds.levelled(), ..self.evidence.clone() };
+        let input = PlannerInput { evidence: &evidence, ..*self };
+        let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
+        let saved = 1.0 - input.outlook_of(&spread).tokens_s / input.outlook_of(&layered).tokens_s;
+        let is_repaid = HORIZON_S * saved > REPAID * (input.fetch_s(&layered, &nodes) - input.fetch_s(&spread, &nodes));
+        let is_better = saved > GAIN_MIN && is_repaid && is_reachable(&layered, self.current, candidates, self.experts);
+        if is_better { layered } else { spread }
+    }
+
+    /// One host for each expert. A layer stays with the node that holds most of it, as far as that node's share allows.
+    fn deal(&self, hosts: &[&Candidate]) -> Current {
+        let mut layers = BTreeMap::<u16, Vec<ExpertId>>::new();
+        self.experts.keys().for_each(|&expert| layers.entry(expert.layer).or_default().push(expert));
+        let loss =
+            |experts: &[ExpertId]| experts.iter().map(|&expert| self.loss.of(expert, Precision::Q4)).sum::<f64>();
+        let mut layers: Vec<_> = layers.into_values().map(|experts| (loss(&experts), experts)).collect();
+        layers.sort_by(|a, b| b.0.total_cmp(&a.0));
+        let reserve = exchange_bytes(self.experts);
+        let rooms: Vec<f64> = hosts.iter().map(|host| host.expert_bytes_max.saturating_sub(reserve) as f64).collect();
+        let per_byte = self.experts.len() as f64 / rooms.iter().sum::<f64>().max(1.0);
+        let quotas: Vec<f64> = rooms.iter().map(|room| (room * per_byte).max(f64::MIN_POSITIVE)).collect();
+        let (mut left, mut dealt) = (quotas.clone(), Current::new());
+        let mut give = |expert: ExpertId, host: usize, left: &mut [f64]| {
+            left[host] -= 1.0;
+            dealt.insert(expert, BTreeMap::from([(hosts[host].node, Replica::wanted(Precision::Q4))]));
+        };
+        let held = |experts: &[ExpertId], host: usize| {
+            experts
+                .iter()
+                .filter(|expert| self.current.get(expert).is_some_and(|nodes| nodes.contains_key(&hosts[host].node)))
+                .count()
+        };
+        for must_hold in [true, false] {
+            layers.retain(|(_, experts)| {
+                let roomy = (0..hosts.len()).rev().filter(|&host| left[host] >= experts.len() as f64);
+                let roomy = roomy.filter(|&host| !must_hold || held(experts, host) == experts.len());
+                let host = roomy.max_by(|&a, &b| (left[a] / quotas[a]).total_cmp(&(left[b] / quotas[b])));
+                host.inspect(|&host| experts.iter().for_each(|&expert| give(expert, host, &mut left))).is_none()
+            });
+        }
+        // The layers that fit nobody whole fill one node's remainder after another.
+        let mut host = 0;
+        for expert in layers.into_iter().flat_map(|(_, experts)| experts) {
+            while left[host] < 0.5 && host + 1 < hosts.len() {
+                host += 1;
+            }
+            give(expert, host, &mut left);
+        }
+        dealt
+    }
+}

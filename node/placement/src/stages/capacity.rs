@@ -1,0 +1,381 @@
+//! Which ranges of layers fit a device, and at which quality.
+//!
+//! Quality is a ladder that follows the loss saved per byte: the trunk goes from Q4 to Q8, then the experts do, then the trunk
+//! becomes exact, then the experts do. A device takes the nearest precisions that it accepts.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use coel_store::{Bounds, ExpertId, NodeId, Precision};
+
+use super::{Device, StageInput};
+use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
+use crate::budget::{ExpertSizes, SizeByPrecision};
+use crate::cost::device::{DECODE_CONTEXT, PREFILL_CONTEXT, attention_macs};
+use crate::experts::loss::{ASSUMED, TRUNK_SENSITIVITY};
+use crate::experts::planner::exchange_bytes;
+use crate::usage::written::weights;
+
+/// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
+pub(super) const FILL_MAX: f64 = 2.0;
+/// Losses that differ by less are equal.
+const EPSILON: f64 = 1e-9;
+
+/// Where a stage's experts go if its memory does not hold them all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Overflow {
+    Nowhere,
+    /// To nodes without a stage.
+    Peers,
+    /// To such nodes as far as they have room, and the rest to the stage's own disk.
+    Disk,
+}
+
+/// A step of the quality ladder.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Level {
+    pub trunk: Precision,
+    pub fill: f64,
+    pub overflow: Overflow,
+    /// Only devices that accept the best precisions of the mesh take part.
+    pub is_strict: bool,
+}
+
+impl Level {
+    pub const BEST: Self = Self { is_strict: true, ..Self::new(Precision::Exact, FILL_MAX) };
+    pub const LOWEST: Self = Self::new(Precision::Q4, 0.0);
+
+    pub const fn new(trunk: Precision, fill: f64) -> Self {
+        Self { trunk, fill, overflow: Overflow::Nowhere, is_strict: false }
+    }
+
+    pub const fn spilling(self, overflow: Overflow) -> Self {
+        Self { overflow, ..self }
+    }
+
+    /// The levels that keep all experts in the memory of their stage, the best first.
+    pub fn ladder() -> impl Iterator<Item = Self> {
+        let exact = (4..=8).rev().map(|quarters| Self::new(Precision::Exact, f64::from(quarters) / 4.0));
+        let q8 = (0..=8).rev().map(|eighths| Self::new(Precision::Q8, f64::from(eighths) / 8.0));
+        [Self::BEST].into_iter().chain(exact).chain(q8).chain([Self::LOWEST])
+    }
+}
+
+/// A range of layers that fits a device.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Fitted {
+    /// Its index in [`StageInput::devices`].
+    pub device: usize,
+    pub layers: Range<usize>,
+    pub trunk: Precision,
+    pub fill: f64,
+    /// The share of its experts that its memory does not hold.
+    pub excess: f64,
+}
+
+/// Bytes that a device has left for experts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Room {
+    /// In memory. What is in memory is on the disk too, so this is at most `disk_bytes`.
+    pub memory_bytes: u64,
+    pub disk_bytes: u64,
+}
+
+/// The experts of a range, by precision.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Mix {
+    pub bytes: [f64; 3],
+    pub count: [f64; 3],
+}
+
+impl Mix {
+    pub fn total_bytes(&self) -> f64 {
+        self.bytes.iter().sum()
+    }
+
+    /// The precisions that occur.
+    pub fn precisions(&self) -> impl Iterator<Item = Precision> + use<> {
+        let count = self.count;
+        Precision::ALL.into_iter().filter(move |precision| count[*precision as usize] > 0.0)
+    }
+}
+
+/// The experts as a device with given bounds holds them at each whole `fill`: `[fill][precision]`.
+struct ExpertSums {
+    bytes: [[LayerSums; 3]; 3],
+    count: [[LayerSums; 3]; 3],
+    /// Experts that it cannot hold at any precision.
+    refused: LayerSums,
+}
+
+impl ExpertSums {
+    fn new(experts: &ExpertSizes, layers: usize, accepts: Option<Bounds>) -> Self {
+        let (mut each, mut refused) = (vec![[[(0, 0); 3]; 3]; layers], vec![0; layers]);
+        for (expert, sizes) in experts.iter().filter(|(expert, _)| usize::from(expert.layer) < layers) {
+            for target in Precision::ALL {
+                let Some(precision) = nearest(*sizes, accepts, target) else {
+                    refused[usize::from(expert.layer)] += 1;
+                    break;
+                };
+                let (bytes, count) = &mut each[usize::from(expert.layer)][target as usize][precision as usize];
+                (*bytes, *count) = (*bytes + sizes.nearest(precision), *count + 1);
+            }
+        }
+        let sums = |of: fn((u64, u64)) -> u64| {
+            [0, 1, 2].map(|fill| [0, 1, 2].map(|at| LayerSums::new(each.iter().map(|layer| of(layer[fill][at])))))
+        };
+        Self { bytes: sums(|(bytes, _)| bytes), count: sums(|(_, count)| count), refused: LayerSums::new(refused) }
+    }
+}
+
+/// The highest accepted precision of an expert up to `target`, or else its lowest.
+pub(super) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: Precision) -> Option<Precision> {
+    let accepts = accepts?;
+    sizes
+        .sensible()
+        .filter(|precision| accepts.has(*precision))
+        .reduce(|low, high| if high <= target { high } else { low })
+}
+
+/// A [`StageInput`] with its totals per layer.
+pub(super) struct Planner<'a> {
+    pub input: &'a StageInput<'a>,
+    pub layers: LayerSizes,
+    /// Multiply-adds of attention for a row of the typical prompt, and for a generated token.
+    pub prefill_attention: LayerSums,
+    pub decode_attention: LayerSums,
+    /// The first device of each node, with the share of requests that arrive there.
+    pub entries: Vec<(usize, f64)>,
+    /// The expert precisions of each device, within the ceiling that this planner was made for.
+    pub accepts: Vec<Option<Bounds>>,
+    pub exchange_bytes: u64,
+    pools: Vec<PoolSizes>,
+    /// The trunk precisions that each device accepts and the model has, ascending.
+    trunks: Vec<Vec<Precision>>,
+    /// Layers whose trunk cannot be obtained at each precision.
+    unobtainable: [LayerSums; 3],
+    experts: Vec<ExpertSums>,
+    experts_of: Vec<usize>,
+    paging_bytes_min: [u64; 3],
+    /// The loss of each device with unlimited memory.
+    least_loss: Vec<f64>,
+}
+
+impl<'a> Planner<'a> {
+    /// Plans experts at no more than `ceiling`, on devices that accept that.
+    pub fn new(input: &'a StageInput<'a>, ceiling: Precision) -> Self {
+        let (sizes, devices) = (input.sizes, &input.devices);
+        let layers = LayerSizes::new(sizes);
+        let capped = |own: Bounds| Bounds::new(own.lowest(), own.highest().min(ceiling)).unwrap_or(own);
+        let accepts: Vec<_> = devices.iter().map(|device| device.accepts.map(capped)).collect();
+        let mut distinct = Vec::new();
+        let index_of = |bounds: &Option<Bounds>| {
+            distinct.iter().position(|known| known == bounds).unwrap_or_else(|| {
+                distinct.push(*bounds);
+                distinct.len() - 1
+            })
+        };
+        let experts_of = accepts.iter().map(index_of).collect();
+        let trunks = |device: &Device| {
+            Precision::ALL.into_iter().filter(|trunk| device.trunk.has(*trunk) && sizes.has_trunk_at(*trunk)).collect()
+        };
+        let attention =
+            |context| LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(layer, context)));
+        let first: BTreeMap<NodeId, usize> =
+            devices.iter().enumerate().rev().map(|(index, device)| (device.slot.node, index)).collect();
+        let shares = weights(&first.keys().copied().collect::<Vec<_>>(), &input.written);
+        let mut planner = Self {
+            input,
+            prefill_attention: attention(PREFILL_CONTEXT),
+            decode_attention: attention(DECODE_CONTEXT),
+            entries: first.values().zip(shares).map(|(&device, share)| (device, share / first.len() as f64)).collect(),
+            accepts,
+            exchange_bytes: exchange_bytes(input.experts),
+            pools: devices.iter().map(|device| layers.pool(sizes.kv_tokens(device.kv_tokens), device.kv)).collect(),
+            trunks: devices.iter().map(trunks).collect(),
+            unobtainable: Precision::ALL
+                .map(|trunk| LayerSums::new(input.trunk_max.iter().map(|max| u64::from(*max < trunk)))),
+            experts: distinct.iter().map(|accepts| ExpertSums::new(input.experts, layers.count(), *accepts)).collect(),
+            experts_of,
+            paging_bytes_min: Precision::ALL.map(|precision| sizes.paging_bytes_min(precision)),
+            least_loss: Vec::new(),
+            layers,
+        };
+        let least_loss = |device| {
+            let (layers, trunk) = (planner.all(), planner.trunk(device, &planner.all(), Precision::Exact));
+            let is_able = planner.can_hold(device, &layers);
+            if is_able {
+                planner.loss(&Fitted { device, layers, trunk, fill: FILL_MAX, excess: 0.0 })
+            } else {
+                f64::MAX
+            }
+        };
+        planner.least_loss = (0..devices.len()).map(least_loss).collect();
+        planner
+    }
+
+    /// All layers.
+    pub fn all(&self) -> Range<usize> {
+        0..self.layers.count()
+    }
+
+    pub fn devices(&self) -> Range<usize> {
+        0..self.input.devices.len()
+    }
+
+    pub fn node(&self, device: usize) -> NodeId {
+        self.input.devices[device].slot.node
+    }
+
+    /// The experts of these layers.
+    pub fn experts_in(
+        &self,
+        layers: &Range<usize>,
+    ) -> impl DoubleEndedIterator<Item = (&'a ExpertId, &'a SizeByPrecision)> + use<'a> {
+        self.input.experts.range(ExpertId::new(layers.start as u16, 0)..ExpertId::new(layers.end as u16, 0))
+    }
+
+    /// Whether more memory could not lower this loss.
+    pub fn is_best(&self, loss: f64) -> bool {
+        self.least_loss.iter().all(|least| loss <= least + EPSILON)
+    }
+
+    /// Whether a device takes part at this level.
+    pub fn admits(&self, device: usize, level: Level) -> bool {
+        !level.is_strict || self.is_best(self.least_loss[device])
+    }
+
+    /// Whether a device accepts every expert of these layers at some precision.
+    pub fn can_hold(&self, device: usize, layers: &Range<usize>) -> bool {
+        self.experts[self.experts_of[device]].refused.of(layers) == 0
+    }
+
+    /// The highest trunk precision up to `target` that a device accepts and can obtain, or else its lowest.
+    pub fn trunk(&self, device: usize, layers: &Range<usize>, target: Precision) -> Precision {
+        let is_wanted = |trunk: Precision| trunk <= target && self.unobtainable[trunk as usize].of(layers) == 0;
+        let accepted = self.trunks[device].iter().copied();
+        accepted.reduce(|low, high| if is_wanted(high) { high } else { low }).unwrap_or(Precision::Exact)
+    }
+
+    /// Bytes of a stage's trunk, KV pool and buffers.
+    pub fn fixed_bytes(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> u64 {
+        let weights = self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes;
+        weights.saturating_add(self.pools[device].bytes(layers))
+    }
+
+    /// What a stage leaves for experts; `None` if it does not fit even without them.
+    pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<Room> {
+        let (budget, fixed_bytes) = (&self.input.devices[device], self.fixed_bytes(device, layers, trunk));
+        let memory_bytes =
+            budget.memory_bytes.checked_sub(fixed_bytes).filter(|_| fixed_bytes <= budget.fixed_bytes_max)?;
+        let disk_bytes = budget.disk_bytes.unwrap_or(u64::MAX).checked_sub(self.layers.trunk_bytes(layers, trunk))?;
+        Some(Room { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
+    }
+
+    /// Bytes of experts that a device without a stage can hold.
+    pub fn helper_bytes(&self, device: usize) -> u64 {
+        let (budget, buffers) = (&self.input.devices[device], self.layers.buffer_bytes);
+        let memory_bytes =
+            if buffers <= budget.fixed_bytes_max { budget.memory_bytes.saturating_sub(buffers) } else { 0 };
+        memory_bytes.min(budget.disk_bytes.unwrap_or(u64::MAX))
+    }
+
+    /// Whether a device with this room can page experts.
+    pub fn can_page(&self, device: usize, room: Room) -> bool {
+        let has_memory = |accepts: Bounds| room.memory_bytes >= self.paging_bytes_min[accepts.lowest() as usize];
+        self.input.devices[device].pages && self.accepts[device].is_some_and(has_memory)
+    }
+
+    /// The experts of these layers as a device holds them at `fill`.
+    pub fn mix(&self, device: usize, layers: &Range<usize>, fill: f64) -> Mix {
+        let sums = &self.experts[self.experts_of[device]];
+        let (low, high, share) = (fill.floor() as usize, fill.ceil() as usize, fill.fract());
+        let between = |sums: &[[LayerSums; 3]; 3]| {
+            [0, 1, 2].map(|at| {
+                let (low, high) = (sums[low][at].of(layers) as f64, sums[high][at].of(layers) as f64);
+                low + share * (high - low)
+            })
+        };
+        Mix { bytes: between(&sums.bytes), count: between(&sums.count) }
+    }
+
+    /// Bytes that stay free beside these experts. Exchanging a quantized expert holds it twice for a moment.
+    pub fn reserve_bytes(&self, mix: &Mix) -> u64 {
+        if mix.precisions().all(|precision| precision == Precision::Exact) { 0 } else { self.exchange_bytes }
+    }
+
+    /// The stage, if it fits at this level.
+    pub fn fit(&self, device: usize, layers: Range<usize>, level: Level) -> Option<Fitted> {
+        let trunk = self.trunk(device, &layers, level.trunk);
+        let room = self.room(device, &layers, trunk).filter(|_| self.can_hold(device, &layers))?;
+        let mix = self.mix(device, &layers, level.fill);
+        let (needed, usable) = (mix.total_bytes(), room.memory_bytes.saturating_sub(self.reserve_bytes(&mix)) as f64);
+        let fits = needed <= usable
+            || match level.overflow {
+                Overflow::Nowhere => false,
+                Overflow::Peers => true,
+                Overflow::Disk => self.can_page(device, room) && needed <= room.disk_bytes as f64,
+            };
+        let excess = if needed <= usable { 0.0 } else { 1.0 - usable / needed };
+        fits.then_some(Fitted { device, layers, trunk, fill: level.fill, excess })
+    }
+
+    /// The stage at the best quality at which its memory holds all its experts.
+    pub fn settle(&self, device: usize, layers: Range<usize>) -> Option<Fitted> {
+        let levels =
+            [Level::new(Precision::Exact, FILL_MAX), Level::new(Precision::Exact, 1.0), Level::new(Precision::Q8, 0.0)];
+        let mut fitting =
+            levels.into_iter().chain([Level::LOWEST]).filter_map(|level| self.fit(device, layers.clone(), level));
+        let mut stage = fitting.next()?;
+        let usable = self.room(device, &layers, stage.trunk)?.memory_bytes.saturating_sub(self.exchange_bytes) as f64;
+        while stage.fill < FILL_MAX {
+            let [low, high] = [0.0, 1.0].map(|more| self.mix(device, &layers, stage.fill + more).total_bytes());
+            if usable < high {
+                stage.fill += ((usable - low) / (high - low)).max(0.0);
+                break;
+            }
+            stage.fill += 1.0;
+        }
+        Some(stage)
+    }
+
+    /// The end of the longest range from `start` that fits a device; `start` if none does.
+    pub fn reach(&self, device: usize, start: usize, level: Level) -> usize {
+        let (mut fitting, mut too_long) = (start, self.layers.count() + 1);
+        while too_long - fitting > 1 {
+            let end = fitting.midpoint(too_long);
+            *if self.fit(device, start..end, level).is_some() { &mut fitting } else { &mut too_long } = end;
+        }
+        fitting
+    }
+
+    /// The share of all experts that a token uses.
+    pub fn active_share(&self) -> f64 {
+        self.input.sizes.pairs_per_token() as f64 / self.input.experts.len().max(1) as f64
+    }
+
+    /// The expected loss of a stage, where all experts of the model at Q4 lose 1.
+    pub fn loss(&self, stage: &Fitted) -> f64 {
+        self.trunk_loss(&stage.layers, stage.trunk)
+            + self.expert_loss(&self.mix(stage.device, &stage.layers, stage.fill))
+    }
+
+    pub fn expert_loss(&self, mix: &Mix) -> f64 {
+        let each = Precision::ALL.map(|precision| mix.count[precision as usize] * relative_loss(precision));
+        each.iter().sum::<f64>() / self.input.experts.len().max(1) as f64
+    }
+
+    pub fn trunk_loss(&self, layers: &Range<usize>, trunk: Precision) -> f64 {
+        let read = |layers: &Range<usize>| self.layers.read_bytes(layers, Precision::Exact) as f64;
+        let sizes = self.input.sizes;
+        let active = match sizes.pairs_per_token() * sizes.block_weights() * sizes.spec().config().dtype.size() as u64 {
+            0 => read(&self.all()).max(1.0),
+            bytes => bytes as f64,
+        };
+        TRUNK_SENSITIVITY * relative_loss(trunk) * read(layers) / active
+    }
+}
+
+fn relative_loss(precision: Precision) -> f64 {
+    f64::from([ASSUMED.q4, ASSUMED.q8, 0.0][precision as usize])
+}

@@ -1,0 +1,200 @@
+//! Searches for chains of stages at one quality level: which devices, in which order, and where to cut.
+//!
+//! Subsets and orders are too many to try, so devices are ranked in a few ways and each ranking contributes its shortest
+//! prefixes that hold the model. The cut of an ordered set is found by dynamic programming.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use super::capacity::{Fitted, Level, Overflow, Planner};
+use super::timing::Timing;
+use crate::cost::device::OUTPUT_TOKENS;
+
+/// Prefixes of a ranking that are tried, from the first that might hold the model, and how many of them are kept.
+const PREFIXES_TRIED: usize = 8;
+const PREFIXES_KEPT: usize = 4;
+
+/// The search at one level.
+pub(super) struct Search<'a> {
+    planner: &'a Planner<'a>,
+    level: Level,
+    /// The end of the longest range that fits, `[device][start]`.
+    reach: Vec<Vec<usize>>,
+    /// The most layers that each device holds.
+    capacity: Vec<usize>,
+}
+
+impl<'a> Search<'a> {
+    pub fn new(planner: &'a Planner<'a>, level: Level) -> Self {
+        let reach = |device| match planner.admits(device, level) {
+            true => planner.all().map(|start| planner.reach(device, start, level)).collect(),
+            false => planner.all().collect(),
+        };
+        let reach: Vec<Vec<usize>> = planner.devices().map(reach).collect();
+        let longest = |ends: &Vec<usize>| ends.iter().enumerate().map(|(start, end)| end - start).max().unwrap_or(0);
+        Self { planner, level, capacity: reach.iter().map(longest).collect(), reach }
+    }
+
+    /// Promising chains of at least `stages_min` stages.
+    pub fn chains(&self, stages_min: usize) -> Vec<Vec<Fitted>> {
+        let (mut tried, mut chains) = (BTreeSet::new(), Vec::new());
+        let layers = self.planner.layers.count();
+        for ranking in self.rankings() {
+            let held = |count: usize| ranking[..count].iter().map(|&device| self.capacity[device]).sum::<usize>();
+            let longest = ranking.len().min(layers);
+            let mut counts: Vec<_> = (stages_min..=longest).filter(|&count| held(count) >= layers).collect();
+            let before = chains.len();
+            // More devices than the first few add speed, not room, but the longest prefix decides whether anything fits.
+            if counts.len() > PREFIXES_TRIED {
+                counts.drain(PREFIXES_TRIED - 1..counts.len() - 1);
+            }
+            for count in counts {
+                let set: BTreeSet<usize> = ranking[..count].iter().copied().collect();
+                if chains.len() - before >= PREFIXES_KEPT {
+                    break;
+                }
+                if count > stages_min + PREFIXES_TRIED && count == longest && !chains.is_empty() {
+                    continue;
+                }
+                if tried.insert(set.clone()) {
+                    chains.extend(self.arrange(&set));
+                }
+            }
+        }
+        // A device that ranks well may still add more delay than it saves.
+        if let Some(mut best) = self.fastest(chains.iter().cloned()) {
+            while best.len() > stages_min {
+                let smallest = best.iter().min_by_key(|stage| stage.layers.len()).map(|stage| stage.device);
+                let rest = best.iter().map(|stage| stage.device).filter(|device| Some(*device) != smallest).collect();
+                let Some(shorter) = self.arrange(&rest).filter(|shorter| self.cost(shorter) < self.cost(&best)) else {
+                    break;
+                };
+                chains.push(shorter.clone());
+                best = shorter;
+            }
+        }
+        chains.extend(self.repaired().filter(|chain| chain.len() >= stages_min));
+        chains
+    }
+
+    fn usable(&self) -> Vec<usize> {
+        self.planner.devices().filter(|&device| self.capacity[device] > 0).collect()
+    }
+
+    /// The usable devices by size, and by their time for the whole model as seen from a few anchors.
+    fn rankings(&self) -> Vec<Vec<usize>> {
+        let planner = self.planner;
+        let mut by_size = self.usable();
+        by_size.sort_by_key(|&device| {
+            (Reverse(self.capacity[device]), Reverse(planner.input.devices[device].memory_bytes))
+        });
+        if self.level.overflow == Overflow::Peers {
+            // Any device can take any range then, so only memory tells them apart.
+            return vec![by_size];
+        }
+        let alone_s = |device| {
+            let (layers, fill) = (planner.all(), self.level.fill);
+            let stage =
+                Fitted { device, trunk: planner.trunk(device, &layers, self.level.trunk), layers, fill, excess: 0.0 };
+            Timing::default().with(planner.work(&stage, &[])).request_s()
+        };
+        let alone_s: Vec<f64> = planner.devices().map(alone_s).collect();
+        let least = |of: &dyn Fn(usize) -> f64| by_size.iter().copied().min_by(|&a, &b| of(a).total_cmp(&of(b)));
+        let distance_s = |device| planner.entered(Timing::default(), device, device).token_s();
+        let anchors = [least(&distance_s), least(&|device| alone_s[device]), by_size.first().copied()];
+        let anchors: BTreeSet<usize> = anchors.into_iter().flatten().collect();
+        let from = |anchor: usize| {
+            // A small device needs more hops for the same layers.
+            let hops = |device: usize| (OUTPUT_TOKENS * planner.layers.count()) as f64 / self.capacity[device] as f64;
+            let cost_s = |device: usize| alone_s[device] + 2.0 * planner.hop_s(anchor, device) * hops(device);
+            let mut ranking = by_size.clone();
+            ranking.sort_by(|&a, &b| cost_s(a).total_cmp(&cost_s(b)));
+            ranking
+        };
+        let mut rankings: Vec<_> = anchors.into_iter().map(from).collect();
+        rankings.push(by_size);
+        rankings
+    }
+
+    /// The best chain of exactly these devices.
+    fn arrange(&self, set: &BTreeSet<usize>) -> Option<Vec<Fitted>> {
+        let planner = self.planner;
+        let share = |device: usize| {
+            let entry = planner.entries.iter().find(|(entry, _)| planner.node(*entry) == planner.node(device));
+            entry.map_or(0.0, |(_, share)| *share)
+        };
+        // A request saves a hop if it arrives at either end, so the ring starts at the busiest node and ends with the next.
+        let mut rest: Vec<usize> = set.iter().copied().collect();
+        rest.sort_by(|&a, &b| share(b).total_cmp(&share(a)));
+        let mut ring = vec![*rest.first()?];
+        rest.remove(0);
+        rest.sort_by(|&a, &b| share(a).total_cmp(&share(b)).then(a.cmp(&b)));
+        while let Some(&last) = ring.last().filter(|_| !rest.is_empty()) {
+            let hop_s = |index: usize| planner.hop_s(last, rest[index]);
+            let nearest = (0..rest.len()).min_by(|&a, &b| hop_s(a).total_cmp(&hop_s(b)))?;
+            ring.push(rest.remove(nearest));
+        }
+        let both_ways = |order: Vec<usize>| {
+            let reversed: Vec<usize> = order.iter().rev().copied().collect();
+            self.fastest(self.cut(&order).into_iter().chain(self.cut(&reversed)))
+        };
+        both_ways(ring.clone()).or_else(|| {
+            // The ends also hold the embeddings and the head, so they may need the two largest devices.
+            ring.sort_by_key(|&device| planner.input.devices[device].memory_bytes);
+            ring.rotate_right(1);
+            both_ways(ring)
+        })
+    }
+
+    /// The deployed devices in their present order, which moves the fewest layers. A lost stage's place is left out.
+    fn repaired(&self) -> Option<Vec<Fitted>> {
+        let input = self.planner.input;
+        let start = |device: usize| Some(input.incumbents.first()?.get(&input.devices[device].slot)?.layers.start);
+        let mut order: Vec<_> = self.usable().into_iter().filter_map(|device| Some((start(device)?, device))).collect();
+        order.sort_unstable();
+        self.cut(&order.into_iter().map(|(_, device)| device).collect::<Vec<_>>())
+    }
+
+    /// The best ranges for devices in this order, each with at least one layer.
+    fn cut(&self, order: &[usize]) -> Option<Vec<Fitted>> {
+        let (planner, layers) = (self.planner, self.planner.layers.count());
+        // The best way to run the layers before each boundary on the devices so far, and where its last stage starts.
+        let mut rows: Vec<Vec<Option<(Timing, usize)>>> = vec![vec![None; layers + 1]];
+        rows[0][0] = Some((Timing::default(), 0));
+        let mut later: usize = order.iter().map(|&device| self.capacity[device]).sum();
+        for (position, &device) in order.iter().enumerate() {
+            later -= self.capacity[device];
+            let mut row: Vec<Option<(Timing, usize)>> = vec![None; layers + 1];
+            for (start, before) in rows[position][..layers].iter().enumerate() {
+                let Some((before, _)) = *before else { continue };
+                let before =
+                    position.checked_sub(1).map_or(before, |from| planner.forwarded(before, order[from], device));
+                let ends = (start + 1).max(layers.saturating_sub(later))..=self.reach[device][start];
+                for stage in ends.filter_map(|end| planner.fit(device, start..end, self.level)) {
+                    let (timing, best) = (before.with(planner.work(&stage, &[])), &mut row[stage.layers.end]);
+                    if best.is_none_or(|(best, _)| timing.contended_s() < best.contended_s()) {
+                        *best = Some((timing, start));
+                    }
+                }
+            }
+            rows.push(row);
+        }
+        let (mut chain, mut end) = (Vec::new(), layers);
+        for (&device, row) in order.iter().zip(&rows[1..]).rev() {
+            let (_, start) = row[end]?;
+            chain.push(planner.fit(device, start..end, self.level)?);
+            end = start;
+        }
+        chain.reverse();
+        (!chain.is_empty()).then_some(chain)
+    }
+
+    fn cost(&self, chain: &[Fitted]) -> f64 {
+        self.planner.chain_timing(chain).contended_s()
+    }
+
+    fn fastest(&self, chains: impl Iterator<Item = Vec<Fitted>>) -> Option<Vec<Fitted>> {
+        let timed = chains.map(|chain| (self.cost(&chain), chain));
+        timed.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, chain)| chain)
+    }
+}

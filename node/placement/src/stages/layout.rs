@@ -1,0 +1,188 @@
+//! Turns the chosen chain into a layout: the expert planner gives each expert its precision within its device's memory.
+
+use std::collections::BTreeMap;
+
+use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
+
+use super::StageInput;
+use super::capacity::{FILL_MAX, Fitted, Planner, Room};
+use super::choice::Design;
+use super::timing::Timing;
+use crate::budget::ExpertSizes;
+use crate::experts::planner::plan_replicated;
+use crate::plan::{Candidate, Current, Plan};
+
+/// Stages with their experts.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct StagedPlan {
+    pub stages: Stages,
+    pub experts: Plan,
+    /// What each node that takes part has left for experts, over all its devices.
+    pub candidates: Vec<Candidate>,
+}
+
+impl StagedPlan {
+    pub fn layout(&self) -> Layout {
+        Layout::new(self.stages.clone(), self.experts.replicas.clone())
+    }
+}
+
+/// The route of one entry node.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Forecast {
+    pub route: Vec<Slot>,
+    pub timing: Timing,
+    /// Layers in which it calls experts on a peer.
+    pub remote_layers: usize,
+    /// Whether the prefill speed of every stage was measured.
+    pub is_measured: bool,
+}
+
+impl Planner<'_> {
+    /// A device as the expert planner sees it.
+    pub fn candidate(&self, device: usize, room: Room, may_page: bool) -> Option<Candidate> {
+        let pages = may_page && self.can_page(device, room);
+        let page_bytes_max =
+            if pages { room.disk_bytes.min(self.input.sizes.experts_bytes(Precision::Exact)) } else { 0 };
+        let (node, accepts) = (self.node(device), self.accepts[device]?);
+        Some(Candidate { node, expert_bytes_max: room.memory_bytes, page_bytes_max, accepts })
+    }
+
+    pub fn realize(&self, design: &Design) -> Option<StagedPlan> {
+        let Design { stages, chain_len, spill } = design;
+        let mut held: Vec<(usize, Room, ExpertSizes)> = Vec::new();
+        for Fitted { device, layers, trunk, .. } in &stages[..*chain_len] {
+            let own = self.experts_in(layers).filter(|(expert, _)| !spill.hosts.contains_key(expert));
+            held.push((*device, self.room(*device, layers, *trunk)?, own.map(|(&id, &sizes)| (id, sizes)).collect()));
+        }
+        let mut spilled = BTreeMap::<usize, ExpertSizes>::new();
+        for (&expert, &helper) in &spill.hosts {
+            spilled.entry(helper).or_default().insert(expert, self.input.experts[&expert]);
+        }
+        for (helper, experts) in spilled {
+            held.push((helper, Room { memory_bytes: self.helper_bytes(helper), disk_bytes: 0 }, experts));
+        }
+        let (mut plan, mut candidates) = (Plan::default(), Vec::new());
+        for (device, room, experts) in held.into_iter().filter(|(.., experts)| !experts.is_empty()) {
+            let candidate = [self.candidate(device, room, spill.pages)?];
+            let own = plan_replicated(&experts, &candidate, &Current::new(), self.input.loss, 1).ok()?;
+            plan.replicas.extend(own.replicas);
+            own.paged_bytes.into_iter().for_each(|(node, bytes)| *plan.paged_bytes.entry(node).or_default() += bytes);
+            candidates.extend(candidate);
+        }
+        for Fitted { device, layers, trunk, .. } in &stages[*chain_len..] {
+            for (expert, _) in self.experts_in(layers) {
+                let hosts = plan.replicas.get_mut(expert)?;
+                hosts.insert(self.node(*device), *hosts.values().next()?);
+            }
+            candidates.extend(self.candidate(*device, self.room(*device, layers, *trunk)?, false));
+        }
+        let stage = |Fitted { device, layers, trunk, .. }: &Fitted| {
+            (self.input.devices[*device].slot, Stage::new(layers.start as u16..layers.end as u16, *trunk))
+        };
+        Some(StagedPlan { stages: stages.iter().map(stage).collect(), experts: plan, candidates: by_node(candidates) })
+    }
+}
+
+fn by_node(devices: Vec<Candidate>) -> Vec<Candidate> {
+    let mut nodes = BTreeMap::<NodeId, Candidate>::new();
+    for device in devices {
+        let add = |node: &mut Candidate| {
+            node.expert_bytes_max = node.expert_bytes_max.saturating_add(device.expert_bytes_max);
+            node.page_bytes_max = node.page_bytes_max.saturating_add(device.page_bytes_max);
+        };
+        nodes.entry(device.node).and_modify(add).or_insert_with(|| device.clone());
+    }
+    nodes.into_values().collect()
+}
+
+impl StageInput<'_> {
+    /// The fastest route of each node through `layout`. Nodes without a route are missing.
+    pub fn forecast(&self, layout: &Layout) -> BTreeMap<NodeId, Forecast> {
+        let planner = Planner::new(self, Precision::Exact);
+        let observed = planner.devices().filter_map(|device| planner.observe(device, layout));
+        let (stages, peers): (Vec<_>, Vec<_>) = observed.unzip();
+        let works: Vec<_> = stages.iter().zip(&peers).map(|(stage, peers)| planner.work(stage, peers)).collect();
+        let forecast = |&(entry, _): &(usize, f64)| {
+            let (route, timing) = planner.route(&stages, &works, entry)?;
+            let remote = |&index: &usize| {
+                peers[index].iter().map(|(_, share)| share).sum::<f64>() * stages[index].layers.len() as f64
+            };
+            let forecast = Forecast {
+                route: route.iter().map(|&index| self.devices[stages[index].device].slot).collect(),
+                timing,
+                remote_layers: route.iter().map(|index| remote(index).ceil() as usize).sum(),
+                is_measured: route.iter().all(|&index| self.speeds[stages[index].device].is_measured),
+            };
+            Some((planner.node(entry), forecast))
+        };
+        planner.entries.iter().filter_map(forecast).collect()
+    }
+
+    /// A layout in which idle devices also run the stages of absent nodes, as far as layers have no other stage.
+    pub fn cover(&self, deployed: &Layout) -> Layout {
+        let (planner, mut layout) = (Planner::new(self, Precision::Exact), deployed.clone());
+        let is_present = |node: NodeId| self.devices.iter().any(|device| device.slot.node == node);
+        for (lost, stage) in deployed.stages.iter().filter(|(slot, _)| !is_present(slot.node)) {
+            let runs = |layer: u16| {
+                layout.stages.iter().any(|(slot, other)| is_present(slot.node) && other.layers.contains(&layer))
+            };
+            let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
+            if stage.layers.clone().all(runs) || layers.end > planner.layers.count() {
+                continue;
+            }
+            let held = planner.experts_in(&layers).filter_map(|(&expert, sizes)| {
+                let precision = *deployed.replicas.get(&expert)?.get(&lost.node)?;
+                Some((expert, precision, sizes.nearest(precision)))
+            });
+            let held: Vec<_> = held.collect();
+            let is_mixed = held.iter().any(|(_, precision, _)| *precision != Precision::Exact);
+            let bytes =
+                held.iter().map(|(.., bytes)| bytes).sum::<u64>() + if is_mixed { planner.exchange_bytes } else { 0 };
+            let fits = |&device: &usize| {
+                planner.trunk(device, &layers, stage.trunk) == stage.trunk
+                    && planner.room(device, &layers, stage.trunk).is_some_and(|room| bytes <= room.memory_bytes)
+                    && held
+                        .iter()
+                        .all(|(_, precision, _)| planner.accepts[device].is_some_and(|own| own.has(*precision)))
+                    && layout.nodes().all(|node| node != planner.node(device))
+            };
+            let distance_s = |device: usize| planner.entered(Timing::default(), device, device).token_s();
+            let nearest = planner.devices().filter(fits).min_by(|&a, &b| distance_s(a).total_cmp(&distance_s(b)));
+            let Some(slot) = nearest.map(|device| self.devices[device].slot) else { continue };
+            layout.stages.insert(slot, stage.clone());
+            for (expert, precision, _) in held {
+                layout.replicas.entry(expert).or_default().insert(slot.node, precision);
+            }
+        }
+        layout
+    }
+}
+
+impl Planner<'_> {
+    /// A device's stage as `layout` has it, with the share of its experts on each peer. `None` if it has no stage, or one of
+    /// its experts has no host.
+    fn observe(&self, device: usize, layout: &Layout) -> Option<(Fitted, Vec<(usize, f64)>)> {
+        let stage = layout.stages.get(&self.input.devices[device].slot)?;
+        let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
+        let room = (layers.end <= self.layers.count()).then(|| self.room(device, &layers, stage.trunk))??;
+        let (mut total, mut hosted) = (0.0, BTreeMap::<usize, f64>::new());
+        for (expert, sizes) in self.experts_in(&layers) {
+            let hosts = layout.replicas.get(expert)?;
+            let present = [device].into_iter().chain(self.entries.iter().map(|(peer, _)| *peer));
+            let (host, precision) = present.filter_map(|host| Some((host, *hosts.get(&self.node(host))?))).next()?;
+            total += sizes.nearest(precision) as f64;
+            *hosted.entry(host).or_default() += sizes.nearest(precision) as f64;
+        }
+        let resident = hosted.remove(&device).unwrap_or(0.0).min(room.memory_bytes as f64);
+        let [lowest, q8, best] = [0.0, 1.0, FILL_MAX].map(|fill| self.mix(device, &layers, fill).total_bytes());
+        let fill = match total {
+            _ if total >= best => FILL_MAX,
+            _ if total >= q8 => 1.0 + (total - q8) / (best - q8),
+            _ => ((total - lowest) / (q8 - lowest)).max(0.0),
+        };
+        let excess = if total > 0.0 { 1.0 - resident / total } else { 0.0 };
+        let peers = hosted.into_iter().map(|(peer, bytes)| (peer, bytes / total)).collect();
+        Some((Fitted { device, layers, trunk: stage.trunk, fill, excess }, peers))
+    }
+}

@@ -1,0 +1,191 @@
+//! Gives the devices that a chain leaves free something to do: replicas of its stages, or the experts that do not fit them.
+//!
+//! A replica holds exactly the precisions of the stages that it copies, so failing over to it does not change the output.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use coel_store::{ExpertId, Precision, Split, Stages};
+
+use super::capacity::{FILL_MAX, Fitted, Level, Overflow, Planner, nearest};
+
+/// A replica is not worth its download if requests through it would take this many times as long.
+const SLOWER_MAX: f64 = 3.0;
+/// Nor if it is far away: its links add this share to a token's time, and more than a LAN's links ever do.
+const FARTHER_MAX: f64 = 0.5;
+const LAN_S: f64 = 5e-3;
+/// A deployed replica stays until it is this many times beyond those limits.
+const STAYS: f64 = 2.0;
+/// A node that has generated this many tokens lately gains from a replica however far it is from the others.
+const OWN_TRAFFIC: f64 = 1000.0;
+
+/// The experts that nodes without a stage hold.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Spill {
+    /// The device of each.
+    pub hosts: BTreeMap<ExpertId, usize>,
+    /// For each stage of the chain, the share of its experts on each of those devices.
+    pub shares: Vec<Vec<(usize, f64)>>,
+    /// Some stage pages what is left.
+    pub pages: bool,
+}
+
+impl Planner<'_> {
+    /// Replicas for `chain`, up to the mesh's setting. Those of `kept` come first.
+    pub fn replicas(&self, chain: &[Fitted], kept: &Stages) -> Vec<Fitted> {
+        let mut all = chain.to_vec();
+        for copies in 2..=self.input.replicas.min(self.input.devices.len()) {
+            for (device, budget) in self.input.devices.iter().enumerate() {
+                let Some(stage) = kept.get(&budget.slot) else { continue };
+                let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
+                if layers.end <= self.layers.count() && layers.clone().all(|layer| count(&all, layer) < copies) {
+                    let replica = self.copy(device, layers, chain, &all);
+                    all.extend(replica.filter(|replica| self.is_useful(chain, std::slice::from_ref(replica), STAYS)));
+                }
+            }
+            for (index, stage) in chain.iter().enumerate() {
+                let lacks = |stage: &&Fitted| stage.layers.clone().all(|layer| count(&all, layer) < copies);
+                let ends: Vec<usize> = chain[index..].iter().take_while(lacks).map(|stage| stage.layers.end).collect();
+                let whole = ends.iter().rev().find_map(|&end| self.on_one_device(stage.layers.start..end, chain, &all));
+                let pieces = || ends.first().and_then(|_| self.in_pieces(stage, chain, &all));
+                all.extend(whole.map(|replica| vec![replica]).or_else(pieces).into_iter().flatten());
+            }
+        }
+        // Pieces are of no use once one of them is gone.
+        let mut replicas = all.split_off(chain.len());
+        loop {
+            let stages = || chain.iter().chain(&replicas);
+            let is_linked = |Fitted { layers, .. }: &Fitted| {
+                (layers.start == 0 || stages().any(|other| other.layers.end == layers.start))
+                    && (layers.end == self.layers.count() || stages().any(|other| other.layers.start == layers.end))
+            };
+            let Some(loose) = replicas.iter().position(|replica| !is_linked(replica)) else { return replicas };
+            replicas.remove(loose);
+        }
+    }
+
+    /// The share of the wanted replicas that the layers lack.
+    pub fn unreplicated(&self, stages: &[Fitted]) -> f64 {
+        let spare = self.input.replicas.saturating_sub(1);
+        let missing = self.all().map(|layer| self.input.replicas.saturating_sub(count(stages, layer)));
+        missing.sum::<usize>() as f64 / (spare * self.layers.count()).max(1) as f64
+    }
+
+    fn on_one_device(&self, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
+        let fitting = self.devices().filter_map(|device| self.copy(device, layers.clone(), chain, taken));
+        let useful = fitting.filter(|replica| self.is_useful(chain, std::slice::from_ref(replica), 1.0));
+        let timed =
+            useful.map(|replica| (self.chain_timing(&via(chain, std::slice::from_ref(&replica))).request_s(), replica));
+        timed.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, replica)| replica)
+    }
+
+    /// A replica of `stage` on several smaller devices.
+    fn in_pieces(&self, stage: &Fitted, chain: &[Fitted], taken: &[Fitted]) -> Option<Vec<Fitted>> {
+        let (mut all, mut start) = (taken.to_vec(), stage.layers.start);
+        while start < stage.layers.end {
+            let longest = |device| {
+                (start + 1..=stage.layers.end).map_while(|end| self.copy(device, start..end, chain, &all)).last()
+            };
+            let piece = self.devices().rev().filter_map(longest).max_by_key(|piece| piece.layers.end)?;
+            start = piece.layers.end;
+            all.push(piece);
+        }
+        Some(all.split_off(taken.len())).filter(|pieces| self.is_useful(chain, pieces, 1.0))
+    }
+
+    /// `layers` on a free device, exactly as `chain` holds them.
+    fn copy(&self, device: usize, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
+        let collides = |other: &Fitted| {
+            other.device == device || (self.node(other.device) == self.node(device) && overlap(&other.layers, &layers))
+        };
+        if taken.iter().any(collides) || (self.input.split == Split::Layers && chain.len() > 1 && layers == self.all())
+        {
+            return None;
+        }
+        let originals = || chain.iter().filter(|stage| overlap(&stage.layers, &layers));
+        let trunk = originals().next()?.trunk;
+        let room = self.room(device, &layers, trunk).filter(|_| self.trunk(device, &layers, trunk) == trunk)?;
+        let (mut bytes, mut reserve, mut fill) = (0, 0, FILL_MAX);
+        for original in originals() {
+            let shared = original.layers.start.max(layers.start)..original.layers.end.min(layers.end);
+            let mix = |fill| self.mix(original.device, &shared, fill);
+            // With mixed precision, the planner spends all of the original's room, on any precision that it accepts.
+            let is_mixed = original.fill < FILL_MAX;
+            let mut used = mix(FILL_MAX).precisions().chain(mix(if is_mixed { 0.0 } else { FILL_MAX }).precisions());
+            let is_accepted = used.all(|precision| self.accepts[device].is_some_and(|accepts| accepts.has(precision)));
+            if !is_accepted || original.trunk != trunk || (is_mixed && shared != original.layers) {
+                return None;
+            }
+            let own_reserve = if is_mixed { self.exchange_bytes } else { self.reserve_bytes(&mix(FILL_MAX)) };
+            let own_room = self.room(original.device, &original.layers, trunk)?.memory_bytes;
+            bytes += (mix(FILL_MAX).total_bytes() as u64).min(own_room.saturating_sub(own_reserve));
+            (reserve, fill) = (reserve.max(own_reserve), fill.min(original.fill));
+        }
+        (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
+    }
+
+    /// Whether a route through `replicas` is within `slack` times the limits for a replica.
+    fn is_useful(&self, chain: &[Fitted], replicas: &[Fitted], slack: f64) -> bool {
+        let (usual, detour) = (self.chain_timing(chain), self.chain_timing(&via(chain, replicas)));
+        let has_traffic = |replica: &Fitted| self.input.written.get(&self.node(replica.device)) >= Some(&OWN_TRAFFIC);
+        let is_near = detour.latency_s() - usual.latency_s() <= slack * LAN_S.max(FARTHER_MAX * usual.token_s());
+        let is_fast = detour.compute_s() <= slack * SLOWER_MAX * usual.compute_s();
+        is_fast && (is_near || replicas.iter().all(has_traffic))
+    }
+
+    /// Moves the experts that `chain` has no memory for to nodes without a stage, the nearest first. It takes whole layers from
+    /// the end of each stage, because a layer pays for a call if any of its experts is remote. `None` if some have no place.
+    pub fn spill(&self, chain: &[Fitted], level: Level) -> Option<Spill> {
+        let staged: BTreeSet<_> = chain.iter().map(|stage| self.node(stage.device)).collect();
+        let helpers = self.entries.iter().map(|(device, _)| *device);
+        let helpers = helpers.filter(|&device| !staged.contains(&self.node(device)) && self.admits(device, level));
+        let free = |device| {
+            self.helper_bytes(device).saturating_sub(self.reserve_bytes(&self.mix(device, &self.all(), level.fill)))
+        };
+        let mut helpers: Vec<(usize, u64)> = helpers.map(|device| (device, free(device))).collect();
+        let target = Precision::ALL[level.fill as usize];
+        let mut spill = Spill::default();
+        for Fitted { device, layers, trunk, .. } in chain {
+            helpers.sort_by(|a, b| self.hop_s(*device, a.0).total_cmp(&self.hop_s(*device, b.0)).then(a.0.cmp(&b.0)));
+            let (mix, room) = (self.mix(*device, layers, level.fill), self.room(*device, layers, *trunk)?);
+            let usable = room.memory_bytes.saturating_sub(self.reserve_bytes(&mix));
+            let (mut left, mut shares) = (mix.total_bytes() as u64, BTreeMap::<usize, f64>::new());
+            for (&expert, sizes) in self.experts_in(layers).rev() {
+                if left <= usable {
+                    break;
+                }
+                let bytes = |device: usize| Some(sizes.nearest(nearest(*sizes, self.accepts[device], target)?));
+                let mut roomy = helpers
+                    .iter_mut()
+                    .filter_map(|(helper, free)| Some((*helper, free.checked_sub(bytes(*helper)?)?, free)));
+                let Some((helper, rest, free)) = roomy.next() else { break };
+                (*free, left) = (rest, left - bytes(*device)?);
+                *shares.entry(helper).or_default() += bytes(*device)? as f64 / mix.total_bytes();
+                spill.hosts.insert(expert, helper);
+            }
+            spill.pages |= left > usable;
+            if left > usable && level.overflow != Overflow::Disk {
+                return None;
+            }
+            spill.shares.push(shares.into_iter().collect());
+        }
+        Some(spill)
+    }
+}
+
+fn overlap(a: &Range<usize>, b: &Range<usize>) -> bool {
+    a.start < b.end && b.start < a.end
+}
+
+fn count(stages: &[Fitted], layer: usize) -> usize {
+    stages.iter().filter(|stage| stage.layers.contains(&layer)).count()
+}
+
+/// `chain` with consecutive `replicas` in place of the layers that they run.
+fn via(chain: &[Fitted], replicas: &[Fitted]) -> Vec<Fitted> {
+    let (start, end) = (replicas[0].layers.start, replicas[replicas.len() - 1].layers.end);
+    let part = |stage: &Fitted, layers: Range<usize>| (!layers.is_empty()).then(|| Fitted { layers, ..stage.clone() });
+    let before = chain.iter().filter_map(|stage| part(stage, stage.layers.start..stage.layers.end.min(start)));
+    let after = chain.iter().filter_map(|stage| part(stage, stage.layers.start.max(end)..stage.layers.end));
+    before.chain(replicas.iter().cloned()).chain(after).collect()
+}

@@ -1,0 +1,192 @@
+//! The predicted time of a typical request on a route.
+//!
+//! A generated token visits the stages one after another and pays every link of the round. The chunks of a prompt follow one
+//! another down the route, so after the first one the slowest stage or link sets the pace.
+
+use std::ops::Range;
+
+use coel_common::CHUNK_ROWS;
+use coel_store::Precision;
+
+use super::capacity::{Fitted, Planner};
+use crate::cost::device::{OUTPUT_TOKENS, PROMPT_TOKENS};
+use crate::cost::speed::DISK_BYTES_S;
+
+/// Rows in a pipelined chunk of the typical prompt.
+const PIPELINED_ROWS: usize = 128;
+/// Handing a message to another device of the same node.
+const LOCAL_HOP_S: f64 = 10e-6;
+/// The share of decode steps that are assumed to wait for another request's step at the busiest stage. It balances the cut
+/// for throughput.
+const CONTENTION: f64 = 0.25;
+
+/// What a stage or a link takes.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Work {
+    /// Seconds per generated token.
+    pub token_s: f64,
+    /// Seconds per row of a prompt.
+    pub row_s: f64,
+}
+
+/// The stages and links of a route, summed up.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Timing {
+    sum: Work,
+    max: Work,
+    latency_s: f64,
+}
+
+impl Timing {
+    pub(super) fn with(self, work: Work) -> Self {
+        Self {
+            sum: Work { token_s: self.sum.token_s + work.token_s, row_s: self.sum.row_s + work.row_s },
+            max: Work { token_s: self.max.token_s.max(work.token_s), row_s: self.max.row_s.max(work.row_s) },
+            ..self
+        }
+    }
+
+    pub(super) fn delayed(self, seconds: f64) -> Self {
+        Self { latency_s: self.latency_s + seconds, ..self }
+    }
+
+    /// Seconds per generated token.
+    pub fn token_s(&self) -> f64 {
+        self.sum.token_s + self.latency_s
+    }
+
+    /// Of those, the seconds that messages are under way.
+    pub(super) fn latency_s(&self) -> f64 {
+        self.latency_s
+    }
+
+    /// Seconds of the typical request without that latency.
+    pub(super) fn compute_s(&self) -> f64 {
+        Self { latency_s: 0.0, ..*self }.request_s()
+    }
+
+    /// Seconds for the typical prompt.
+    pub fn prefill_s(&self) -> f64 {
+        let (first, rest) = (PIPELINED_ROWS as f64, (PROMPT_TOKENS - PIPELINED_ROWS) as f64);
+        first * self.sum.row_s + rest * self.max.row_s + self.latency_s
+    }
+
+    /// Seconds for the typical request.
+    pub(super) fn request_s(&self) -> f64 {
+        self.prefill_s() + OUTPUT_TOKENS as f64 * self.token_s()
+    }
+
+    /// The same while other requests are running.
+    pub(super) fn contended_s(&self) -> f64 {
+        self.request_s() + CONTENTION * OUTPUT_TOKENS as f64 * self.max.token_s
+    }
+}
+
+impl Planner<'_> {
+    /// Seconds that a small message takes from one device to another.
+    pub fn hop_s(&self, from: usize, to: usize) -> f64 {
+        match (self.node(from), self.node(to)) {
+            _ if from == to => 0.0,
+            (from, to) if from == to => LOCAL_HOP_S,
+            (from, to) => self.input.links.round_trip_s(from, to) / 2.0,
+        }
+    }
+
+    /// Seconds that so many bytes occupy the link between two devices.
+    fn transfer_s(&self, from: usize, to: usize, bytes: u64) -> f64 {
+        let (from, to) = (self.node(from), self.node(to));
+        if from == to { 0.0 } else { bytes as f64 / self.input.links.link_bytes_s(from, to) }
+    }
+
+    /// `timing`, continued over the link between two stages, which carries f32 rows.
+    pub fn forwarded(&self, timing: Timing, from: usize, to: usize) -> Timing {
+        let row_s = self.transfer_s(from, to, 4 * self.input.sizes.spec().config().hidden_size as u64);
+        timing.with(Work { token_s: row_s, row_s }).delayed(self.hop_s(from, to))
+    }
+
+    /// The routed experts of these layers on one device.
+    fn expert_work(&self, device: usize, layers: &Range<usize>, fill: f64) -> Work {
+        let (mix, speed) = (self.mix(device, layers, fill), &self.input.speeds[device]);
+        let weigh = |amounts: [f64; 3], seconds: [f64; 3]| amounts.iter().zip(seconds).map(|(a, s)| a * s).sum::<f64>();
+        Work {
+            token_s: self.active_share() * weigh(mix.bytes, speed.byte_s),
+            row_s: self.active_share() * self.input.sizes.block_weights() as f64 * weigh(mix.count, speed.mac_s),
+        }
+    }
+
+    /// A stage whose excess experts are on `peers`, each with its share of them, and for the rest on disk.
+    pub fn work(&self, stage: &Fitted, peers: &[(usize, f64)]) -> Work {
+        let (Fitted { device, layers, trunk, fill, excess }, sizes) = (stage, self.input.sizes);
+        let speed = &self.input.speeds[*device];
+        let weights =
+            self.layers.layer_bytes(layers, Precision::Exact) as f64 / sizes.spec().config().dtype.size() as f64;
+        let (experts, remote) =
+            (self.expert_work(*device, layers, *fill), peers.iter().map(|(_, share)| share).sum::<f64>());
+        let mut work = Work {
+            token_s: self.layers.read_bytes(layers, *trunk) as f64 * speed.byte_s[*trunk as usize]
+                + speed.attention_s(self.decode_attention.of(layers))
+                + (1.0 - remote) * experts.token_s,
+            row_s: weights * speed.mac_s[*trunk as usize]
+                + speed.attention_s(self.prefill_attention.of(layers))
+                + (1.0 - remote) * experts.row_s,
+        };
+        if *excess > 0.0 {
+            let mix = self.mix(*device, layers, *fill);
+            // A chunk of a prompt needs nearly every expert once.
+            let paged_s = (excess - remote).max(0.0) * mix.total_bytes() / DISK_BYTES_S;
+            work.token_s += self.active_share() * paged_s;
+            work.row_s += paged_s / CHUNK_ROWS as f64;
+            let row_bytes = sizes.row_bytes(mix.precisions().last().unwrap_or(Precision::Exact));
+            // Peers hold whole layers, so their share of the experts is the share of the layers that pay a call.
+            for &(peer, share) in peers {
+                let (there, calls) = (self.expert_work(peer, layers, *fill), share * layers.len() as f64);
+                let (round_trip_s, row_s) =
+                    (2.0 * self.hop_s(*device, peer), self.transfer_s(*device, peer, row_bytes));
+                work.token_s += share * there.token_s + calls * (round_trip_s + row_s);
+                work.row_s += share * there.row_s + calls * (round_trip_s / CHUNK_ROWS as f64 + row_s);
+            }
+        }
+        work
+    }
+
+    /// The fastest chain of `stages` for requests that arrive at the device `entry`: its indices and its time. `works` has an
+    /// element for each stage.
+    pub fn route(&self, stages: &[Fitted], works: &[Work], entry: usize) -> Option<(Vec<usize>, Timing)> {
+        let mut order: Vec<usize> = (0..stages.len()).collect();
+        order.sort_by_key(|&index| stages[index].layers.start);
+        // The best way to the end of each stage, and the stage before it on that way.
+        let mut best: Vec<Option<(Timing, Option<usize>)>> = vec![None; stages.len()];
+        for &index in &order {
+            let Fitted { device, layers, .. } = &stages[index];
+            let first = (layers.start == 0).then(|| (Timing::default().delayed(self.hop_s(entry, *device)), None));
+            let before = (0..stages.len()).filter(|&before| stages[before].layers.end == layers.start);
+            let later = before.filter_map(|before| {
+                Some((self.forwarded(best[before]?.0, stages[before].device, *device), Some(before)))
+            });
+            let ways = first.into_iter().chain(later).map(|(timing, before)| (timing.with(works[index]), before));
+            best[index] = ways.min_by(|a, b| a.0.request_s().total_cmp(&b.0.request_s()));
+        }
+        let last = order.into_iter().filter(|&index| stages[index].layers.end == self.layers.count());
+        let rounds =
+            last.filter_map(|last| Some((last, best[last]?.0.delayed(self.hop_s(stages[last].device, entry)))));
+        let (last, timing) = rounds.min_by(|a, b| a.1.request_s().total_cmp(&b.1.request_s()))?;
+        let mut route: Vec<usize> = std::iter::successors(Some(last), |&index| best[index]?.1).collect();
+        route.reverse();
+        Some((route, timing))
+    }
+
+    /// `timing` of a chain from device `first` to device `last`, with the mean way from the entry nodes and back.
+    pub fn entered(&self, timing: Timing, first: usize, last: usize) -> Timing {
+        let each =
+            self.entries.iter().map(|&(entry, share)| share * (self.hop_s(entry, first) + self.hop_s(last, entry)));
+        timing.delayed(each.sum())
+    }
+
+    /// The time of one chain, for the mean entry node.
+    pub fn chain_timing(&self, chain: &[Fitted]) -> Timing {
+        let stages = chain.iter().fold(Timing::default(), |timing, stage| timing.with(self.work(stage, &[])));
+        let linked =
+            chain.windows(2).fold(stages, |timing, pair| self.forwarded(timing, pair[0].device, pair[1].device));
+        chain.first().zip(chain.last()).map_or(linked, |(first, last)| self.entered(linked, first.device, last.device))
+    }
+}
