@@ -33,6 +33,8 @@ struct Thread {
 struct Kernel {
     Thread* thread;
     void (*run)(void** arguments);
+    // One bit for each argument that is a pointer.
+    unsigned long long pointers;
 };
 
 }  // namespace mock

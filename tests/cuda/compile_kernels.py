@@ -55,6 +55,11 @@ def main() -> None:
     if missing or not declared:
         sys.exit(f"no CUDA source was generated for: {', '.join(sorted(missing))}")
 
+    # CubeCL numbers these variables with one counter per process, and resets it for each kernel. Two GPUs that generate
+    # kernels at the same time could therefore get duplicate names.
+    if racy := sorted(name for name, file in sources.items() if "_tmp_" in file.read_text()):
+        sys.exit(f"these kernels use CubeCL's temporaries, which is not safe with several GPUs: {', '.join(racy)}")
+
     # Turing lacks the instruction, so CubeCL does not offer it there.
     jobs = [(name, arch) for name in sources for arch in ARCHITECTURES if arch != "sm_75" or name not in tensor_cores]
     new = [(name, arch) for name, arch in jobs if not (done / f"{name}.{arch}").exists()]

@@ -43,11 +43,23 @@ MOCK_INLINE void call(void (*kernel)(Parameters...), void** arguments) {
     call(kernel, arguments, Indices<__integer_pack(int(sizeof...(Parameters)))...>{});
 }
 
+template <class T>
+constexpr bool is_pointer = false;
+template <class T>
+constexpr bool is_pointer<T*> = true;
+
+template <class... Parameters>
+constexpr unsigned long long pointers(void (*)(Parameters...)) {
+    unsigned long long bits = 0, next = 1;
+    ((bits |= is_pointer<Parameters> ? next : 0, next <<= 1), ...);
+    return bits;
+}
+
 }  // namespace mock
 
 #define MOCK_EXPORT(name)                                                        \
     extern "C" __attribute__((visibility("default"))) mock::Kernel mock_kernel; \
-    mock::Kernel mock_kernel = {&mock::thread, [](void** arguments) { mock::call(name, arguments); }};
+    mock::Kernel mock_kernel = {&mock::thread, [](void** arguments) { mock::call(name, arguments); }, mock::pointers(name)};
 
 // Built-in variables and vector types
 

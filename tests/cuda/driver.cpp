@@ -1,6 +1,8 @@
 // A mock of libcuda: devices, contexts, streams and events. All work is done by the time its call returns.
 #include "driver.h"
 
+#include <algorithm>
+#include <array>
 #include <atomic>
 #include <cstring>
 #include <vector>
@@ -10,25 +12,36 @@ namespace {
 
 std::atomic<bool> initialized;
 std::atomic<long> launches;
-// Contexts, streams and events have no state, so this address stands for all of them.
-int handle;
+// Contexts, streams and events have no state but their device, so one address stands for all of a device's.
+char handles[MAX_DEVICES];
 thread_local std::vector<void*> contexts;
 
-int number(const char* name, int otherwise) { return std::stoi(setting(name, std::to_string(otherwise))); }
+// A setting is one number for all devices, or a comma-separated list whose last number holds for the rest.
+int number(const char* name, int otherwise, int device) {
+    std::string text = setting(name, std::to_string(otherwise));
+    for (; device > 0; device--) text.erase(0, text.find(',') + 1);
+    return std::stoi(text);
+}
 
-Card read_card() {
+int devices() {
+    static const int count = std::min(number("MOCK_CUDA_DEVICES", 1, 0), MAX_DEVICES);
+    return count;
+}
+
+int device_of(void* handle) { return static_cast<char*>(handle) - handles; }
+
+Card read_card(int device) {
     Card card;
-    card.devices = number("MOCK_CUDA_DEVICES", 1);
-    card.capability = number("MOCK_CUDA_CAPABILITY", 89);
-    card.integrated = number("MOCK_CUDA_INTEGRATED", 0);
+    card.capability = number("MOCK_CUDA_CAPABILITY", 89, device);
+    card.integrated = number("MOCK_CUDA_INTEGRATED", 0, device);
     int major = 0, minor = 0;
     sscanf(setting("MOCK_CUDA_DRIVER", "12.9").c_str(), "%d.%d", &major, &minor);
     card.driver = 1000 * major + 10 * minor;
-    int total = number("MOCK_CUDA_TOTAL_MIB", 8192);
+    int total = number("MOCK_CUDA_TOTAL_MIB", 8192, device);
     card.total_bytes = size_t(total) << 20;
-    int free = number("MOCK_CUDA_FREE_MIB", total);
+    int free = number("MOCK_CUDA_FREE_MIB", total, device);
     card.free_bytes = size_t(free) << 20;
-    card.reported_bytes = size_t(std::max(free, number("MOCK_CUDA_REPORTED_MIB", free))) << 20;
+    card.reported_bytes = size_t(std::max(free, number("MOCK_CUDA_REPORTED_MIB", free, device))) << 20;
     int capability = card.capability;
     card.shared_bytes = (capability < 70 ? 48 : capability < 80 ? 64 : capability == 90 ? 227 : 99) << 10;
     return card;
@@ -54,24 +67,44 @@ Result wait() {
 template <class T>
 Result answer(int device, T* to, T value) {
     if (!initialized) return NOT_INITIALIZED;
-    if (device < 0 || device >= card().devices) return INVALID_DEVICE;
+    if (device < 0 || device >= devices()) return INVALID_DEVICE;
     *to = value;
     return SUCCESS;
 }
 
 Result create(void** created) {
-    *created = &handle;
-    return has_context() ? SUCCESS : INVALID_CONTEXT;
+    if (!has_context()) return INVALID_CONTEXT;
+    *created = contexts.back();
+    return SUCCESS;
 }
 
 }  // namespace
 
-const Card& card() {
-    static const Card card = read_card();
-    return card;
+const Card& card(int device) {
+    static const auto cards = [] {
+        std::array<Card, MAX_DEVICES> cards;
+        for (int each = 0; each < MAX_DEVICES; each++) cards[each] = read_card(each);
+        return cards;
+    }();
+    // Callers report a device that does not exist.
+    return cards[std::clamp(device, 0, MAX_DEVICES - 1)];
 }
 
 bool has_context() { return !contexts.empty(); }
+
+int current_device() { return device_of(contexts.back()); }
+
+Result check_device(int device, const std::string& what) {
+    if (!has_context()) return fault(INVALID_CONTEXT, what + " is used without a context");
+    if (device == current_device()) return SUCCESS;
+    std::string owner = std::to_string(device), user = std::to_string(current_device());
+    return fault(INVALID_VALUE, what + " of device " + owner + " is used on device " + user);
+}
+
+Result check_stream(void* stream) {
+    if (!stream) return has_context() ? SUCCESS : INVALID_CONTEXT;
+    return check_device(device_of(stream), "a stream or event");
+}
 
 void count_launch() { launches++; }
 
@@ -83,12 +116,12 @@ Result fault(Result result, const std::string& why) {
 
 EXPORT Result cuInit(unsigned) {
     if (setting("MOCK_CUDA_HANG") == "init") hang();
-    initialized = card().devices > 0;
+    initialized = devices() > 0;
     return initialized ? SUCCESS : NO_DEVICE;
 }
 
 EXPORT Result cuDriverGetVersion(int* version) {
-    *version = card().driver;
+    *version = card(0).driver;
     return SUCCESS;
 }
 
@@ -106,9 +139,10 @@ EXPORT Result cuGetErrorName(Result result, const char** name) {
 
 EXPORT Result cuGetErrorString(Result result, const char** text) { return cuGetErrorName(result, text); }
 
-EXPORT Result cuDeviceGetCount(int* count) { return answer(0, count, card().devices); }
+EXPORT Result cuDeviceGetCount(int* count) { return answer(0, count, devices()); }
 EXPORT Result cuDeviceGet(int* device, int ordinal) { return answer(ordinal, device, ordinal); }
-EXPORT Result cuDeviceTotalMem_v2(size_t* bytes, int device) { return answer(device, bytes, card().total_bytes); }
+
+EXPORT Result cuDeviceTotalMem_v2(size_t* bytes, int device) { return answer(device, bytes, card(device).total_bytes); }
 
 EXPORT Result cuDeviceGetName(char* name, int length, int device) {
     snprintf(name, length, "Mock GPU");
@@ -116,8 +150,8 @@ EXPORT Result cuDeviceGetName(char* name, int length, int device) {
 }
 
 EXPORT Result cuDeviceComputeCapability(int* major, int* minor, int device) {
-    *minor = card().capability % 10;
-    return answer(device, major, card().capability / 10);
+    *minor = card(device).capability % 10;
+    return answer(device, major, card(device).capability / 10);
 }
 
 EXPORT Result cuDeviceGetAttribute(int* value, int attribute, int device) {
@@ -131,17 +165,20 @@ EXPORT Result cuDeviceGetAttribute(int* value, int attribute, int device) {
         case 7: return answer(device, value, 65535);
         case 10: return answer(device, value, 32);  // warp size
         case 16: return answer(device, value, 8);   // multiprocessors
-        case 18: return answer(device, value, card().integrated);
+        case 18: return answer(device, value, card(device).integrated);
         case 36: return answer(device, value, 7'000'000);  // memory clock in kHz
         case 37: return answer(device, value, 192);        // width of the memory bus in bits
-        case 75: return answer(device, value, card().capability / 10);
-        case 76: return answer(device, value, card().capability % 10);
-        case 97: return answer(device, value, card().shared_bytes);
+        case 75: return answer(device, value, card(device).capability / 10);
+        case 76: return answer(device, value, card(device).capability % 10);
+        case 97: return answer(device, value, card(device).shared_bytes);
         default: return fault(INVALID_VALUE, "device attribute " + std::to_string(attribute) + " is not mocked");
     }
 }
 
-EXPORT Result cuDevicePrimaryCtxRetain(void** context, int device) { return answer<void*>(device, context, &handle); }
+EXPORT Result cuDevicePrimaryCtxRetain(void** context, int device) {
+    return answer<void*>(device, context, handles + device);
+}
+
 EXPORT Result cuDevicePrimaryCtxRelease_v2(int device) { return answer(device, &device, device); }
 
 EXPORT Result cuCtxGetCurrent(void** context) {
@@ -172,12 +209,17 @@ EXPORT Result cuCtxSynchronize() { return has_context() ? wait() : INVALID_CONTE
 
 EXPORT Result cuStreamCreate(void** stream, unsigned) { return create(stream); }
 EXPORT Result cuStreamDestroy_v2(void*) { return SUCCESS; }
-EXPORT Result cuStreamWaitEvent(void*, void*, unsigned) { return SUCCESS; }
+EXPORT Result cuStreamWaitEvent(void* stream, void*, unsigned) { return check_stream(stream); }
 EXPORT Result cuStreamSynchronize(void*) { return wait(); }
 
 EXPORT Result cuEventCreate(void** event, unsigned) { return create(event); }
 EXPORT Result cuEventDestroy_v2(void*) { return SUCCESS; }
-EXPORT Result cuEventRecord(void*, void*) { return SUCCESS; }
+
+EXPORT Result cuEventRecord(void* event, void* stream) {
+    Result result = check_stream(event);
+    return result ? result : check_stream(stream);
+}
+
 EXPORT Result cuEventQuery(void*) { return is_hung() ? NOT_READY : SUCCESS; }
 EXPORT Result cuEventSynchronize(void*) { return wait(); }
 

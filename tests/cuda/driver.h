@@ -24,9 +24,11 @@ namespace mock {
 #define MOCK_ENUMERATOR(name, code) name = code,
 enum Result { SUCCESS = 0, MOCK_ERRORS(MOCK_ENUMERATOR) };
 
-// The card that the environment describes.
+constexpr int MAX_DEVICES = 16;
+
+// A card that the environment describes.
 struct Card {
-    int devices, capability, integrated;
+    int capability, integrated;
     // As cuDriverGetVersion reports it: 12090 is 12.9.
     int driver;
     size_t total_bytes, free_bytes;
@@ -36,10 +38,23 @@ struct Card {
     int shared_bytes;
 };
 
-const Card& card();
+const Card& card(int device);
 
 // Whether the calling thread has a current context.
 bool has_context();
+
+// The device of that context.
+int current_device();
+
+// Faults unless `what`, which belongs to `device`, is used while that device's context is current. A card would allow some
+// such uses, but coel never means to make one.
+Result check_device(int device, const std::string& what);
+
+// The same for a stream or an event. Null is the current device's default stream.
+Result check_stream(void* stream);
+
+// The same for the allocation that `pointer` points into, if there is one.
+Result check_pointer(const char* pointer, const std::string& what);
 
 // Counts a launch, for MOCK_CUDA_HANG.
 void count_launch();

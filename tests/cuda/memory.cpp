@@ -1,4 +1,4 @@
-// The mock driver's memory: host memory between guard pages, counted against the card's.
+// The mock driver's memory: host memory between guard pages, counted against each card's.
 #include <sys/mman.h>
 
 #include <algorithm>
@@ -16,6 +16,7 @@ constexpr size_t PAGE = 4096, ALIGNMENT = 512;
 constexpr size_t POISONED_BYTES = 8 << 20;
 
 struct Allocation {
+    int device;
     size_t bytes;
     char* mapping;
     size_t mapped_bytes;
@@ -24,21 +25,23 @@ struct Allocation {
 std::mutex mutex;
 // Never destroyed: the program's threads may still use the driver while it exits.
 auto& allocations = *new std::map<const char*, Allocation>;
-size_t used, peak;
+size_t used[MAX_DEVICES], peak[MAX_DEVICES];
 
 size_t round_up(size_t bytes, size_t unit) { return (bytes + unit - 1) / unit * unit; }
 
 Result check_range(const char* begin, size_t bytes) {
     std::lock_guard lock(mutex);
     auto found = allocations.upper_bound(begin);
-    if (bytes == 0 || (found-- != allocations.begin() && begin + bytes <= found->first + found->second.bytes)) {
-        return SUCCESS;
+    if (bytes == 0) return SUCCESS;
+    if (found-- != allocations.begin() && begin + bytes <= found->first + found->second.bytes) {
+        return check_device(found->second.device, "copied memory");
     }
     return fault(INVALID_VALUE, "a copy of " + std::to_string(bytes) + " bytes leaves its allocation");
 }
 
-Result copy(char* to, const char* from, size_t bytes, const char* on_device) {
-    Result result = check_range(on_device, bytes);
+Result copy(char* to, const char* from, size_t bytes, const char* on_device, void* stream) {
+    Result result = check_stream(stream);
+    if (result == SUCCESS) result = check_range(on_device, bytes);
     if (result == SUCCESS) memcpy(to, from, bytes);
     return result;
 }
@@ -61,18 +64,28 @@ struct Copy2D {
 
 }  // namespace
 
+Result check_pointer(const char* pointer, const std::string& what) {
+    std::lock_guard lock(mutex);
+    auto found = allocations.upper_bound(pointer);
+    if (found-- == allocations.begin() || pointer > found->first + found->second.bytes) return SUCCESS;
+    return check_device(found->second.device, what);
+}
+
 EXPORT Result cuMemGetInfo_v2(size_t* free, size_t* total) {
     if (!has_context()) return INVALID_CONTEXT;
     std::lock_guard lock(mutex);
-    *free = card().reported_bytes - used;
-    *total = card().total_bytes;
+    int device = current_device();
+    *free = card(device).reported_bytes - used[device];
+    *total = card(device).total_bytes;
     return SUCCESS;
 }
 
-EXPORT Result cuMemAllocAsync(char** pointer, size_t bytes, void*) {
+EXPORT Result cuMemAllocAsync(char** pointer, size_t bytes, void* stream) {
+    if (Result result = check_stream(stream)) return result;
     std::lock_guard lock(mutex);
+    int device = current_device();
     size_t aligned = round_up(bytes, ALIGNMENT), paged = round_up(bytes, PAGE);
-    if (bytes > card().free_bytes - used) {
+    if (bytes > card(device).free_bytes - used[device]) {
         record("oom " + std::to_string(bytes));
         return OUT_OF_MEMORY;
     }
@@ -83,23 +96,27 @@ EXPORT Result cuMemAllocAsync(char** pointer, size_t bytes, void*) {
     }
     *pointer = mapping + PAGE + paged - aligned;
     memset(*pointer, 0xFF, std::min(bytes, POISONED_BYTES));
-    allocations[*pointer] = {bytes, mapping, paged + 2 * PAGE};
-    used += bytes;
-    if (used > peak) record("peak " + std::to_string(peak = used));
+    allocations[*pointer] = {device, bytes, mapping, paged + 2 * PAGE};
+    used[device] += bytes;
+    if (used[device] > peak[device]) {
+        peak[device] = used[device];
+        record("peak " + std::to_string(peak[device]) + " cuda:" + std::to_string(device));
+    }
     return SUCCESS;
 }
 
 EXPORT Result cuMemAlloc_v2(char** pointer, size_t bytes) {
     if (bytes == 0) return INVALID_VALUE;
-    return has_context() ? cuMemAllocAsync(pointer, bytes, nullptr) : INVALID_CONTEXT;
+    return cuMemAllocAsync(pointer, bytes, nullptr);
 }
 
 EXPORT Result cuMemFree_v2(char* pointer) {
     std::lock_guard lock(mutex);
     auto found = allocations.find(pointer);
     if (found == allocations.end()) return fault(INVALID_VALUE, "memory is freed that is not allocated");
+    if (Result result = check_device(found->second.device, "freed memory")) return result;
     munmap(found->second.mapping, found->second.mapped_bytes);
-    used -= found->second.bytes;
+    used[found->second.device] -= found->second.bytes;
     allocations.erase(found);
     return SUCCESS;
 }
@@ -116,20 +133,20 @@ EXPORT Result cuMemFreeHost(void* pointer) {
     return SUCCESS;
 }
 
-EXPORT Result cuMemcpyHtoDAsync_v2(char* to, const char* from, size_t bytes, void*) {
-    return copy(to, from, bytes, to);
+EXPORT Result cuMemcpyHtoDAsync_v2(char* to, const char* from, size_t bytes, void* stream) {
+    return copy(to, from, bytes, to, stream);
 }
 
-EXPORT Result cuMemcpyDtoHAsync_v2(char* to, const char* from, size_t bytes, void*) {
-    return copy(to, from, bytes, from);
+EXPORT Result cuMemcpyDtoHAsync_v2(char* to, const char* from, size_t bytes, void* stream) {
+    return copy(to, from, bytes, from, stream);
 }
 
-EXPORT Result cuMemcpy2DAsync_v2(const Copy2D* rows, void*) {
+EXPORT Result cuMemcpy2DAsync_v2(const Copy2D* rows, void* stream) {
     const auto& [from, to, width, height] = *rows;
     if (width > from.pitch || width > to.pitch) return fault(INVALID_VALUE, "a row is wider than its pitch");
     for (size_t row = 0; row < height; row++) {
         const char* on_device = (to.type == Side::DEVICE ? to : from).row(row);
-        if (Result result = copy(to.row(row), from.row(row), width, on_device)) return result;
+        if (Result result = copy(to.row(row), from.row(row), width, on_device, stream)) return result;
     }
     return SUCCESS;
 }

@@ -19,10 +19,12 @@ constexpr const char* COMPILE =
     "-fPIC -fvisibility=hidden -shared -nostartfiles -include \"$MOCK_CUDA_HOME/device.h\"";
 
 struct Module {
+    int device;
     std::string source, compiler;
 };
 
 struct Function {
+    int device;
     std::string name;
     Kernel kernel;
     bool cooperative;
@@ -80,11 +82,11 @@ bool fits(Dim3 size, Dim3 most) { return size.x - 1 < most.x && size.y - 1 < mos
 
 EXPORT Result cuModuleLoadData(Module** module, const char* ptx) {
     if (!has_context()) return INVALID_CONTEXT;
-    int major, minor, capability;
+    int device = current_device(), major, minor, capability;
     if (sscanf(ptx, PTX_HEADER, &major, &minor, &capability) != 3) return fault(INVALID_PTX, "PTX of another compiler");
-    if (1000 * major + 10 * minor > card().driver) return UNSUPPORTED_PTX_VERSION;
-    if (capability > card().capability) return NO_BINARY_FOR_GPU;
-    *module = new Module{strchr(ptx, '\n') + 1, std::to_string(major) + "." + std::to_string(minor)};
+    if (1000 * major + 10 * minor > card(device).driver) return UNSUPPORTED_PTX_VERSION;
+    if (capability > card(device).capability) return NO_BINARY_FOR_GPU;
+    *module = new Module{device, strchr(ptx, '\n') + 1, std::to_string(major) + "." + std::to_string(minor)};
     return SUCCESS;
 }
 
@@ -96,21 +98,22 @@ EXPORT Result cuModuleUnload(Module* module) {
 EXPORT Result cuModuleGetFunction(Function** function, Module* module, const char* name) {
     const std::string& source = module->source;
     if (source.find(name) == std::string::npos) return NOT_FOUND;
-    Translation translation = translate(source, name, card().capability);
-    std::string architecture = "sm_" + std::to_string(card().capability);
+    int capability = card(module->device).capability;
+    Translation translation = translate(source, name, capability);
+    std::string architecture = "sm_" + std::to_string(capability);
     record("module " + std::string(name) + " " + architecture + " nvrtc " + module->compiler);
     if (std::string folder = setting("MOCK_CUDA_SOURCES"); !folder.empty()) {
         publish(folder + "/" + name + "." + translation.fingerprint + "." + architecture + ".cu", source);
     }
     const Kernel* kernel = compile(translation, name);
     if (!kernel) return fault(INVALID_PTX, std::string(name) + " does not compile with the mock's device.h");
-    *function = new Function{name, *kernel, translation.cooperative, translation.shared_offsets};
+    *function = new Function{module->device, name, *kernel, translation.cooperative, translation.shared_offsets};
     return SUCCESS;
 }
 
 EXPORT Result cuFuncSetAttribute(Function* function, int attribute, int value) {
     constexpr int MAX_DYNAMIC_SHARED_SIZE_BYTES = 8;
-    if (attribute != MAX_DYNAMIC_SHARED_SIZE_BYTES || value > card().shared_bytes) {
+    if (attribute != MAX_DYNAMIC_SHARED_SIZE_BYTES || value > card(function->device).shared_bytes) {
         return fault(INVALID_VALUE, function->name + ": an attribute that the card does not support");
     }
     function->shared_bytes = value;
@@ -118,12 +121,19 @@ EXPORT Result cuFuncSetAttribute(Function* function, int attribute, int value) {
 }
 
 EXPORT Result cuLaunchKernel(Function* function, unsigned grid_x, unsigned grid_y, unsigned grid_z, unsigned block_x,
-                             unsigned block_y, unsigned block_z, unsigned shared_bytes, void*, void** arguments,
+                             unsigned block_y, unsigned block_z, unsigned shared_bytes, void* stream, void** arguments,
                              void**) {
     Dim3 grid = {grid_x, grid_y, grid_z}, block = {block_x, block_y, block_z};
     if (!fits(grid, {INT32_MAX, 65535, 65535}) || !fits(block, {1024, 1024, 64}) ||
         block_x * block_y * block_z > MAX_THREADS || shared_bytes > function->shared_bytes) {
         return fault(INVALID_VALUE, function->name + ": a launch beyond the card's limits");
+    }
+    if (Result result = check_device(function->device, "the kernel " + function->name)) return result;
+    if (Result result = check_stream(stream)) return result;
+    for (unsigned long long index = 0, bits = function->kernel.pointers; bits; index++, bits >>= 1) {
+        if (!(bits & 1)) continue;
+        const char* pointer = *static_cast<const char**>(arguments[index]);
+        if (Result result = check_pointer(pointer, function->name + ": an argument")) return result;
     }
     static std::mutex mutex;
     static std::once_flag watching;

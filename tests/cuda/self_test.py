@@ -14,7 +14,10 @@ THREADS = 128
 
 
 def launch(body: str) -> None:
-    """Runs one block of a kernel, and prints the word that each thread left in `out`."""
+    """Runs one block of a kernel, and prints the word that each thread left in `out`.
+
+    The step that `ON_DEVICE_1` names runs on the second device, and all others on the first.
+    """
     cuda, nvrtc = ctypes.CDLL("libcuda.so"), ctypes.CDLL("libnvrtc.so")
     context, program, module, function, out = (c_void_p() for _ in range(5))
     source = f'extern "C" __global__ void kernel(int* out) {{\nint t = threadIdx.x;\n{body}\n}}'
@@ -25,16 +28,22 @@ def launch(body: str) -> None:
         if code := library[name](*arguments):
             sys.exit(f"{name} failed with {code}")
 
+    def begin(step: str) -> None:
+        call(cuda, "cuDevicePrimaryCtxRetain", byref(context), int(os.environ.get("ON_DEVICE_1") == step))
+        call(cuda, "cuCtxSetCurrent", context)
+
     call(nvrtc, "nvrtcCreateProgram", byref(program), source.encode(), None, 0, None, None)
     call(nvrtc, "nvrtcCompileProgram", program, 0, None)
     call(nvrtc, "nvrtcGetPTX", program, ptx)
     call(cuda, "cuInit", 0)
-    call(cuda, "cuDevicePrimaryCtxRetain", byref(context), 0)
-    call(cuda, "cuCtxSetCurrent", context)
+    begin("load")
     call(cuda, "cuModuleLoadData", byref(module), ptx)
     call(cuda, "cuModuleGetFunction", byref(function), module, b"kernel")
+    begin("allocate")
     call(cuda, "cuMemAlloc_v2", byref(out), size)
+    begin("launch")
     call(cuda, "cuLaunchKernel", function, 1, 1, 1, THREADS, 1, 1, 0, None, byref(ctypes.pointer(out)), None)
+    begin("copy")
     call(cuda, "cuMemcpyDtoHAsync_v2", words, out, size, None)
     print(*words)
 
@@ -71,6 +80,14 @@ class Mock(unittest.TestCase):
     def test_an_old_driver_or_a_full_card(self) -> None:
         self.assert_fails("", "cuModuleLoadData failed with 222", MOCK_CUDA_DRIVER="12.4")
         self.assert_fails("", "cuMemAlloc_v2 failed with 2", MOCK_CUDA_FREE_MIB="0")
+
+    def test_use_on_the_wrong_device(self) -> None:
+        for step, why in (
+            ("load", "the kernel kernel of device 1 is used on device 0"),
+            ("allocate", "kernel: an argument of device 1 is used on device 0"),
+            ("copy", "copied memory of device 0 is used on device 1"),
+        ):
+            self.assert_fails("", why, MOCK_CUDA_DEVICES="2", ON_DEVICE_1=step)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ mod gpu;
 mod part_blobs;
 mod published;
 mod routing;
+mod several_gpus;
 mod slices;
 mod stages;
 #[path = "../../kernels/tests/it/support.rs"]
