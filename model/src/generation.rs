@@ -10,6 +10,8 @@ use crate::{
     serve::Advanced,
     text::{
         grammar::Allowed,
+        query::Query,
+        sampling::Choice,
         sequence::{Emitted, FinishReason, Sequence, SequenceError},
     },
 };
@@ -20,6 +22,27 @@ pub trait Driver {
 
     /// Appends `tokens` to the session and returns the logits after the last one. Retries and usage accounting belong here.
     fn advance(&mut self, tokens: &[u32], want: Want) -> impl Future<Output = Result<Advanced, Self::Error>>;
+
+    /// Like [`advance`](Self::advance), for a driver that can lose its session. After `None`, the loop calls
+    /// [`between_tokens`](Self::between_tokens) and starts the same token again.
+    fn try_advance(
+        &mut self,
+        tokens: &[u32],
+        want: Want,
+    ) -> impl Future<Output = Result<Option<Advanced>, Self::Error>> {
+        async move { self.advance(tokens, want).await.map(Some) }
+    }
+
+    /// Whether the next token comes from [`sample`](Self::sample). The choice may change at any token, and changes no token.
+    fn samples_remotely(&mut self) -> bool {
+        false
+    }
+
+    /// Appends `tokens` to the session and has `query` answered where the logits are. `None` means what it does for
+    /// [`try_advance`](Self::try_advance). A driver that ever [samples remotely](Self::samples_remotely) must implement this.
+    fn sample(&mut self, _tokens: &[u32], _query: &Query) -> impl Future<Output = Result<Option<Choice>, Self::Error>> {
+        async { Ok(None) }
+    }
 
     /// Receives each token as soon as it is sampled, including the last.
     fn emit(&mut self, emitted: Emitted) -> impl Future<Output = Result<(), Self::Error>>;
@@ -81,28 +104,42 @@ pub async fn generate<D: Driver, G: Guide<D::Error>>(
     let is_free = guide.is_free();
     let want = sequence.top().filter(|_| is_free).map_or(Want::Last, Want::Top);
     loop {
-        let mask = match is_free {
-            true => Mask::None(guide),
+        let mut mask = match is_free {
+            true => Mask::Ready(guide, None),
             false => Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed)))),
         };
-        let advanced = match prefilled.take() {
-            Some(logits) => Advanced { logits, ..Advanced::default() },
-            None => driver.advance(sequence.next_input(), want).await?,
+        let next = loop {
+            if let Some(logits) = prefilled.take() {
+                break Next::Logits(Advanced { logits, ..Advanced::default() });
+            }
+            let next = if driver.samples_remotely() {
+                let (masked, allowed) = mask.wait().await?;
+                let query = sequence.query(allowed.clone());
+                mask = Mask::Ready(masked, allowed);
+                driver.sample(sequence.next_input(), &query).await?.map(Next::Chosen)
+            } else {
+                driver.try_advance(sequence.next_input(), want).await?.map(Next::Logits)
+            };
+            match next {
+                Some(next) => break next,
+                None => driver.between_tokens(&mut sequence).await?,
+            }
         };
-        let (mut masked, allowed) = match mask {
-            Mask::None(guide) => (guide, None),
-            Mask::Pending(pending) => pending.await?,
-        };
+        let (mut masked, allowed) = mask.wait().await?;
+        let is_trivial = is_free && matches!(next, Next::Chosen(_));
         let sample = move || {
-            let emitted = match &advanced.shortlist {
-                Some(shortlist) => sequence.accept_among(&advanced.logits, shortlist)?,
-                None => sequence.accept_allowed(&advanced.logits, allowed.as_ref())?,
+            let emitted = match next {
+                Next::Chosen(choice) => sequence.accept_choice(choice)?,
+                Next::Logits(Advanced { logits, shortlist: Some(shortlist), .. }) => {
+                    sequence.accept_among(&logits, &shortlist)?
+                }
+                Next::Logits(Advanced { logits, .. }) => sequence.accept_allowed(&logits, allowed.as_ref())?,
             };
             masked.accept(&emitted)?;
             Ok::<_, D::Error>((sequence, masked, emitted))
         };
         let emitted;
-        (sequence, guide, emitted) = D::spawn(sample).await?;
+        (sequence, guide, emitted) = if is_trivial { sample()? } else { D::spawn(sample).await? };
         let finish = emitted.finish;
         driver.emit(emitted).await?;
         if let Some(reason) = finish {
@@ -112,10 +149,25 @@ pub async fn generate<D: Driver, G: Guide<D::Error>>(
     }
 }
 
+/// What a forward pass yields.
+enum Next {
+    Logits(Advanced),
+    Chosen(Choice),
+}
+
 /// Where the guide is during a forward pass. A free one skips the trip to another thread.
 enum Mask<G, F> {
-    None(G),
+    Ready(G, Option<Allowed>),
     Pending(F),
+}
+
+impl<G, E, F: Future<Output = Result<(G, Option<Allowed>), E>>> Mask<G, F> {
+    async fn wait(self) -> F::Output {
+        match self {
+            Self::Ready(guide, allowed) => Ok((guide, allowed)),
+            Self::Pending(pending) => pending.await,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use crate::{
     text::{
         grammar::{Constraint, Form},
         model::{TextModel, tests::with_special_tokens},
+        query::Answer,
         sampling::SamplingParams,
         sequence::GenerateParams,
     },
@@ -158,5 +159,79 @@ fn a_scored_sequence_has_logprobs_for_its_end_of_text_token() {
         let logits = peak(driver.vocab, text.tokenizer.eos_tokens().next().unwrap());
         let (_, reason) = block_on(generate(&mut driver, sequence, Unguided, Some(logits))).unwrap();
         assert_eq!((reason, driver.emitted[0].logprobs.is_some()), (FinishReason::Stop, is_scored));
+    }
+}
+
+/// Samples locally or through a query, as its `script` says for each attempt.
+struct Switching {
+    vocab: usize,
+    /// Repeats: `l` is local and `r` remote. A capital letter loses the session.
+    script: std::iter::Cycle<std::str::Chars<'static>>,
+    attempt: char,
+    session: Vec<u32>,
+    emitted: Vec<Emitted>,
+}
+
+impl Driver for Switching {
+    type Error = Fault;
+
+    async fn advance(&mut self, tokens: &[u32], _: Want) -> Result<Advanced, Fault> {
+        self.session.extend(tokens);
+        let salt = self.session.iter().sum::<u32>() as usize;
+        let logits = (0..self.vocab).map(|token| ((token * 7 + salt) % 23) as f32 / 8.0).collect();
+        Ok(Advanced { logits, ..Advanced::default() })
+    }
+
+    async fn try_advance(&mut self, tokens: &[u32], want: Want) -> Result<Option<Advanced>, Fault> {
+        if self.attempt.is_uppercase() {
+            self.session.clear();
+            return Ok(None);
+        }
+        self.advance(tokens, want).await.map(Some)
+    }
+
+    fn samples_remotely(&mut self) -> bool {
+        self.attempt = self.script.next().unwrap();
+        self.attempt.eq_ignore_ascii_case(&'r')
+    }
+
+    async fn sample(&mut self, tokens: &[u32], query: &Query) -> Result<Option<Choice>, Fault> {
+        let Some(advanced) = self.try_advance(tokens, query.want()).await? else { return Ok(None) };
+        match Query::decode(&query.encode()).unwrap().answer(&self.session, &advanced) {
+            Ok(Answer::Token(choice)) => Ok(Some(choice)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn emit(&mut self, emitted: Emitted) -> Result<(), Fault> {
+        self.emitted.push(emitted);
+        Ok(())
+    }
+
+    async fn between_tokens(&mut self, sequence: &mut Sequence) -> Result<(), Fault> {
+        sequence.set_cached(self.session.len());
+        Ok(())
+    }
+}
+
+#[test]
+fn switching_between_local_and_remote_sampling_changes_no_token() {
+    let text = with_special_tokens(&[]);
+    let guide = text.constrain(&Form::Regex("[a-z ]{200}".into())).unwrap();
+    for is_guided in [false, true] {
+        let emitted = ["l", "r", "lrrl", "rRlLRr"].map(|script| {
+            let sampling = SamplingParams { seed: 5, presence_penalty: 1.0, ..SamplingParams::default() };
+            let params =
+                GenerateParams { max_tokens: Some(9), sampling, logprobs: Some(2), ignore_eos: true, stop: Vec::new() };
+            let sequence = Sequence::new(PROMPT.into(), params, 64, text.tokenizer.clone()).unwrap();
+            let (vocab, script) = (text.tokenizer.vocab_size(), script.chars().cycle());
+            let mut driver = Switching { vocab, script, attempt: 'l', session: Vec::new(), emitted: Vec::new() };
+            match is_guided {
+                true => block_on(generate(&mut driver, sequence, guide.clone(), None)).unwrap(),
+                false => block_on(generate(&mut driver, sequence, Unguided, None)).unwrap(),
+            };
+            driver.emitted
+        });
+        assert!(emitted.iter().all(|tokens| tokens.len() == 9 && *tokens == emitted[0]), "{emitted:?}");
     }
 }

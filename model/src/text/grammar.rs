@@ -156,14 +156,52 @@ impl Constraint {
     }
 }
 
+impl PartialEq for Allowed {
+    /// Equal masks may differ in their padding.
+    fn eq(&self, other: &Self) -> bool {
+        self.vocab() == other.vocab() && (0..self.vocab()).all(|token| self.contains(token) == other.contains(token))
+    }
+}
+
 impl Allowed {
     /// Takes every chance from the other tokens.
     pub fn apply(&self, scores: &mut [f32]) {
         for (token, score) in scores.iter_mut().enumerate() {
-            if token >= self.0.len() || !self.0.get(token) {
+            if !self.contains(token) {
                 *score = f32::NEG_INFINITY;
             }
         }
+    }
+
+    /// All or none of `vocab` tokens.
+    pub(super) fn uniform(vocab: usize, is_allowed: bool) -> Self {
+        Self(if is_allowed { SimpleVob::alloc_ones(vocab) } else { SimpleVob::alloc(vocab) })
+    }
+
+    /// `token` must be below [`vocab`](Self::vocab).
+    pub(super) fn set(&mut self, token: usize, is_allowed: bool) {
+        self.0.set(token, is_allowed);
+    }
+
+    pub(super) fn contains(&self, token: usize) -> bool {
+        token < self.0.len() && self.0.get(token)
+    }
+
+    /// No token from this one on is allowed.
+    pub(super) fn vocab(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The number of allowed tokens.
+    pub(super) fn count(&self) -> usize {
+        let whole = self.vocab() / 32;
+        let in_words: u32 = self.words()[..whole].iter().map(|word| word.count_ones()).sum();
+        in_words as usize + (whole * 32..self.vocab()).filter(|token| self.contains(*token)).count()
+    }
+
+    /// One bit for each token, the lowest first. Bits beyond the vocabulary mean nothing.
+    pub(super) fn words(&self) -> &[u32] {
+        self.0.as_slice()
     }
 }
 

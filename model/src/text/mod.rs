@@ -6,6 +6,7 @@ pub mod answer;
 pub mod chat;
 pub mod grammar;
 pub mod model;
+pub mod query;
 pub mod sampling;
 pub mod sequence;
 pub mod tokenizer;

@@ -138,6 +138,13 @@ impl SamplingParams {
         Self { temperature: 0.0, ..Self::default() }
     }
 
+    /// See [`Sampler::top`].
+    pub(super) fn top(&self) -> Option<usize> {
+        let penalties = (self.repetition_penalty, self.frequency_penalty, self.presence_penalty);
+        let count = if self.temperature == 0.0 { 1 } else { self.top_k };
+        (count > 0 && penalties == (1.0, 0.0, 0.0) && self.logit_bias.is_empty()).then_some(count)
+    }
+
     /// Refuses the first field outside its range, by name.
     pub fn validate(&self) -> Result<(), ParamError> {
         let check = |field, value: f32, inside: bool, range| {
@@ -220,10 +227,17 @@ impl Sampler {
 
     /// How many of the likeliest tokens the sampler needs. `None` if it needs all logits.
     pub fn top(&self) -> Option<usize> {
-        let params = &self.params;
-        let penalties = (params.repetition_penalty, params.frequency_penalty, params.presence_penalty);
-        let count = if params.temperature == 0.0 { 1 } else { params.top_k };
-        (count > 0 && penalties == (1.0, 0.0, 0.0) && params.logit_bias.is_empty()).then_some(count)
+        self.params.top()
+    }
+
+    pub(super) fn params(&self) -> &SamplingParams {
+        &self.params
+    }
+
+    /// Moves the random stream to where it is after `choices` tokens.
+    pub(super) fn seek(&mut self, choices: usize) {
+        // A draw takes two words of 32 bits.
+        self.random.set_word_pos(2 * choices as u128);
     }
 
     /// The choice that [`pick`](Self::pick) would make, from the `logits` of a `shortlist`: ascending tokens that include the

@@ -16,6 +16,7 @@ use std::sync::Arc;
 pub use params::{GenerateParams, LOGPROBS_MAX, STOP_BYTES_MAX, STOP_STRINGS_MAX};
 
 use crate::text::grammar::Allowed;
+use crate::text::query::Query;
 use crate::text::sampling::{Choice, Logprobs, ParamError, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
 use stop::StopFilter;
@@ -171,6 +172,11 @@ impl Sequence {
         &self.tokens[self.prompt_tokens..]
     }
 
+    /// The prompt and the completion.
+    pub fn tokens(&self) -> &[u32] {
+        &self.tokens
+    }
+
     /// The tokens the model has not been given yet: the whole prompt before the first step, then the last
     /// token chosen. The logits after the last of them go to [`accept`](Self::accept).
     pub fn next_input(&self) -> &[u32] {
@@ -180,6 +186,11 @@ impl Sequence {
     /// The model has nothing of the sequence any more: it is given everything again.
     pub fn forget_cache(&mut self) {
         self.seen = 0;
+    }
+
+    /// The model already has the first `count` tokens, for example because it scored them. The last token is always given again.
+    pub fn set_cached(&mut self, count: usize) {
+        self.seen = count.min(self.tokens.len() - 1);
     }
 
     /// The most tokens prompt and answer can come to: what a cache must have room for.
@@ -224,6 +235,18 @@ impl Sequence {
     pub fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
         self.check_open()?;
         let choice = self.sampler.pick_among(logits, shortlist)?;
+        Ok(self.emit(choice))
+    }
+
+    /// The query that chooses the next token elsewhere, as [`accept_allowed`](Self::accept_allowed) would here.
+    pub fn query(&self, allowed: Option<Allowed>) -> Query {
+        Query::sample(self.sampler.params().clone(), self.prompt_tokens, allowed, self.logprobs)
+    }
+
+    /// Like [`accept`](Self::accept), with the answer to [`query`](Self::query).
+    pub fn accept_choice(&mut self, choice: Choice) -> Result<Emitted, SequenceError> {
+        self.check_open()?;
+        self.sampler.seek(self.completion().len() + 1);
         Ok(self.emit(choice))
     }
 
