@@ -16,18 +16,25 @@
 //! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. A long request trades its
 //! oldest pages for new ones after every batch. If none is free, it waits or preempts like any session that grows.
 //!
+//! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself (`stages`).
+//!
 //! Invariants: a page is written by one session, and not once it is cached; a session keeps its pages while a batch has
 //! it. It knows neither the device nor who asks.
 
 use std::{collections::BTreeMap, mem};
 
 use super::{
-    jobs::Origin,
+    jobs::{Origin, Terms},
+    lineage::Lineage,
     pages::{Pages, pages_for},
     pools::{Pools, Shortage, Tables},
     scheduler::{RequestId, SessionId},
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
+
+mod stages;
+
+pub(crate) use stages::{Held, Role};
 
 /// Tokens that a session gets room for beyond those it has, so that it does not need another page at once.
 pub const HEADROOM_TOKENS: usize = 64;
@@ -85,6 +92,7 @@ struct Pending {
     /// What the request says, until the session takes it.
     said: Option<(usize, Vec<u32>)>,
     past: usize,
+    upstream: Lineage,
     every_row: bool,
     started: bool,
     /// Started at least once.
@@ -106,11 +114,19 @@ enum Tail {
 #[derive(Debug, Default)]
 struct Sequence {
     capacity: usize,
+    /// Sessions are ordered by this, and then by their ids.
+    priority: u64,
+    /// The length that its prompt will reach, if that arrives in several requests.
+    expected: usize,
+    /// Of the input of the request that it took last.
+    upstream: Lineage,
+    /// It has only the cached pages that it was resumed with, and has yet to enter.
+    only_cached: bool,
     tokens: Vec<u32>,
     /// Of them, those whose keys and values are on the pages.
     stored: usize,
     table: Tables,
-    /// The arrangement of each cached page that it has, or had before it was preempted.
+    /// The [key](Lineage::page_key) of each cached page that it has, or had before it was preempted.
     arrangements: Vec<u64>,
     tail: Tail,
     request: Option<Pending>,
@@ -133,19 +149,14 @@ impl Sequence {
     fn has_pages(&self) -> bool {
         !self.table.pages().is_empty()
     }
-
-    /// Whether it holds pages without asking for anything.
-    fn is_idle(&self) -> bool {
-        self.has_pages() && self.request.is_none() && !self.in_batch
-    }
 }
 
-/// The sessions of an engine, the oldest first, and their pages.
+/// The sessions of an engine and their pages.
 #[derive(Debug)]
 pub struct Admission {
     pages: Pools,
-    /// Whether tokens identify what is on a page.
-    prefix_cache: bool,
+    role: Role,
+    evicted: Vec<RequestId>,
     sequences: BTreeMap<SessionId, Sequence>,
     /// Whether [`admit`](Self::admit) may find something new.
     changed: bool,
@@ -162,12 +173,8 @@ impl Admission {
     /// With a further pool for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
-        Self { pages, prefix_cache: true, sequences: BTreeMap::new(), changed: false, releases: 1, preempted: 0 }
-    }
-
-    /// Without the prefix cache, only the number of a request's tokens matters.
-    pub(crate) fn with_prefix_cache(self, prefix_cache: bool) -> Self {
-        Self { prefix_cache, ..self }
+        let (evicted, sequences) = Default::default();
+        Self { pages, role: Role::Whole, evicted, sequences, changed: false, releases: 1, preempted: 0 }
     }
 
     /// The pool of the layers with full attention.
@@ -192,13 +199,17 @@ impl Admission {
 
     /// Takes a request. It replaces an earlier one of its session, which must have ended or been cancelled.
     pub fn ask(&mut self, request: Request) {
+        self.ask_with(request, Terms::LOCAL);
+    }
+
+    pub(crate) fn ask_with(&mut self, request: Request, Terms { priority, upstream }: Terms) {
         let Request { id, session, capacity, past, tokens, every_row } = request;
         assert!(!tokens.is_empty() && past + tokens.len() <= capacity, "a request has tokens, and room for them");
         let sequence = self.sequences.entry(session).or_default();
-        sequence.capacity = capacity;
+        (sequence.capacity, sequence.priority) = (capacity, priority);
         let said = Some((past, tokens));
         sequence.request =
-            Some(Pending { id, said, past, every_row, started: false, begun: false, outgrew_shared: false });
+            Some(Pending { id, said, past, upstream, every_row, started: false, begun: false, outgrew_shared: false });
         self.changed = true;
     }
 
@@ -257,18 +268,24 @@ impl Admission {
         }
         let arrangement = arrangement();
         let waiting = self.sequences.iter().filter(|(_, sequence)| sequence.waits() && !sequence.in_batch);
-        let waiting: Vec<SessionId> = waiting.map(|(id, _)| *id).collect();
+        let mut waiting: Vec<_> = waiting.map(|(id, sequence)| (sequence.priority, *id)).collect();
+        waiting.sort_unstable();
         let mut earlier = Vec::new();
-        for id in waiting {
+        for (_, id) in waiting {
             // It is put back below: nothing in between ends a session.
             let Some(mut sequence) = self.sequences.remove(&id) else { continue };
             self.take_tokens(&mut sequence);
+            if !self.can_continue(&mut sequence) {
+                self.sequences.insert(id, sequence);
+                continue;
+            }
             let origin = match sequence.has_pages() {
+                true if sequence.only_cached => self.enter(&mut sequence, arrangement, &earlier),
                 true => {
                     let goes_on = self.go_on(id, &mut sequence, &mut changes.stop);
                     goes_on.then(Origin::default)
                 }
-                false if self.prefix_cache && self.is_being_computed(&sequence) => {
+                false if self.is_being_computed(&sequence) => {
                     self.sequences.insert(id, sequence);
                     continue;
                 }
@@ -307,26 +324,38 @@ impl Admission {
         self.sequences.get(&session).is_some_and(Sequence::waits)
     }
 
-    /// The youngest idle session, if a request waits for a window pool alone, or with `any_pool` for whichever pool.
+    /// The youngest session that holds pages without computing and has to yield them, if a request waits for a window pool alone, or
+    /// with `any_pool` for whichever pool. No session yields to a request of a later priority.
     pub(crate) fn idle_blocker(&self, any_pool: bool) -> Option<SessionId> {
         let counts = |shortage| any_pool || shortage == Shortage::Window;
-        let is_blocked = |sequence: &Sequence| sequence.waits() && sequence.shortage.is_some_and(counts);
-        self.sequences.values().find(|sequence| is_blocked(sequence))?;
-        self.sequences.iter().rfind(|(_, sequence)| sequence.is_idle()).map(|(id, _)| *id)
+        let ranked = || self.sequences.iter().map(|(id, sequence)| ((sequence.priority, *id), sequence));
+        let blocked = ranked().filter(|(_, sequence)| sequence.waits() && sequence.shortage.is_some_and(counts));
+        let oldest = blocked.map(|(rank, _)| rank).min()?;
+        let holders = ranked().filter(|(_, sequence)| sequence.has_pages() && !sequence.in_batch);
+        let yielding = holders.filter(|(rank, sequence)| match &sequence.request {
+            None => sequence.priority >= oldest.0,
+            Some(request) => !request.started && *rank > oldest,
+        });
+        yielding.map(|(rank, _)| rank).max().map(|(_, id)| id)
     }
 
-    /// Takes the pages of an [`idle_blocker`](Self::idle_blocker).
-    pub(crate) fn preempt_idle(&mut self, session: SessionId) {
-        let Some(mut sequence) = self.sequences.remove(&session) else { return };
-        self.preempt(&mut sequence, &mut Vec::new());
-        self.sequences.insert(session, sequence);
+    /// Takes the pages of an [`idle_blocker`](Self::idle_blocker). Returns its request, if that had begun.
+    pub(crate) fn preempt_idle(&mut self, session: SessionId) -> Vec<RequestId> {
+        let mut stop = Vec::new();
+        if let Some(mut sequence) = self.sequences.remove(&session) {
+            self.preempt(&mut sequence, &mut stop);
+            self.sequences.insert(session, sequence);
+        }
+        stop
     }
 
     /// The session's batch has computed its rows: by this arrangement of experts, if it was the same all the time.
     pub fn computed(&mut self, session: SessionId, rows: usize, by: Option<(u64, Origin)>) {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
         sequence.stored += rows;
-        sequence.tail = match (mem::take(&mut sequence.tail), by.filter(|_| self.prefix_cache)) {
+        let by = by.filter(|_| sequence.upstream != Lineage::UNCACHEABLE);
+        let by = by.map(|(arrangement, origin)| (sequence.upstream.page_key(arrangement), origin));
+        sequence.tail = match (mem::take(&mut sequence.tail), by) {
             (Tail::Empty, Some((arrangement, origin))) => Tail::Of(arrangement, origin),
             (Tail::Of(before, mut origin), Some((arrangement, more))) if before == arrangement => {
                 origin.add(&more);
@@ -382,7 +411,15 @@ impl Admission {
 
     /// Has the session take the tokens that its request came with, in place of all behind the request's past.
     fn take_tokens(&mut self, sequence: &mut Sequence) {
-        let Some((past, tokens)) = sequence.request.as_mut().and_then(|request| request.said.take()) else { return };
+        let Some(request) = &mut sequence.request else { return };
+        let Some((past, tokens)) = request.said.take() else { return };
+        sequence.upstream = request.upstream;
+        self.truncate(sequence, past);
+        sequence.tokens.extend(tokens);
+    }
+
+    /// Forgets all but the first `past` tokens of a session. Fewer may remain stored.
+    fn truncate(&mut self, sequence: &mut Sequence, past: usize) {
         let page_tokens = self.pages.page_tokens();
         let whole = past / page_tokens;
         if sequence.stored > past {
@@ -404,7 +441,6 @@ impl Admission {
             sequence.tail = Tail::Empty;
         }
         sequence.tokens.truncate(past);
-        sequence.tokens.extend(tokens);
     }
 
     /// Whether most of what a session lacks is computed for another one at the moment, and will be cached.
@@ -416,7 +452,8 @@ impl Admission {
         };
         let computing = |other: &&Sequence| {
             let wants_pages = |request: &Pending| request.started && !request.every_row;
-            other.request.as_ref().is_some_and(wants_pages) && other.tail != Tail::Mixed
+            let is_alike = other.upstream == sequence.upstream && other.upstream != Lineage::UNCACHEABLE;
+            other.request.as_ref().is_some_and(wants_pages) && other.tail != Tail::Mixed && is_alike
         };
         self.sequences.values().filter(computing).any(|other| {
             let pages =
@@ -426,8 +463,8 @@ impl Admission {
         })
     }
 
-    /// Gives a session that has no pages those that it needs, if there are enough and it is its turn. What computed those that were
-    /// found.
+    /// Gives a session that has no pages, or only cached ones, those that it needs, if there are enough and it is its turn. What
+    /// computed those that were found.
     fn enter(&mut self, sequence: &mut Sequence, arrangement: u64, earlier: &[SessionId]) -> Option<Origin> {
         if mem::replace(&mut sequence.tried, self.releases) == self.releases {
             return None;
@@ -438,24 +475,33 @@ impl Admission {
             return None;
         }
         let (length, page_tokens) = (sequence.tokens.len(), self.pages.page_tokens());
-        let needed = if earlier.is_empty() { length + HEADROOM_TOKENS } else { sequence.capacity };
+        let needed =
+            if earlier.is_empty() { length.max(sequence.expected) + HEADROOM_TOKENS } else { sequence.capacity };
         let request = sequence.request.as_ref()?;
         if request.outgrew_shared && !self.pages.fits_unshared(pages_for(length, page_tokens)) {
             sequence.shortage = Some(Shortage::Window);
             return None;
         }
         let reusable = if request.every_row { request.past } else { length - 1 };
-        let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(arrangement);
-        let (mut table, origin) = self.pages.find(&sequence.tokens[..reusable], known);
+        let (key, is_resumed) = (sequence.upstream.page_key(arrangement), sequence.has_pages());
+        let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
+        let (mut table, origin) = match is_resumed {
+            true => (mem::take(&mut sequence.table), Origin::default()),
+            false => self.pages.find(&sequence.tokens[..reusable], known),
+        };
         let found = table.pages().len();
         // The pool may have shrunk below the session's capacity.
         let needed = needed.min(sequence.capacity).min(self.kv_tokens().max(length));
         if let Err(shortage) = self.pages.grow(&mut table, pages_for(needed, page_tokens)) {
             sequence.shortage = Some(shortage);
-            self.pages.cut(&mut table, 0);
+            match is_resumed {
+                true => sequence.table = table,
+                false => self.pages.cut(&mut table, 0),
+            }
             return None;
         }
-        sequence.arrangements.resize(found, arrangement);
+        sequence.arrangements.resize(found, key);
+        sequence.only_cached = false;
         (sequence.table, sequence.stored, sequence.tail, sequence.passes) =
             (table, found * page_tokens, Tail::Empty, 0);
         for id in earlier {
@@ -470,24 +516,32 @@ impl Admission {
         if self.pages.slide(&mut sequence.table, sequence.stored) {
             self.note_release();
         }
+        let rank = (sequence.priority, id);
+        sequence.shortage = None;
         while let Err(shortage) = self.pages.grow(&mut sequence.table, needed) {
-            let others = || self.sequences.iter().filter(|(_, other)| other.has_pages());
-            let is_oldest = others().all(|(other, _)| *other > id);
-            let oldest = others().map(|(other, _)| *other).next();
+            let holders = || self.sequences.iter().filter(|(_, other)| other.has_pages());
+            let others = || holders().map(|(id, other)| ((other.priority, *id), other));
+            let oldest = others().map(|(other, _)| other).min();
+            let is_oldest = oldest.is_none_or(|other| other > rank);
             let may_grow =
                 |other: &Sequence| other.table.pages().len() < pages_for(other.capacity, self.pages.page_tokens());
-            let others = others().filter(|(other, _)| is_oldest || Some(**other) != oldest);
-            let youngest = others.map(|(other, sequence)| (may_grow(sequence), *other, sequence.in_batch)).max();
+            let others = others().filter(|(other, _)| is_oldest || Some(*other) != oldest);
+            let youngest = others.map(|(other, sequence)| (may_grow(sequence), other, sequence.in_batch)).max();
             match youngest {
                 // This one is the youngest that may grow.
-                _ if !is_oldest && youngest.is_none_or(|(grows, other, _)| (grows, other) < (true, id)) => {
+                _ if !is_oldest && youngest.is_none_or(|(grows, other, _)| (grows, other) < (true, rank)) => {
+                    // Other stages may need its rows. Older sessions take its pages when they need them.
+                    if self.role != Role::Whole {
+                        sequence.shortage = Some(shortage);
+                        return false;
+                    }
                     self.preempt(sequence, stop);
                     if let Some(request) = &mut sequence.request {
                         request.outgrew_shared |= shortage == Shortage::Window;
                     }
                     return false;
                 }
-                Some((_, other, false)) => {
+                Some((_, (_, other), false)) => {
                     let Some(mut other_sequence) = self.sequences.remove(&other) else { return false };
                     self.preempt(&mut other_sequence, stop);
                     self.sequences.insert(other, other_sequence);
@@ -503,7 +557,7 @@ impl Admission {
     /// Takes all pages of a session that no batch has. Its request waits from now on.
     fn preempt(&mut self, sequence: &mut Sequence, stop: &mut Vec<RequestId>) {
         self.pages.cut(&mut sequence.table, 0);
-        (sequence.stored, sequence.tail) = (0, Tail::Empty);
+        (sequence.stored, sequence.tail, sequence.only_cached) = (0, Tail::Empty, false);
         self.note_release();
         self.preempted += 1;
         // One that waited for window pages has lost its results too.

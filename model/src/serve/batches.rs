@@ -8,19 +8,22 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     sync::Arc,
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
 
 use super::{
-    admission::{Admission, Request, Rows, Start},
+    admission::{Admission, Held, Request, Role, Rows, Start},
     batch::{BatchEntry, InFlightBatch},
     error::EngineError,
     executor::Executor,
-    inputs::Inputs,
-    jobs::{Advance, Advanced, JobReply, Routes},
+    jobs::{Advance, Advanced, JobReply, Resume, Routes},
+    lineage::Lineage,
+    saved_rows::SavedRows,
     scheduler::{Decision, Limits, RequestId, ScheduledChunk, Scheduler, SessionId},
+    stage::{Ran, Resumed},
     state::{Activity, EngineState},
 };
 use crate::nn::batch::{BatchInput, CHUNK_ROWS, SequenceChunk, Want};
@@ -55,12 +58,15 @@ struct OpenRequest {
     end: usize,
     want: Want,
     watch: bool,
-    reply: JobReply<(Advanced, Routes)>,
+    /// The input, `[end - past, hidden_size]`, unless the engine takes tokens.
+    rows: Option<Vec<f32>>,
+    reply: JobReply<Option<Ran>>,
     advanced: Advanced,
     routes: Routes,
 }
 
 pub(super) struct Batches {
+    state: Arc<EngineState>,
     admission: Admission,
     scheduler: Scheduler,
     requests: BTreeMap<RequestId, OpenRequest>,
@@ -69,65 +75,94 @@ pub(super) struct Batches {
     next_id: u64,
     /// No batch begins; those in flight finish.
     paused: bool,
-    /// Set if the engine takes hidden rows.
-    inputs: Option<Inputs>,
-    /// The engine runs only some of the model's layers.
-    is_chained: bool,
+    /// They wait for the batch of a cancelled request to end.
+    resumes: Vec<(Resume, JobReply<Resumed>)>,
+    /// Set unless the engine has the model's last layer.
+    saved_rows: Option<SavedRows>,
     /// Since when nothing has run while an idle session blocked a request.
     blocked_since: Option<Instant>,
 }
 
 impl Batches {
     pub(super) fn new(state: Arc<EngineState>) -> Self {
-        let (options, takes_tokens) = (&state.options, state.layers().start == 0);
+        let role = match state.layers().start {
+            0 if state.has_head() => Role::Whole,
+            0 => Role::First,
+            _ => Role::Later,
+        };
+        let options = &state.options;
         let admission = Admission::with_windows(options.kv_tokens, options.page_tokens, state.cache_plan().windows());
         let rows = options.rows_max.clamp(1, CHUNK_ROWS);
         let limits = Limits { rows, prompt_rows_beside: PROMPT_ROWS_BESIDE.min(rows), decode_rows_kept: 0 };
         Self {
-            admission: admission.with_prefix_cache(takes_tokens),
+            admission: admission.with_role(role),
             scheduler: Scheduler::new(limits),
             requests: BTreeMap::new(),
             in_flight: VecDeque::new(),
             next_id: 0,
             paused: false,
-            is_chained: state.layers().len() < state.config.num_hidden_layers,
-            inputs: (!takes_tokens).then(|| Inputs::new(state)),
+            resumes: Vec::new(),
+            saved_rows: (!state.has_head()).then(|| SavedRows::new(state.config.hidden_size, options.page_tokens)),
             blocked_since: None,
+            state,
         }
     }
 
     /// Takes a request.
-    pub(super) fn ask(&mut self, advance: Advance, reply: JobReply<(Advanced, Routes)>) {
+    pub(super) fn ask(&mut self, advance: Advance, reply: JobReply<Option<Ran>>) {
         // Its session may have been dropped, and would never be closed again.
         if reply.is_closed() {
             return;
         }
-        let Advance { session, capacity, past, tokens, hidden, want, watch } = advance;
+        let Advance { session, capacity, terms, past, tokens, rows, want, watch } = advance;
         let (end, limit) = (past + tokens.len(), self.admission.kv_tokens());
         if end > limit {
             let _ = reply.send(Err(EngineError::TooLong { wanted: end, limit }));
             return;
-        }
-        if let Some((inputs, hidden)) = self.inputs.as_mut().zip(hidden) {
-            inputs.replace_from(session, past, hidden);
         }
         let id = RequestId(self.next_id);
         self.next_id += 1;
         // It has come back, and may have to wait for pages.
         self.scheduler.gone(session);
         let every_row = watch || want == Want::All;
-        self.admission.ask(Request { id, session, capacity, past, tokens, every_row });
+        self.admission.ask_with(Request { id, session, capacity, past, tokens, every_row }, terms);
         let (advanced, routes) = (Advanced::default(), Routes::new());
-        self.requests.insert(id, OpenRequest { session, past, end, want, watch, reply, advanced, routes });
+        self.requests.insert(id, OpenRequest { session, past, end, want, watch, rows, reply, advanced, routes });
+    }
+
+    /// Takes a request to resume a session. The next turn answers it.
+    pub(super) fn resume(&mut self, resume: Resume, reply: JobReply<Resumed>) {
+        self.resumes.push((resume, reply));
+    }
+
+    fn answer_resumes(&mut self) {
+        for (resume, reply) in std::mem::take(&mut self.resumes) {
+            // Its session may have been dropped, and would never be closed again.
+            if reply.is_closed() {
+                continue;
+            }
+            if self.admission.is_in_batch(resume.session) {
+                self.resumes.push((resume, reply));
+                continue;
+            }
+            let Held { tokens: held, cached, key, origin } =
+                self.admission.resume(&resume, self.state.arrangement().id);
+            self.state.count(|activity| activity.cached_tokens += cached as u64);
+            let _ = reply.send(Ok(Resumed { held, cached, lineage: self.state.lineage(key), origin }));
+        }
+    }
+
+    /// A session's output rows, and the lineage of all that it holds. `None` if it lacks some. The last stage has no rows.
+    pub(super) fn saved(&self, session: SessionId, positions: Range<usize>) -> Option<(Vec<f32>, Lineage)> {
+        let (table, key) = self.admission.stored(session, positions.end)?;
+        let rows = self.saved_rows.as_ref().map(|saved| saved.read(table, positions));
+        Some((rows.unwrap_or_default(), self.state.lineage(key)))
     }
 
     /// The session was dropped.
     pub(super) fn gone(&mut self, session: SessionId) {
         self.scheduler.gone(session);
         self.admission.close(session);
-        if let Some(inputs) = &mut self.inputs {
-            inputs.remove(session);
-        }
     }
 
     /// Tells who waits, and who has the pages.
@@ -143,6 +178,7 @@ impl Batches {
     /// longer than answered sessions are waited for.
     pub(super) fn turn(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         self.drop_cancelled(executor);
+        self.answer_resumes();
         let _ = self.poll_answers(&mut Context::from_waker(Waker::noop()));
         let ready = self.in_flight.iter().position(|batch| executor.can_step(batch));
         if let Some(mut batch) = ready.and_then(|index| self.in_flight.remove(index)) {
@@ -166,6 +202,7 @@ impl Batches {
             let rows = self.scheduler.limits().rows;
             self.scheduler.keep_decode_rows(DECODE_ROWS_KEPT.min(rows / 2));
         }
+        self.scheduler.set_pipeline(self.state.pipeline_depth(), self.state.layers().start == 0);
         self.admit(executor);
         match self.scheduler.next(clock()) {
             Decision::Run(chunks) => {
@@ -182,7 +219,8 @@ impl Batches {
 
     /// With nothing to begin: preempts an idle session that has blocked a request for [`IDLE_GRACE`].
     fn unblock(&mut self, now: Instant) -> Turn {
-        let Some(session) = self.admission.idle_blocker(self.is_chained).filter(|_| self.in_flight.is_empty()) else {
+        let is_chained = !self.state.runs_all_layers();
+        let Some(session) = self.admission.idle_blocker(is_chained).filter(|_| self.in_flight.is_empty()) else {
             self.blocked_since = None;
             return Turn::Wait(None);
         };
@@ -190,7 +228,7 @@ impl Batches {
         if now < until {
             return Turn::Wait(Some(until));
         }
-        self.admission.preempt_idle(session);
+        self.admission.preempt_idle(session).into_iter().for_each(|id| self.stop(id));
         Turn::Again
     }
 
@@ -218,7 +256,7 @@ impl Batches {
         self.in_flight.clear();
         self.admission.reset();
         for request in std::mem::take(&mut self.requests).into_values() {
-            request.answer(Err(error()));
+            request.fail(error());
         }
     }
 
@@ -233,11 +271,12 @@ impl Batches {
     /// Starts over with an empty pool, while no batch is in flight. Requests wait for pages again, or fail if they no longer fit.
     pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
         self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
+        self.saved_rows.iter_mut().for_each(SavedRows::clear);
         let limit = self.admission.kv_tokens();
         for (id, request) in self.requests.extract_if(.., |_, request| request.end > limit) {
             self.admission.cancel(request.session, id);
             let wanted = request.end;
-            request.answer(Err(EngineError::TooLong { wanted, limit }));
+            request.fail(EngineError::TooLong { wanted, limit });
         }
     }
 
@@ -255,6 +294,11 @@ impl Batches {
     fn admit(&mut self, executor: &Executor) {
         let changes = self.admission.admit(|| executor.state().arrangement().id);
         changes.stop.into_iter().for_each(|id| self.stop(id));
+        for id in self.admission.take_evicted() {
+            if let Some(request) = self.requests.remove(&id) {
+                let _ = request.reply.send(Ok(None));
+            }
+        }
         for Start { request: id, session, rows, cached, origin } in changes.start {
             self.scheduler.submit(id, session, rows);
             if let Some(request) = self.requests.get_mut(&id) {
@@ -292,10 +336,15 @@ impl Batches {
     fn launch(&mut self, executor: &mut Executor, scheduled: &[ScheduledChunk], clock: &dyn Fn() -> Instant) {
         let (since, arrangement) = (clock(), executor.state().arrangement());
         let (mut chunks, mut entries, mut top) = (Vec::new(), Vec::new(), Some(0));
+        let (mut hidden, width) = (None::<Vec<f32>>, self.state.config.hidden_size);
         for chunk in scheduled {
-            let OpenRequest { session, past: first, want, watch, .. } = self.requests[&chunk.request];
+            let OpenRequest { session, past: first, want, watch, ref rows, .. } = self.requests[&chunk.request];
             let Rows { tokens, past, pages, last } = self.admission.take_rows(session, chunk.rows);
+            if let Some(rows) = rows {
+                hidden.get_or_insert_default().extend_from_slice(&rows[(past - first) * width..][..chunk.rows * width]);
+            }
             let wanted = match want {
+                _ if self.saved_rows.is_some() => tokens.len(),
                 Want::Last | Want::Top(_) if !last => 0,
                 // Not of rows of earlier requests that are computed again: whoever asked has bounded its own.
                 want => want.of((past + tokens.len()).saturating_sub(first).min(tokens.len())),
@@ -312,11 +361,6 @@ impl Batches {
             activity.batches += 1;
             activity.chunks += scheduled.len() as u64;
             activity.rows += scheduled.iter().map(|chunk| chunk.rows as u64).sum::<u64>();
-        });
-        let hidden = self.inputs.as_ref().map(|inputs| {
-            let rows = entries.iter().zip(&chunks);
-            let rows = rows.map(|(entry, chunk)| inputs.rows(entry.session, chunk.past, chunk.tokens.len()));
-            rows.collect::<Vec<_>>().concat()
         });
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
         match executor.begin(BatchInput { chunks, windows, hidden }) {
@@ -336,6 +380,9 @@ impl Batches {
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
             let shortlist = shortlists.next().filter(|_| chunk.wanted > 0);
             let by = (same && !entry.has_fallback).then(|| (batch.arrangement.id, entry.advanced.origin()));
+            if let Some(saved) = &mut self.saved_rows {
+                saved.write(&chunk.pages, chunk.past, &std::mem::take(&mut logits));
+            }
             self.admission.computed(entry.session, entry.chunk.rows, by);
             if let Some(request) = self.requests.get_mut(&entry.chunk.request) {
                 // Rows of earlier requests that had to be computed again.
@@ -350,8 +397,9 @@ impl Batches {
             }
         }
         for id in self.scheduler.completed(&chunks, now, took) {
-            if let Some(request) = self.requests.remove(&id) {
-                request.answer(Ok(()));
+            if let Some(OpenRequest { session, past, end, reply, advanced, routes, .. }) = self.requests.remove(&id) {
+                let ran = self.saved(session, past..end).map(|(rows, lineage)| Ran { advanced, rows, lineage, routes });
+                let _ = reply.send(Ok(ran));
             }
         }
         // A request that found no window pages for its next rows starts again when it has them.
@@ -366,7 +414,7 @@ impl Batches {
         match self.scheduler.failed(&chunks).and_then(|id| Some((id, self.requests.remove(&id)?))) {
             Some((id, request)) => {
                 self.admission.cancel(request.session, id);
-                request.answer(Err(error));
+                request.fail(error);
             }
             None => tracing::debug!(%error, requests = chunks.len(), "a batch failed; trying its requests one by one"),
         }
@@ -375,9 +423,8 @@ impl Batches {
 
 impl OpenRequest {
     /// Whoever asked may have gone.
-    fn answer(mut self, result: Result<(), EngineError>) {
-        let advanced = (std::mem::take(&mut self.advanced), std::mem::take(&mut self.routes));
-        let _ = self.reply.send(result.map(|()| advanced));
+    fn fail(self, error: EngineError) {
+        let _ = self.reply.send(Err(error));
     }
 }
 

@@ -28,10 +28,11 @@ pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, options:
 use super::{
     device::{self, Device},
     expert_source::ExpertSource,
-    jobs::{Computed, Job, JobQueue, Reconfiguration, RemoteCall},
+    jobs::{Computed, Job, JobQueue, Reconfiguration, RemoteCall, Terms},
     scheduler::SessionId,
     session::Session,
     setup::EngineSetup,
+    stage::StageSession,
     state::EngineState,
     worker,
 };
@@ -55,7 +56,8 @@ pub struct Summed {
     pub cpu_class: Option<String>,
 }
 
-/// A handle on a device's compute thread. The thread ends when the last handle and session are gone.
+/// A handle on a device's compute thread. The thread ends when the last handle and session are gone, or when it is
+/// [shut down](Self::shut_down).
 #[derive(Clone, Debug)]
 pub struct Engine {
     queue: JobQueue,
@@ -85,12 +87,15 @@ impl Engine {
         setup: EngineSetup,
     ) -> Result<Self, EngineError> {
         let count = spec.config().num_hidden_layers;
-        if let Some(layers) = setup.layers.as_ref().filter(|layers| layers.is_empty() || layers.end > count) {
+        let has_layers = setup.layers != Some(0..0);
+        let is_bad = |layers: &&Range<usize>| has_layers && (layers.is_empty() || layers.end > count);
+        if let Some(layers) = setup.layers.as_ref().filter(is_bad) {
             return Err(EngineError::Start(format!("layers {layers:?} are not a non-empty range within 0..{count}")));
         }
         let start = |device| {
             let device_expert_bytes = options.device_expert_bytes.filter(|_| device != Device::Cpu);
-            let options = EngineOptions { device_expert_bytes, ..options.clone() };
+            let kv_tokens = if has_layers { options.kv_tokens } else { 0 };
+            let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };
             let (queue, jobs) = JobQueue::new(Arc::new(EngineState::new(spec.clone(), options, setup.clone())));
             let class = worker::start(device, queue.state.clone(), jobs)?;
             tracing::debug!(%device, class, "the compute thread runs");
@@ -143,9 +148,18 @@ impl Engine {
         &self.footprint
     }
 
-    /// Whether the compute thread has ended, which while there are handles it does only by a fault of its own.
+    /// Whether the compute thread has ended, by a fault or because it was [shut down](Self::shut_down).
     pub fn is_stopped(&self) -> bool {
         self.queue.is_closed()
+    }
+
+    /// Fails all present and future work with [`EngineError::Stopped`], whoever still holds handles or sessions. Returns once the
+    /// compute thread has dropped its tensors, or has been given up as hung.
+    pub async fn shut_down(&self) {
+        let state = &self.queue.state;
+        state.shut_down();
+        self.queue.wake();
+        state.watchdog.unless_hung(state.ended()).await;
     }
 
     /// Why the compute thread has ended, if a fault ended it.
@@ -191,6 +205,9 @@ impl Engine {
     /// Bytes accounted for now.
     pub fn memory(&self) -> Ledger {
         let state = &self.queue.state;
+        if state.is_shut_down() && state.has_ended() {
+            return Ledger::default();
+        }
         let (stats, options) = (state.meter.read(), &state.options);
         let kv_bytes_reserved = state.kv_bytes();
         state.accounts(|accounts| {
@@ -243,6 +260,11 @@ impl Engine {
         self.queue.state.pace(|pace| pace.speed(Instant::now()))
     }
 
+    /// How many times as fast the device prefills with Q4 and with Q8 weights as with exact ones; 1 before it was measured.
+    pub fn prefill_speedup(&self) -> [f64; 2] {
+        self.queue.state.pace(|pace| pace.prefill_speedup)
+    }
+
     /// Where to turn for experts that are not held here, from now on. Without a source they are [`EngineError::NotHeld`].
     pub fn set_source(&self, source: Arc<dyn ExpertSource>) {
         self.queue.state.set_source(source);
@@ -280,6 +302,7 @@ impl Engine {
     /// Replaces the KV pool with an empty one of `tokens`, rounded up to whole pages. Open sessions are recomputed; a request that
     /// no longer fits fails with [`EngineError::TooLong`].
     pub async fn resize_kv(&self, tokens: usize) -> Result<(), EngineError> {
+        let tokens = if self.layers().is_empty() { 0 } else { tokens };
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::ResizeKv { tokens }, reply }).await
     }
 
@@ -321,6 +344,7 @@ impl Engine {
         let layers = self.layers();
         let trunk = match self.setup().layers {
             None => checkpoint.trunk(),
+            Some(_) if layers.is_empty() => return Ok(()),
             Some(_) => {
                 let names = layout::range_tensors(self.spec(), layers.clone());
                 checkpoint.trunk().select(names.iter().map(|tensor| tensor.name.as_str()))
@@ -342,11 +366,39 @@ impl Engine {
     /// there are none.
     ///
     /// # Errors
-    /// [`EngineError::TooLong`] if so many tokens can never be had here.
+    /// [`EngineError::TooLong`] if so many tokens can never be had here, and [`EngineError::Call`] unless the engine runs all layers.
     pub fn open_session(&self, capacity_tokens: usize) -> Result<Session, EngineError> {
-        self.queue.state.check_capacity(capacity_tokens)?;
-        let id = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
+        let id = self.new_session(capacity_tokens)?;
+        if !self.queue.state.runs_all_layers() {
+            let layers = self.layers();
+            return Err(EngineError::Call(format!("layers {layers:?} are only a part of the model; use open_stage")));
+        }
         Ok(Session::new(self.queue.clone(), id, capacity_tokens))
+    }
+
+    /// Opens a session on this engine's layers, as one stage of a pipeline.
+    ///
+    /// Requests with a lower `priority` get pages first, and never lose them to one with a higher. Every stage must be given the
+    /// same value for a request, such as its start time. Otherwise two requests can keep evicting each other on different stages.
+    /// An engine that runs all layers ignores it.
+    ///
+    /// # Errors
+    /// [`EngineError::TooLong`] if the pool or the context is smaller than `capacity_tokens`.
+    pub fn open_stage(&self, capacity_tokens: usize, priority: u64) -> Result<StageSession, EngineError> {
+        let id = self.new_session(capacity_tokens)?;
+        let priority = if self.queue.state.runs_all_layers() { Terms::LOCAL.priority } else { priority };
+        Ok(StageSession::new(self.queue.clone(), id, capacity_tokens, priority))
+    }
+
+    fn new_session(&self, capacity_tokens: usize) -> Result<SessionId, EngineError> {
+        self.queue.state.check_capacity(capacity_tokens)?;
+        Ok(SessionId(self.next_session.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// Divides decoding sessions into `stages` batches, so that every stage of their route has one to compute. The default is 1
+    /// for an engine that runs all layers, and 2 for any other.
+    pub fn set_pipeline_depth(&self, stages: usize) {
+        self.queue.state.set_pipeline_depth(stages);
     }
 
     /// Runs experts of one layer: for each `(expert, row indices)` one f32 row of `hidden_size` per index, in call

@@ -3,13 +3,19 @@
 //! Owns [`Job`] and [`JobQueue`], a handle's way to the thread. Every job but [`Job::Wake`] carries its reply. The
 //! invariant: a job is answered once, or its asker is told why it was not. A job's values were checked by its sender.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use coel_kernels::speed::ExpertSpeed;
 use coel_weights::{layout::ExpertId, slices::Precision, tensors::Tensors};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{error::EngineError, scheduler::SessionId, state::EngineState};
+use super::{
+    error::EngineError,
+    lineage::Lineage,
+    scheduler::SessionId,
+    stage::{Ran, Resumed},
+    state::EngineState,
+};
 use crate::nn::{batch::Want, codec::RowFormat, router::Route};
 
 /// Jobs that may wait for the compute thread. Each may hold a chunk of rows, so the number bounds memory too.
@@ -46,9 +52,20 @@ pub(crate) enum Job {
         bytes: u64,
         reply: JobReply<()>,
     },
+    /// The reply is `None` if the session was evicted.
     Advance {
         advance: Advance,
-        reply: JobReply<(Advanced, Routes)>,
+        reply: JobReply<Option<Ran>>,
+    },
+    Resume {
+        resume: Resume,
+        reply: JobReply<Resumed>,
+    },
+    /// The reply is `None` if the session was evicted.
+    ReadSaved {
+        session: SessionId,
+        positions: Range<usize>,
+        reply: JobReply<Option<(Vec<f32>, Lineage)>>,
     },
     /// Which experts are in the memory of the device.
     ListOnDevice {
@@ -73,18 +90,39 @@ pub(crate) enum Reconfiguration {
     UnloadTrunk,
 }
 
+/// What a stage knows about the rest of a request's route.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    /// Lower is older. Sessions of equal priority are ordered by their ids.
+    pub(crate) priority: u64,
+    /// Of the input.
+    pub(crate) upstream: Lineage,
+}
+
+impl Terms {
+    /// For a session that runs on one engine.
+    pub(crate) const LOCAL: Self = Self { priority: 0, upstream: Lineage::TOKENS };
+}
+
+/// Tokens of which a session is to keep or find as many as it can.
+pub(crate) struct Resume {
+    pub(crate) session: SessionId,
+    pub(crate) capacity: usize,
+    pub(crate) terms: Terms,
+    pub(crate) tokens: Vec<u32>,
+}
+
 /// Tokens to be appended to a session.
 pub(crate) struct Advance {
     pub(crate) session: SessionId,
     /// Most tokens the session can come to.
     pub(crate) capacity: usize,
+    pub(crate) terms: Terms,
     /// Tokens that the session has.
     pub(crate) past: usize,
-    /// Zeros if there are `hidden` rows.
     pub(crate) tokens: Vec<u32>,
     /// A row for each token, where the engine does not have the model's first layer.
-    pub(crate) hidden: Option<Vec<f32>>,
-    /// An engine without the model's last layer answers with the hidden rows of these positions, in place of logits.
+    pub(crate) rows: Option<Vec<f32>>,
     pub(crate) want: Want,
     /// Whether the routes are to be told.
     pub(crate) watch: bool,
@@ -202,7 +240,13 @@ impl JobQueue {
         let _ = self.jobs.try_send(Job::Wake);
     }
 
+    /// Frees the pages of a session whose handle is dropped.
+    pub(crate) fn close_session(&self, session: SessionId) {
+        self.state.session_closed(session);
+        self.wake();
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
-        self.jobs.is_closed() || self.state.watchdog.is_hung()
+        self.jobs.is_closed() || self.state.is_shut_down() || self.state.watchdog.is_hung()
     }
 }

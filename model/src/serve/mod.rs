@@ -3,12 +3,12 @@
 //! | room | what it owns |
 //! |---|---|
 //! | [`engine`], [`session`] | the handles that callers hold |
-//! | [`setup`], [`stage`] | which executor and layers; the input and output of a range of layers |
+//! | [`setup`], [`stage`] | which executor and layers; a session on one stage of a pipeline |
 //! | `jobs`, `state` | what goes to the compute thread, and what handles share with it |
 //! | `worker` | the compute thread: takes jobs, survives panics |
 //! | `batches` | requests of sessions, from their start to their answer |
 //! | [`admission`], [`scheduler`] | which sessions have pages; which rows form the next batch |
-//! | `inputs` | the hidden rows that sessions were advanced by |
+//! | `saved_rows`, `lineage` | a stage's output rows; what computed them |
 //! | `pools` | the pages of full attention and of each sliding window |
 //! | `remote_calls` | expert calls of peers |
 //! | `executor` | all tensors of the device: runs a batch through a layer |
@@ -28,14 +28,15 @@ pub mod engine;
 mod error;
 mod executor;
 pub mod expert_source;
-mod inputs;
 mod jobs;
+mod lineage;
 mod options;
 mod pace;
 pub mod pages;
 mod pools;
 pub mod recent;
 mod remote_calls;
+mod saved_rows;
 pub mod scheduler;
 pub mod scratch;
 pub mod session;

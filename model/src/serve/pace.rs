@@ -24,15 +24,16 @@ pub(crate) struct Work {
     pub experts: f64,
     /// Their bytes, by precision.
     pub bytes: [f64; 3],
-    /// Rows that passed through them, in all.
-    pub rows: f64,
+    /// Rows that passed through them, by precision.
+    pub rows: [f64; 3],
 }
 
 impl Work {
     /// With an expert that is as wide as so many of the others.
     pub(crate) fn with(mut self, experts: f64, precision: Precision, bytes: f64, rows: usize) -> Self {
         self.bytes[precision as usize] += bytes;
-        Self { experts: self.experts + experts, rows: self.rows + experts * rows as f64, ..self }
+        self.rows[precision as usize] += experts * rows as f64;
+        Self { experts: self.experts + experts, ..self }
     }
 }
 
@@ -42,28 +43,32 @@ pub(crate) struct Pace {
     measured: Option<ExpertSpeed>,
     /// Bytes that were read, by precision.
     reading: [Recent; 3],
+    /// Rows of prompts, counted as the rows that exact weights take as long for.
     rows: Recent,
+    /// Of Q4 and Q8 weights over exact ones.
+    pub(crate) prefill_speedup: [f64; 2],
 }
 
 impl Default for Pace {
     fn default() -> Self {
         let none = Recent::new(KEPT, CALLS_MIN);
-        Self { measured: None, reading: [none; 3], rows: none }
+        Self { measured: None, reading: [none; 3], rows: none, prefill_speedup: [1.0; 2] }
     }
 }
 
 impl Pace {
     /// The device was measured.
     pub(crate) fn set_measured(&mut self, measured: ExpertSpeed) {
-        *self = Self { measured: Some(measured), ..Self::default() };
+        *self = Self { measured: Some(measured), prefill_speedup: self.prefill_speedup, ..Self::default() };
     }
 
     /// Some work took so long.
     pub(crate) fn note(&mut self, work: Work, seconds: f64, now: Instant) {
         let Some(measured) = self.measured else { return };
-        if work.rows == 0.0 {
+        let rows: f64 = work.rows.iter().sum();
+        if rows == 0.0 {
             // Every expert of the layer is elsewhere.
-        } else if work.rows <= work.experts {
+        } else if rows <= work.experts {
             // Where precisions come together, each gets the share of the time that it would have had.
             let each_s: [f64; 3] = array::from_fn(|precision| work.bytes[precision] / measured.bytes_s[precision]);
             let all_s: f64 = each_s.iter().sum();
@@ -72,8 +77,9 @@ impl Pace {
                     reading.note(bytes, seconds * expected_s / all_s, now);
                 }
             }
-        } else if work.rows >= PROMPT_ROWS * work.experts {
-            self.rows.note(work.rows, seconds, now);
+        } else if rows >= PROMPT_ROWS * work.experts {
+            let ([q4, q8, exact], [q4_speedup, q8_speedup]) = (work.rows, self.prefill_speedup);
+            self.rows.note(q4 / q4_speedup + q8 / q8_speedup + exact, seconds, now);
         }
     }
 
@@ -117,5 +123,14 @@ mod tests {
         assert!((q4 - 25.0).abs() < 1e-9 && (q8 - 40.0).abs() < 1e-9, "half as fast as measured: {q4} {q8}");
         (0..CALLS_MIN).for_each(|_| pace.note(Work::default(), 1.0, now));
         assert_eq!(pace.speed(now).unwrap().rows_s, rows_s, "nothing was computed");
+    }
+
+    #[test]
+    fn the_prefill_rate_is_that_of_exact_weights_whichever_were_used() {
+        let (mut pace, now) = (Pace { prefill_speedup: [4.0, 2.0], ..Pace::default() }, Instant::now());
+        pace.set_measured(ExpertSpeed { bytes_s: [1.0; 3], rows_s: 10.0 });
+        let work = Work::default().with(1.0, Precision::Q4, 1.0, 64).with(1.0, Precision::Q8, 1.0, 64);
+        (0..CALLS_MIN).for_each(|_| pace.note(work, 1.0, now));
+        assert!((pace.speed(now).unwrap().rows_s - (16.0 + 32.0)).abs() < 1e-9);
     }
 }

@@ -165,8 +165,7 @@ impl Pools {
     /// The cached pages of the longest prefix of `tokens` from which a session can continue, and what computed them.
     pub(super) fn find(&mut self, tokens: &[u32], arrangement: impl Fn(usize) -> u64) -> (Tables, Origin) {
         let mut full = self.full.find(tokens, arrangement, |_| {});
-        let (keys, origins): (Vec<u64>, Vec<&Origin>) =
-            (0..full.pages().len()).map(|index| self.full.cached(&full, index)).unzip();
+        let keys: Vec<u64> = (0..full.pages().len()).map(|index| self.full.cached(&full, index).0).collect();
         let page_tokens = self.page_tokens();
         let seen = |pool: &WindowPool, found: usize| pool.window.first_page(found * page_tokens)..found;
         let mut found = keys.len();
@@ -176,13 +175,20 @@ impl Pools {
         {
             found = missing;
         }
-        let mut origin = Origin::default();
-        origins[..found].iter().for_each(|of_page| origin.add(of_page));
         self.full.cut(&mut full, found);
         let windows = self.windows.iter_mut().map(|pool| {
             let seen = seen(pool, found);
             WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]) }
         });
-        (Tables { full, windows: windows.collect() }, origin)
+        let tables = Tables { full, windows: windows.collect() };
+        let origin = self.origin(&tables, found);
+        (tables, origin)
+    }
+
+    /// What computed a session's first `count` pages, which are cached.
+    pub(super) fn origin(&self, tables: &Tables, count: usize) -> Origin {
+        let mut origin = Origin::default();
+        (0..count).for_each(|index| origin.add(self.full.cached(&tables.full, index).1));
+        origin
     }
 }

@@ -14,6 +14,8 @@
 //!   nobody.
 //! - Within each kind the order is first come, first served, and what was served queues again at the end.
 //!
+//! On a stage of a pipeline, sessions are divided into groups and prompts are taken in order instead (`pipeline`).
+//!
 //! Invariants: a session is in at most one batch; the rows of all batches never exceed [`Limits::rows`]; a request that
 //! is not cancelled is computed until its rows are done or its batch of one has failed. It knows no tokens and no pages.
 
@@ -21,6 +23,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
+
+use self::pipeline::Pipeline;
+
+mod pipeline;
 
 /// Requests of at most so many rows are taken whole and first: a token, or a few that were guessed.
 const FEW_ROWS: usize = 8;
@@ -94,6 +100,8 @@ pub struct Scheduler {
     in_flight: Vec<Batched>,
     /// Sessions expected back, and until when.
     expected: BTreeMap<SessionId, Instant>,
+    /// Set if sessions pass through other stages before they come back.
+    pipeline: Option<Pipeline>,
 }
 
 impl Limits {
@@ -139,7 +147,7 @@ impl Scheduler {
     pub fn new(limits: Limits) -> Self {
         let Limits { rows, prompt_rows_beside, decode_rows_kept } = limits;
         assert!(rows > decode_rows_kept && prompt_rows_beside > 0, "a batch needs rows");
-        Self { limits, waiting: Vec::new(), in_flight: Vec::new(), expected: BTreeMap::new() }
+        Self { limits, waiting: Vec::new(), in_flight: Vec::new(), expected: BTreeMap::new(), pipeline: None }
     }
 
     pub fn limits(&self) -> Limits {
@@ -152,6 +160,14 @@ impl Scheduler {
         self.limits.decode_rows_kept = rows;
     }
 
+    /// From now on, sessions pass through `depth` stages for each token, of which this one may be the first.
+    pub(crate) fn set_pipeline(&mut self, depth: usize, is_first: bool) {
+        match depth {
+            0 | 1 => self.pipeline = None,
+            _ => self.pipeline.get_or_insert_with(|| Pipeline::new(depth, is_first)).depth = depth,
+        }
+    }
+
     /// Requests that are in no batch.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
@@ -160,7 +176,7 @@ impl Scheduler {
     /// `rows` rows of `session` are to be computed. `id` was never used before.
     pub fn submit(&mut self, id: RequestId, session: SessionId, rows: usize) {
         assert!(rows > 0, "a request has rows");
-        self.expected.remove(&session);
+        self.gone(session);
         self.waiting.push(QueuedRequest { id, session, rows, alone: false });
     }
 
@@ -174,6 +190,9 @@ impl Scheduler {
     /// The session will not come again.
     pub fn gone(&mut self, session: SessionId) {
         self.expected.remove(&session);
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.forget(session);
+        }
     }
 
     /// Forms the next batch, or says how long to wait for a better one.
@@ -188,10 +207,14 @@ impl Scheduler {
             return Decision::Idle;
         }
         let alone = ready.iter().find(|request| request.alone);
-        let chunks = match (alone, self.expected.values().max()) {
-            (Some(request), _) => self.limits.fill(room, &[*request]),
-            (None, Some(until)) => return Decision::WaitUntil(*until),
-            (None, None) => self.limits.fill(room, &ready),
+        let chunks = match (alone, &mut self.pipeline, self.expected.values().max()) {
+            (Some(request), ..) => self.limits.fill(room, &[*request]),
+            (None, Some(pipeline), _) => match pipeline.next(self.limits, room, &ready, now) {
+                Decision::Run(chunks) => chunks,
+                wait => return wait,
+            },
+            (None, None, Some(until)) => return Decision::WaitUntil(*until),
+            (None, None, None) => self.limits.fill(room, &ready),
         };
         if chunks.is_empty() {
             return Decision::Idle;
@@ -207,12 +230,19 @@ impl Scheduler {
     /// A batch that took `took` has ended well. Returns the requests that are done.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let patience = (took / 2).clamp(PATIENCE_MIN, PATIENCE_MAX);
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.completed(chunks, took);
+        }
         let mut done = Vec::new();
         for (chunk, request) in self.take_out(chunks) {
             match request.rows - chunk.rows {
                 0 => {
                     self.expected.insert(request.session, now + patience);
                     done.push(chunk.request);
+                }
+                // The next stage is waiting for this chunk. A longer request would hold up all others.
+                rows if self.pipeline.is_some() && rows <= self.limits.rows => {
+                    self.waiting.insert(0, QueuedRequest { rows, alone: false, ..request });
                 }
                 rows => self.waiting.push(QueuedRequest { rows, alone: false, ..request }),
             }

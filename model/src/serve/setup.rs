@@ -51,7 +51,7 @@ impl FromStr for ExecutorKind {
 #[non_exhaustive]
 pub struct EngineSetup {
     pub executor: ExecutorKind,
-    /// The layers to load and run; `None` means all.
+    /// The layers to load and run; `None` means all, and `0..0` none.
     pub layers: Option<Range<usize>>,
 }
 
@@ -62,6 +62,11 @@ impl EngineSetup {
 
     pub fn with_layers(self, layers: Range<usize>) -> Self {
         Self { layers: Some(layers), ..self }
+    }
+
+    /// For an engine that only holds experts and serves calls to them. It has no trunk and no KV pool.
+    pub fn without_layers(self) -> Self {
+        self.with_layers(0..0)
     }
 }
 

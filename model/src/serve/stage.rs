@@ -1,77 +1,202 @@
-//! What enters and leaves an engine that runs only some of a model's layers.
+//! A session on one stage of a pipeline: an engine that runs a range of a model's layers.
 //!
-//! The engine with the first layer takes tokens, the one with the last layer returns logits, and [`HiddenRows`] pass between
-//! neighbours. See [`Session::forward`](super::session::Session::forward).
+//! The first stage takes tokens, the last returns logits, and rows of the residual stream pass between neighbours. A stage stores
+//! its output rows with its KV pages, so it can send them again without computing. It keeps no input rows: if a stage other than
+//! the first loses its pages, its caller has to [resume](StageSession::resume) it and send the rows that it lacks.
 
-use super::{error::EngineError, jobs::Advanced};
+use std::ops::Range;
 
-/// The residual stream of consecutive positions of one sequence, between two layers.
-#[derive(Clone, Debug, PartialEq)]
+pub use super::lineage::Lineage;
+use super::{
+    error::EngineError,
+    jobs::{Advance, Advanced, Job, JobQueue, Origin, Resume, Routes, Terms},
+    scheduler::SessionId,
+};
+use crate::nn::batch::{DecodeError, Want, check_tokens};
+
+/// Why a stage did not compute or return rows.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub struct HiddenRows {
-    pub(super) layer: usize,
-    pub(super) position: usize,
-    pub(super) width: usize,
-    pub(super) values: Vec<f32>,
+pub enum StageError {
+    /// The session lacks earlier positions and cannot recompute them. [`StageSession::resume`] tells what is left.
+    #[error("the session's KV cache was evicted")]
+    Evicted,
+    #[error(transparent)]
+    Engine(#[from] EngineError),
 }
 
-impl HiddenRows {
-    /// Rows of `width` values that enter `layer`, the first of them at `position` of its sequence.
+/// The result of [`StageSession::resume`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Resumed {
+    /// The number of leading tokens that the stage need not compute.
+    pub held: usize,
+    /// How many of them were just found in the prefix cache.
+    pub cached: usize,
+    /// Of the held rows or, if there are none, of those that the stage would compute now.
+    pub lineage: Lineage,
+    /// What computed the held rows, as far as it is known.
+    pub origin: Origin,
+}
+
+/// The result of [`StageSession::run`].
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Ran {
+    /// It has logits only on the last stage.
+    pub advanced: Advanced,
+    /// `[tokens, hidden_size]`, or nothing on the last stage.
+    pub rows: Vec<f32>,
+    /// Of all rows that the session has returned or held since it was resumed.
+    pub lineage: Lineage,
+    /// The chosen experts, if the run had a single token.
+    pub routes: Routes,
+}
+
+/// One sequence on one stage. Dropping it frees its pages.
+#[derive(Debug)]
+pub struct StageSession {
+    queue: JobQueue,
+    id: SessionId,
+    capacity: usize,
+    priority: u64,
+    tokens: Vec<u32>,
+    lineage: Lineage,
+}
+
+impl StageSession {
+    pub(crate) fn new(queue: JobQueue, id: SessionId, capacity: usize, priority: u64) -> Self {
+        Self { queue, id, capacity, priority, tokens: Vec::new(), lineage: Lineage::UNCACHEABLE }
+    }
+
+    /// The most tokens that it can hold.
+    pub fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    pub fn layers(&self) -> Range<usize> {
+        self.queue.state.layers()
+    }
+
+    /// The number of positions that were computed or found. The engine may have evicted them since.
+    pub fn held(&self) -> usize {
+        self.tokens.len()
+    }
+
+    /// The tokens of the [held](Self::held) positions.
+    pub fn tokens(&self) -> &[u32] {
+        &self.tokens
+    }
+
+    /// The lineage of the latest `resume` or `run`, which is also that of [saved](Self::saved) rows.
+    pub fn lineage(&self) -> Lineage {
+        self.lineage
+    }
+
+    /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets the rest. It computes nothing
+    /// and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all of `tokens`.
+    ///
+    /// Held positions yield no logits, so leave out the tokens whose logits are needed. The first stage ignores `upstream`.
+    pub async fn resume(&mut self, tokens: &[u32], upstream: Lineage) -> Result<Resumed, StageError> {
+        if !tokens.is_empty() {
+            check_tokens(&self.queue.state.config, 0, self.capacity, tokens).map_err(EngineError::from)?;
+        }
+        self.tokens.clear();
+        let resume =
+            Resume { session: self.id, capacity: self.capacity, terms: self.terms(upstream), tokens: tokens.into() };
+        let resumed = self.queue.ask(|reply| Job::Resume { resume, reply }).await?;
+        self.tokens.extend(&tokens[..resumed.held]);
+        self.lineage = resumed.lineage;
+        Ok(resumed)
+    }
+
+    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Every stage but the first also takes the
+    /// previous stage's `rows` for them, with their lineage. Only the last stage reads `want`.
+    ///
+    /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     ///
     /// # Errors
-    /// [`EngineError::Call`] unless `values` are one or more whole rows of finite numbers.
-    pub fn new(layer: usize, position: usize, width: usize, values: Vec<f32>) -> Result<Self, EngineError> {
-        let count = values.len();
-        if count == 0 || !count.is_multiple_of(width) {
-            return Err(EngineError::Call(format!("{count} values are not one or more hidden rows of {width}")));
+    /// [`StageError::Evicted`] if a stage that takes rows was preempted, or if `position` is inside a cached page or behind a
+    /// sliding window. [`EngineError::Call`] if the input is not what the stage takes.
+    pub async fn run(
+        &mut self,
+        position: usize,
+        tokens: &[u32],
+        rows: Option<Vec<f32>>,
+        upstream: Lineage,
+        want: Want,
+    ) -> Result<Ran, StageError> {
+        self.check(position, tokens, rows.as_deref())?;
+        self.tokens.truncate(position);
+        let advance = Advance {
+            session: self.id,
+            capacity: self.capacity,
+            terms: self.terms(upstream),
+            past: position,
+            tokens: tokens.into(),
+            rows,
+            want: if self.queue.state.has_head() { want } else { Want::Nothing },
+            watch: tokens.len() == 1,
+        };
+        let mut ran = self.queue.ask(|reply| Job::Advance { advance, reply }).await?.ok_or(StageError::Evicted)?;
+        self.tokens.extend(tokens);
+        if position > 0 {
+            // A first stage may have recomputed, at other precisions, the rows that it returned earlier.
+            ran.lineage = ran.lineage.and(self.lineage);
         }
-        match values.iter().position(|value| !value.is_finite()) {
-            Some(at) => Err(EngineError::Call(format!("hidden row {} contains {}", at / width, values[at]))),
-            None => Ok(Self { layer, position, width, values }),
+        self.lineage = ran.lineage;
+        Ok(ran)
+    }
+
+    /// The output rows of held `positions`, `[positions, hidden_size]`. The last stage has none.
+    ///
+    /// # Errors
+    /// [`StageError::Evicted`] if the session was preempted.
+    pub async fn saved(&mut self, positions: Range<usize>) -> Result<Vec<f32>, StageError> {
+        let (layers, held) = (self.layers(), self.held());
+        if self.queue.state.has_head() {
+            return Err(EngineError::Call(format!("layers {layers:?} end the model and save no rows")).into());
+        }
+        if positions.start > positions.end || positions.end > held {
+            return Err(EngineError::Call(format!("positions {positions:?} are not within the {held} held")).into());
+        }
+        if positions.is_empty() {
+            return Ok(Vec::new());
+        }
+        match self.queue.ask(|reply| Job::ReadSaved { session: self.id, positions, reply }).await? {
+            Some((rows, lineage)) if lineage.and(self.lineage) == self.lineage => Ok(rows),
+            _ => Err(StageError::Evicted),
         }
     }
 
-    /// The layer that the rows enter next.
-    pub fn layer(&self) -> usize {
-        self.layer
+    fn terms(&self, upstream: Lineage) -> Terms {
+        Terms { priority: self.priority, upstream: if self.layers().start == 0 { Lineage::TOKENS } else { upstream } }
     }
 
-    /// The position of the first row in its sequence.
-    pub fn position(&self) -> usize {
-        self.position
-    }
-
-    pub fn rows(&self) -> usize {
-        self.values.len() / self.width
-    }
-
-    /// The number of values in a row.
-    pub fn width(&self) -> usize {
-        self.width
-    }
-
-    /// `[rows, width]`
-    pub fn values(&self) -> &[f32] {
-        &self.values
+    fn check(&self, position: usize, tokens: &[u32], rows: Option<&[f32]>) -> Result<(), EngineError> {
+        let (config, layers) = (&self.queue.state.config, self.layers());
+        if position > self.held() {
+            return Err(DecodeError::Truncate { wanted: position, used: self.held() }.into());
+        }
+        check_tokens(config, position, self.capacity, tokens)?;
+        let (count, width) = (tokens.len(), config.hidden_size);
+        Err(EngineError::Call(match rows {
+            None if layers.start == 0 => return Ok(()),
+            None => format!("layers {layers:?} take hidden rows with their tokens"),
+            Some(_) if layers.start == 0 => format!("layers {layers:?} take tokens, not hidden rows"),
+            Some(rows) if rows.len() != count * width => {
+                format!("{} values are not {count} hidden rows of {width}", rows.len())
+            }
+            Some(rows) => match rows.iter().position(|value| !value.is_finite()) {
+                Some(at) => format!("hidden row {} contains {}", at / width, rows[at]),
+                None => return Ok(()),
+            },
+        }))
     }
 }
 
-/// What a session is advanced by.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub enum Input<'a> {
-    /// For an engine that has the model's first layer.
-    Tokens(&'a [u32]),
-    /// For any other engine: the output of the one before it.
-    Hidden(&'a HiddenRows),
-}
-
-/// The result of [`Session::forward`](super::session::Session::forward).
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct Forwarded {
-    /// It has logits only if the engine has the model's last layer.
-    pub advanced: Advanced,
-    /// From any other engine: one row for each position of the input.
-    pub hidden: Option<HiddenRows>,
+impl Drop for StageSession {
+    fn drop(&mut self) {
+        self.queue.close_session(self.id);
+    }
 }

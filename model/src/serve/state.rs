@@ -6,9 +6,11 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    hash::{DefaultHasher, Hash, Hasher},
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
 };
 
 use coel_kernels::routing::QueueCounts;
@@ -17,10 +19,12 @@ use coel_weights::{
     layout::ExpertId,
     slices::Precision,
 };
+use tokio::sync::watch;
 
 use super::{
     error::EngineError,
     expert_source::{Arrangement, ExpertSource},
+    lineage::{Lineage, hash},
     options::EngineOptions,
     pace::Pace,
     pages::pages_for,
@@ -74,26 +78,26 @@ pub(crate) struct Accounts {
     pub(crate) on_disk: BTreeMap<ExpertId, HeldExpert>,
     /// Memory that experts on disk take by turns, bytes.
     pub(crate) disk_cache_bytes: u64,
-    /// Combines the hash of each expert that is held and its precision.
+    /// The engine's layers. Experts of other layers are only served to peers, and change none of its own rows.
+    layers: Range<usize>,
+    /// The number of held experts in these layers.
+    held_count: usize,
+    /// Combines the hash of each of them and its precision.
     held_hash: u64,
     held_changes: u64,
 }
 
 impl Accounts {
-    /// The number of experts of `layers` that are held here.
-    fn held_in(&self, layers: Range<usize>) -> usize {
-        let first_of = |layer: usize| ExpertId { layer: layer as u16, index: 0 };
-        // Runs for every batch, and there are usually none outside the range.
-        let inside = |held: &BTreeMap<ExpertId, HeldExpert>| {
-            held.len() - held.range(..first_of(layers.start)).count() - held.range(first_of(layers.end)..).count()
-        };
-        inside(&self.in_memory) + inside(&self.on_disk)
+    fn new(layers: Range<usize>, disk_cache_bytes: u64) -> Self {
+        let (trunk_bytes, in_memory, on_disk, held_count, held_hash, held_changes) = Default::default();
+        Self { trunk_bytes, in_memory, on_disk, disk_cache_bytes, layers, held_count, held_hash, held_changes }
     }
 
     /// Notes that an expert is held otherwise, or not any more.
     fn hold(&mut self, id: ExpertId, precision: Option<Precision>) {
         let before = self.in_memory.get(&id).or(self.on_disk.get(&id)).map(|(precision, _)| *precision);
-        if before != precision {
+        if before != precision && self.layers.contains(&id.layer.into()) {
+            self.held_count = self.held_count + usize::from(precision.is_some()) - usize::from(before.is_some());
             let each = before.into_iter().chain(precision);
             self.held_hash = each.fold(self.held_hash, |all, precision| all ^ hash(&(id, precision)));
             self.held_changes += 1;
@@ -103,18 +107,12 @@ impl Accounts {
     }
 }
 
-fn hash(value: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
-}
-
 #[derive(Debug)]
 struct Locked {
     accounts: Accounts,
     activity: Activity,
-    /// Hidden rows that open sessions were advanced by.
-    input_rows: usize,
+    /// A hash of the kernel class, the layers, and the precisions of the trunk and the KV cache.
+    trunk_identity: u64,
     /// Sessions that were dropped since the compute thread last asked.
     closed: Vec<SessionId>,
     /// The last panic of the compute thread that it survived.
@@ -130,6 +128,10 @@ pub(crate) struct EngineState {
     pub(crate) setup: EngineSetup,
     pub(crate) meter: Meter,
     pub(crate) watchdog: Watchdog,
+    pipeline_depth: AtomicUsize,
+    is_shut_down: AtomicBool,
+    /// Whether the compute thread has ended and dropped all tensors.
+    has_ended: watch::Sender<bool>,
     pace: Mutex<Pace>,
     routed: Mutex<RoutedRows>,
     /// With a number that stands for it.
@@ -147,16 +149,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl EngineState {
     pub(crate) fn new(spec: impl Into<ModelSpec>, options: EngineOptions, setup: EngineSetup) -> Self {
         let spec = spec.into();
-        let accounts = Accounts {
-            trunk_bytes: None,
-            in_memory: BTreeMap::new(),
-            on_disk: BTreeMap::new(),
-            disk_cache_bytes: options.disk_cache_bytes,
-            held_hash: 0,
-            held_changes: 0,
-        };
+        let count = spec.config().num_hidden_layers;
+        let layers = setup.layers.clone().unwrap_or(0..count);
+        let pipeline_depth = AtomicUsize::new(if layers.len() < count { 2 } else { 1 });
+        let accounts = Accounts::new(layers, options.disk_cache_bytes);
         let activity = Activity { pages: pages_for(options.kv_tokens, options.page_tokens), ..Activity::default() };
-        let locked = Locked { accounts, activity, input_rows: 0, closed: Vec::new(), panicked: None, fault: None };
+        let locked = Locked { accounts, activity, trunk_identity: 0, closed: Vec::new(), panicked: None, fault: None };
         Self {
             routed: Mutex::new(RoutedRows::new(spec.config())),
             config: spec.config().clone(),
@@ -165,6 +163,9 @@ impl EngineState {
             setup,
             meter: Meter::default(),
             watchdog: Watchdog::default(),
+            pipeline_depth,
+            is_shut_down: AtomicBool::new(false),
+            has_ended: watch::Sender::new(false),
             pace: Mutex::default(),
             gate_bias: Mutex::default(),
             locked: Mutex::new(locked),
@@ -177,6 +178,23 @@ impl EngineState {
         self.setup.layers.clone().unwrap_or(0..self.config.num_hidden_layers)
     }
 
+    /// Whether the engine runs the model's last layer, and so computes logits.
+    pub(crate) fn has_head(&self) -> bool {
+        self.layers().end == self.config.num_hidden_layers
+    }
+
+    pub(crate) fn runs_all_layers(&self) -> bool {
+        self.layers().len() == self.config.num_hidden_layers
+    }
+
+    pub(crate) fn pipeline_depth(&self) -> usize {
+        self.pipeline_depth.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_pipeline_depth(&self, stages: usize) {
+        self.pipeline_depth.store(stages, Ordering::Relaxed);
+    }
+
     /// The number of experts in the engine's layers.
     pub(crate) fn routed_experts(&self) -> usize {
         self.layers().filter(|layer| self.config.is_sparse(*layer)).count() * self.config.num_experts
@@ -187,16 +205,20 @@ impl EngineState {
         CachePlan::new(&self.spec, self.layers(), self.activity().pages, self.options.page_tokens, self.options.kv)
     }
 
-    /// The memory of the caches. An engine that takes hidden rows also keeps a row for each token, to recompute from. Preempted
-    /// sessions keep theirs, so these can exceed the pool.
+    /// The memory of the caches. An engine without the last layer also stores an output row for each token of the pool.
     pub(crate) fn kv_bytes(&self) -> u64 {
-        let pool = if self.layers().start > 0 { self.activity().pages * self.options.page_tokens } else { 0 };
-        let rows = pool.max(lock(&self.locked).input_rows);
+        let rows = if self.has_head() { 0 } else { self.activity().pages * self.options.page_tokens };
         self.cache_plan().bytes() + (rows * self.config.hidden_size * size_of::<f32>()) as u64
     }
 
-    pub(crate) fn set_input_rows(&self, rows: usize) {
-        lock(&self.locked).input_rows = rows;
+    /// The lineage of output rows that were all computed under one page `key`.
+    pub(crate) fn lineage(&self, key: Option<u64>) -> Lineage {
+        key.map_or(Lineage::UNCACHEABLE, |key| Lineage::of(&(lock(&self.locked).trunk_identity, key)))
+    }
+
+    pub(crate) fn set_trunk_identity(&self, class: &str, precision: Precision, bytes: u64) {
+        let kv_precision = std::mem::discriminant(&self.options.kv);
+        lock(&self.locked).trunk_identity = hash(&(class, self.layers(), precision, bytes, kv_precision));
     }
 
     pub(crate) fn activity(&self) -> Activity {
@@ -215,7 +237,7 @@ impl EngineState {
     /// How experts are computed now.
     pub(crate) fn arrangement(&self) -> Arrangement {
         let (id, changes, held) =
-            self.accounts(|accounts| (accounts.held_hash, accounts.held_changes, accounts.held_in(self.layers())));
+            self.accounts(|accounts| (accounts.held_hash, accounts.held_changes, accounts.held_count));
         let has_all = held == self.routed_experts();
         let elsewhere = if has_all { None } else { self.source().map(|source| source.arrangement()) };
         let (id, changes) = match elsewhere {
@@ -274,6 +296,9 @@ impl EngineState {
 
     /// Whether a session can come to `wanted` tokens.
     pub(crate) fn check_capacity(&self, wanted: usize) -> Result<(), EngineError> {
+        if self.is_shut_down() {
+            return Err(self.stopped());
+        }
         let locked = lock(&self.locked);
         if locked.accounts.trunk_bytes.is_none() {
             return Err(EngineError::NoTrunk);
@@ -312,17 +337,49 @@ impl EngineState {
         lock(&self.locked).fault.clone()
     }
 
+    /// Tells the compute thread to end at its next round.
+    pub(crate) fn shut_down(&self) {
+        self.is_shut_down.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.is_shut_down.load(Ordering::SeqCst)
+    }
+
+    /// The compute thread has dropped all tensors.
+    pub(crate) fn set_ended(&self) {
+        self.has_ended.send_replace(true);
+    }
+
+    /// Waits for the compute thread to end, and then empties the accounts.
+    pub(crate) async fn ended(&self) {
+        // The sender is a field of `self`, so the wait cannot fail.
+        let _ = self.has_ended.subscribe().wait_for(|has_ended| *has_ended).await;
+        // The source may hold a handle on this engine, and is dropped outside the lock.
+        let _source = lock(&self.source).take();
+        let mut locked = lock(&self.locked);
+        locked.accounts = Accounts::new(self.layers(), 0);
+        let activity = &mut locked.activity;
+        (activity.waiting, activity.waiting_for_pages) = (0, 0);
+        (activity.pages, activity.pages_used, activity.pages_cached) = (0, 0, 0);
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        *self.has_ended.borrow()
+    }
+
     /// Why a job could not be handed over.
     pub(crate) fn stopped(&self) -> EngineError {
         self.fault().map_or(EngineError::Stopped, EngineError::Failed)
     }
 
-    /// Why a job that was handed over got no answer. A thread drops a reply only when it panics; the asker may hear of that
-    /// before the thread has noted why.
+    /// Why a job that was handed over got no answer. A thread drops a reply only when it is shut down or panics; the asker may
+    /// hear of a panic before the thread has noted why.
     pub(crate) fn unanswered(&self) -> EngineError {
         let locked = lock(&self.locked);
         match (&locked.fault, &locked.panicked) {
             (Some(why), _) => EngineError::Failed(why.clone()),
+            (None, _) if self.is_shut_down() => EngineError::Stopped,
             (None, Some(why)) => EngineError::Panicked(why.clone()),
             (None, None) => EngineError::Panicked("see the log".to_owned()),
         }

@@ -32,7 +32,7 @@ use tokio::sync::mpsc::{self, error::TryRecvError};
 
 use super::{
     batches::{Batches, Turn},
-    block_on::block_until,
+    block_on::{block_on, block_until},
     device::{Device, open_with, probe::work_limit, retire_this_thread},
     error::EngineError,
     executor::Executor,
@@ -76,8 +76,15 @@ pub(super) fn start_with(
         if state.options.low_priority && !matches!(device, Device::Emulated { .. }) {
             lower_priority();
         }
-        if run(open, state, queue, ready) {
+        let _ended = EndedOnDrop(state.clone());
+        if run(open, state.clone(), queue, ready) {
             retire_this_thread(device);
+            // Without a shutdown the process may be exiting, and must not call the driver.
+            if let Some(gpu) = device.gpu().filter(|_| state.is_shut_down()) {
+                state.watchdog.begin(Duration::ZERO);
+                coel_gpu::reclaim::reclaim(gpu);
+                state.watchdog.rest();
+            }
         }
     };
     let thread = thread::Builder::new().name(format!("coel-{device}")).spawn(run);
@@ -159,7 +166,9 @@ fn run(
         }
     }
     // Before the device is let go of, which may take long where it is lost: no job is accepted any more.
-    drop(queue);
+    queue.close();
+    // Unlike dropping the queue, this also waits for jobs that are being sent.
+    while block_on(queue.recv()).is_some() {}
     let state = worker.executor.state();
     state.watchdog.rest();
     state.fault().is_none()
@@ -173,6 +182,15 @@ impl Drop for FaultOnPanic {
         if thread::panicking() {
             self.0.set_fault("a panic while the compute thread waited; see the log".to_owned());
         }
+    }
+}
+
+/// Tells [`Engine::shut_down`](super::engine::Engine::shut_down) that the thread has ended, however it ends.
+struct EndedOnDrop(Arc<EngineState>);
+
+impl Drop for EndedOnDrop {
+    fn drop(&mut self) {
+        self.0.set_ended();
     }
 }
 
@@ -210,8 +228,8 @@ impl Worker {
         queue: &mut mpsc::Receiver<Job>,
         clock: &dyn Fn() -> Instant,
     ) -> Option<Turn> {
-        // The driver came back too late: the engine has already failed.
-        if self.executor.state().watchdog.is_hung() {
+        // If it is hung, the driver came back too late: the engine has already failed.
+        if self.executor.state().watchdog.is_hung() || self.executor.state().is_shut_down() {
             return None;
         }
         match catch_unwind(AssertUnwindSafe(|| self.round(job, queue, clock))) {
@@ -259,7 +277,8 @@ impl Worker {
             answer(reply, Ok(()));
         }
         self.executor.state().count(|activity| self.batches.count(activity));
-        Some(turn)
+        // This round may have taken the job that was meant to wake the thread for its shutdown.
+        (!self.executor.state().is_shut_down()).then_some(turn)
     }
 
     fn reconfigure(&mut self, change: Reconfiguration) {
@@ -302,6 +321,8 @@ impl Worker {
             Job::MeasureSpeed { reply } => answer(reply, executor.measure_speed()),
             Job::RunExperts { call, reply } => self.remote_calls.take(call, reply, executor),
             Job::Advance { advance, reply } => self.batches.ask(advance, reply),
+            Job::Resume { resume, reply } => self.batches.resume(resume, reply),
+            Job::ReadSaved { session, positions, reply } => answer(reply, Ok(self.batches.saved(session, positions))),
             Job::Wake => {}
         }
     }

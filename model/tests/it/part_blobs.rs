@@ -20,7 +20,7 @@ use safetensors::SafeTensors;
 use crate::whole::{Whole, checkpoint};
 
 /// The blob that another machine would store.
-fn blob(part: &Part, checkpoint: &Checkpoint) -> Vec<u8> {
+pub fn blob(part: &Part, checkpoint: &Checkpoint) -> Vec<u8> {
     let mut blob = part.header();
     for tensor in &part.tensors {
         let file = fs::read(&checkpoint.weight_files()[tensor.file]).unwrap();

@@ -17,7 +17,7 @@ use std::{
 use coel_kernels::{
     DynKernels, Gated,
     fault::DeviceFault,
-    speed::{ExpertSpeed, TokenExperts},
+    speed::{ExpertSpeed, TokenExperts, prefill_speedup},
 };
 use coel_weights::{
     config::ModelConfig,
@@ -168,8 +168,11 @@ impl Executor {
             return self.measure_dense_speed(token);
         }
         self.compute(|executor| {
-            let device = ExpertSpeed::measure(&mut *executor.kernels, token);
-            let all = (executor.state.routed_experts() * token.expert_bytes()) as f64;
+            let device = executor.measure_device(token);
+            // An engine without experts in its own layers may be given any of the model's.
+            let of_model = executor.state.config.sparse_layers().count() * executor.state.config.num_experts;
+            let experts = Some(executor.state.routed_experts()).filter(|own| *own > 0).unwrap_or(of_model);
+            let all = (experts * token.expert_bytes()) as f64;
             let share = |cpu: &CpuOffload| cpu.capacity() as f64 / all;
             Ok(match executor.cpu.as_mut().map(|cpu| (share(cpu), cpu)) {
                 Some((share, cpu)) if share < 1.0 => device.with(share, ExpertSpeed::measure(cpu.kernels(), token)),
@@ -178,11 +181,17 @@ impl Executor {
         })
     }
 
+    fn measure_device(&mut self, token: TokenExperts) -> ExpertSpeed {
+        let speedup = prefill_speedup(&mut *self.kernels, token);
+        self.state.pace(|pace| pace.prefill_speedup = speedup);
+        ExpertSpeed::measure(&mut *self.kernels, token)
+    }
+
     /// For a model without experts, a layer's feed-forward block counts as one expert.
     fn measure_dense_speed(&mut self, blocks: TokenExperts) -> Result<ExpertSpeed, EngineError> {
         let width = blocks.intermediate_size;
         let token = TokenExperts { intermediate_size: width.min(MEASURED_WIDTH_MAX), ..blocks };
-        let speed = self.compute(|executor| Ok(ExpertSpeed::measure(&mut *executor.kernels, token)))?;
+        let speed = self.compute(|executor| Ok(executor.measure_device(token)))?;
         Ok(ExpertSpeed { rows_s: speed.rows_s * token.intermediate_size as f64 / width as f64, ..speed })
     }
 
@@ -190,6 +199,9 @@ impl Executor {
     pub(crate) fn load_trunk(&mut self, tensors: &Tensors, embedding_on_disk: bool) -> Result<(), EngineError> {
         if self.trunk.is_some() {
             return Err(EngineError::TrunkLoaded);
+        }
+        if self.state.layers().is_empty() {
+            return Err(EngineError::Call("an engine without layers takes no trunk".into()));
         }
         tensors.note_files(&mut self.files);
         let mut trunk = self.compute(|Self { kernels, state, .. }| {
@@ -205,6 +217,7 @@ impl Executor {
             }
             Ok(KvCache::with_plan(&**kernels, state.cache_plan()))
         })?;
+        self.state.set_trunk_identity(&self.kernels.class(), tensors.precision(), tensors.data_bytes());
         self.state.trunk_loaded(trunk.bytes());
         self.trunk = Some((trunk, cache));
         Ok(())

@@ -739,7 +739,7 @@ fn a_lost_device_ends_the_thread_by_name() {
     assert!(fault.contains("device lost"), "{fault}");
     let Bench { engine, queue, .. } = bench;
     drop(queue); // as the thread does when it ends
-    let refused = crate::serve::engine::block_on(engine.drop_expert(ExpertId { layer: 0, index: 0 })).unwrap_err();
+    let refused = block_on(engine.drop_expert(ExpertId { layer: 0, index: 0 })).unwrap_err();
     assert!(matches!(&refused, EngineError::Failed(why) if why.contains("device lost")), "{refused}");
 }
 
@@ -747,6 +747,7 @@ mod coalescing;
 mod families;
 mod prefix;
 mod reconfiguring;
+mod stages;
 
 #[test]
 fn an_expert_whose_file_is_gone_is_not_held() {

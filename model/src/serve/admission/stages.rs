@@ -1,0 +1,121 @@
+//! Admission on the stages of a pipeline.
+//!
+//! A request holds pages on several engines, so two requests can each hold what the other waits for. All stages order requests by
+//! the same priority, and none takes pages from an older request for a younger one. The oldest therefore keeps what it has and
+//! eventually gets what it lacks, on every stage (wound-wait).
+
+use std::mem;
+
+use super::{Admission, Origin, RequestId, Sequence, SessionId, Tail};
+use crate::serve::{jobs::Resume, lineage::Lineage};
+
+/// An engine's place in a pipeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// It runs all layers.
+    Whole,
+    /// It takes tokens, and so can recompute a session.
+    First,
+    /// It takes rows, which it has only for a session's open request.
+    Later,
+}
+
+/// What a resumed session has.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Held {
+    pub(crate) tokens: usize,
+    /// Of them, those that were just found in the prefix cache.
+    pub(crate) cached: usize,
+    /// The key that all its rows were computed under. Without rows, the key that they would be computed under.
+    pub(crate) key: Option<u64>,
+    pub(crate) origin: Origin,
+}
+
+impl Sequence {
+    /// The page key of all stored rows, if there are some and they have the same.
+    fn uniform_key(&self, page_tokens: usize) -> Option<u64> {
+        let tail = match &self.tail {
+            Tail::Empty => None,
+            Tail::Of(key, _) => Some(*key),
+            Tail::Mixed => return None,
+        };
+        let mut keys = self.arrangements.iter().copied().take(self.stored / page_tokens).chain(tail);
+        keys.next().filter(|first| keys.all(|key| key == *first))
+    }
+}
+
+impl Admission {
+    pub(crate) fn with_role(self, role: Role) -> Self {
+        Self { role, ..self }
+    }
+
+    /// Whether a batch still has the session, whose request may have been cancelled.
+    pub(crate) fn is_in_batch(&self, session: SessionId) -> bool {
+        self.sequences.get(&session).is_some_and(|sequence| sequence.in_batch)
+    }
+
+    /// Leaves a session with the longest prefix of the tokens that it or the prefix cache has. It must be in no batch and have
+    /// no request.
+    pub(crate) fn resume(&mut self, resume: &Resume, arrangement: u64) -> Held {
+        let Resume { session, capacity, terms, tokens } = resume;
+        let (page_tokens, key) = (self.pages.page_tokens(), terms.upstream.page_key(arrangement));
+        let mut sequence = self.sequences.remove(session).unwrap_or_default();
+        (sequence.capacity, sequence.priority, sequence.expected) = (*capacity, terms.priority, tokens.len() + 1);
+        let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
+        self.truncate(&mut sequence, common);
+
+        let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
+        let (mut table, _) = self.pages.find(tokens, known);
+        let found = table.pages().len();
+        let cached = (found * page_tokens).saturating_sub(sequence.stored);
+        if cached > 0 {
+            mem::swap(&mut table, &mut sequence.table);
+            sequence.arrangements.resize(found, key);
+            (sequence.stored, sequence.tail, sequence.only_cached) = (found * page_tokens, Tail::Empty, true);
+        }
+        self.pages.cut(&mut table, 0);
+        self.note_release();
+        sequence.arrangements.truncate(sequence.stored / page_tokens);
+        sequence.tokens = tokens[..sequence.stored].to_vec();
+
+        let mut origin = self.pages.origin(&sequence.table, sequence.arrangements.len());
+        if let Tail::Of(_, of_tail) = &sequence.tail {
+            origin.add(of_tail);
+        }
+        let key = match sequence.stored {
+            0 => (terms.upstream != Lineage::UNCACHEABLE).then_some(key),
+            _ => sequence.uniform_key(page_tokens),
+        };
+        let held = Held { tokens: sequence.stored, cached, key, origin };
+        self.sequences.insert(*session, sequence);
+        held
+    }
+
+    /// If a session has its first `tokens` positions: its page table, and the key that all its rows were computed under.
+    pub(crate) fn stored(&self, session: SessionId, tokens: usize) -> Option<(&[u32], Option<u64>)> {
+        let sequence = self.sequences.get(&session).filter(|sequence| sequence.stored >= tokens)?;
+        Some((sequence.table.pages(), sequence.uniform_key(self.pages.page_tokens())))
+    }
+
+    /// The requests that [`admit`](Self::admit) ended because their sessions lack earlier positions.
+    pub(crate) fn take_evicted(&mut self) -> Vec<RequestId> {
+        mem::take(&mut self.evicted)
+    }
+
+    /// Prepares a session for its turn in `admit`. Returns false if its request is evicted.
+    pub(super) fn can_continue(&mut self, sequence: &mut Sequence) -> bool {
+        if self.role == Role::Later {
+            let Some(request) = sequence.request.take_if(|request| sequence.stored < request.past) else { return true };
+            self.evicted.push(request.id);
+            self.note_release();
+            return false;
+        }
+        // It finds these pages again when it enters, or recomputes them. Until then they block nobody.
+        if mem::take(&mut sequence.only_cached) {
+            self.pages.cut(&mut sequence.table, 0);
+            sequence.stored = 0;
+            self.note_release();
+        }
+        true
+    }
+}

@@ -1,0 +1,111 @@
+//! Batches on one stage of a pipeline.
+//!
+//! A session that leaves a stage returns only after all other stages have computed it. If every session were in one batch, one
+//! stage would compute at a time. Decoding sessions are therefore divided into as many groups as there are stages.
+//!
+//! Only the first stage forms groups, and may wait a whole round for one to fill. Later stages wait just long enough for the
+//! requests of a group, which arrive one by one. If two stages waited for full groups, each could hold a part of one, and they
+//! would take turns with the rest.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use super::{
+    Decision, FEW_ROWS, Limits, PATIENCE_MAX, PATIENCE_MIN, QueuedRequest, SHARE_MIN, ScheduledChunk, SessionId,
+};
+
+/// A session that misses this many of its turns no longer counts as decoding.
+const TURNS_MISSED_MAX: u64 = 2;
+/// Bounds the first stage's wait, in batch durations, whatever depth a peer claims.
+const WAITED_BATCHES_MAX: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct Pipeline {
+    /// The number of stages. At least 2.
+    pub(super) depth: usize,
+    is_first: bool,
+    /// The number of batches with decoding sessions so far.
+    batches: u64,
+    /// Decoding sessions that have not come back yet, each with the number of its batch.
+    away: BTreeMap<SessionId, u64>,
+    /// The duration of the latest batch without prompts.
+    took: Duration,
+    /// Set while a batch waits for the rest of its group.
+    waiting_since: Option<Instant>,
+}
+
+impl Pipeline {
+    pub(super) fn new(depth: usize, is_first: bool) -> Self {
+        Self { depth, is_first, batches: 0, away: BTreeMap::new(), took: PATIENCE_MIN, waiting_since: None }
+    }
+
+    /// The session has come back, or never will.
+    pub(super) fn forget(&mut self, session: SessionId) {
+        self.away.remove(&session);
+    }
+
+    pub(super) fn completed(&mut self, chunks: &[ScheduledChunk], took: Duration) {
+        if chunks.iter().all(|chunk| chunk.rows <= FEW_ROWS) {
+            self.took = took.max(PATIENCE_MIN);
+        }
+    }
+
+    /// How long a batch waits for the rest of its group.
+    fn timeout(&self, has_prompts: bool) -> Duration {
+        match self.is_first && !has_prompts {
+            true => self.took * self.depth.min(WAITED_BATCHES_MAX) as u32,
+            false => (self.took / 4).clamp(PATIENCE_MIN, PATIENCE_MAX),
+        }
+    }
+
+    /// Forms a batch of at most `room` rows from `ready`, which are in the order of service. It may be empty.
+    pub(super) fn next(&mut self, limits: Limits, room: usize, ready: &[QueuedRequest], now: Instant) -> Decision {
+        let (mut decoding, prompts): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
+            ready.iter().partition(|request| request.rows <= FEW_ROWS);
+        let (sessions, depth) = (decoding.len() + self.away.len(), self.depth as u64);
+        let group = sessions.div_ceil(self.depth);
+        // The sessions of the latest `depth - 1` batches are meant to be on the other stages.
+        let is_any_due = self.away.values().any(|batch| self.batches - batch + 1 >= depth);
+        if (1..group).contains(&decoding.len()) && is_any_due {
+            let deadline = *self.waiting_since.get_or_insert(now) + self.timeout(!prompts.is_empty());
+            if now < deadline {
+                return Decision::WaitUntil(deadline);
+            }
+        }
+        self.waiting_since = None;
+        decoding.truncate(group);
+
+        let kept_for_prompts = if prompts.is_empty() { 0 } else { SHARE_MIN.min(room / 2) };
+        let mut chunks = limits.fill(room - kept_for_prompts, &decoding);
+        if !chunks.is_empty() {
+            self.batches += 1;
+            self.away.retain(|_, batch| (self.batches - *batch) / TURNS_MISSED_MAX < depth);
+            self.away.extend(decoding[..chunks.len()].iter().map(|request| (request.session, self.batches)));
+        }
+        let taken: usize = chunks.iter().map(|chunk| chunk.rows).sum();
+        // Sessions that are away would come back to a long batch.
+        let most = if sessions > 0 { limits.prompt_rows_beside } else { room };
+        chunks.extend(in_order(most.min(room.saturating_sub(taken.max(limits.decode_rows_kept))), &prompts));
+        Decision::Run(chunks)
+    }
+}
+
+/// Gives `room` rows to whole `prompts`, in order, because the next stage can start only on a finished one. If the first does not
+/// fit, it is computed in equal parts.
+fn in_order(mut room: usize, prompts: &[QueuedRequest]) -> Vec<ScheduledChunk> {
+    let mut chunks = Vec::new();
+    for request in prompts {
+        if room == 0 || (request.rows > room && !chunks.is_empty()) {
+            break;
+        }
+        let rows = request.rows.div_ceil(request.rows.div_ceil(room));
+        chunks.push(ScheduledChunk { request: request.id, rows });
+        room = if rows == request.rows { room - rows } else { 0 };
+    }
+    chunks
+}
+
+#[cfg(test)]
+mod tests;
