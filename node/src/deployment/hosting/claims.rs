@@ -47,6 +47,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         let (node, deployed) = (view.node(), extensions.borrow_and_update().clone());
         if let Some((model, _)) = model_to_serve(&agreed).filter(|_| agreed.members.contains_key(&node))
             && let Some(stages) = stage_correction(deployed.deployment(model), node, stages)
+                .or_else(|| lost_trunk(&view, &agreed, deployed.deployment(model)).then(BTreeMap::new))
             && let Err(error) = view.update(Update::Running { model, node, stages }).await
         {
             debug!(%error, "the log cannot be told which stages run; trying again");
@@ -73,6 +74,16 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
 /// taken back first, so that nobody asks in vain.
 pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Option<ModelId>) -> Option<Command> {
     correction_with(state, node, held, serving, true)
+}
+
+/// Whether the log lists this node's whole trunk although the node has restarted too small for it. An empty list of stages takes
+/// that back.
+fn lost_trunk(view: &MeshView, state: &State, deployment: &Deployment) -> bool {
+    let node = view.node();
+    !deployment.is_staged()
+        && state.placement.as_ref().is_some_and(|placement| placement.trunk_ready.contains(&node))
+        && view.offer_of(node, None).is_some_and(|offer| offer.trunk.is_none())
+        && view.context().stage_offers.contains_key(&node)
 }
 
 /// The stages to report, if the log lists others for `node` than those of `running` that it is still assigned.

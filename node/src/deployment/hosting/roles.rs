@@ -77,8 +77,8 @@ pub(super) struct Situation<'a> {
     pub fits_whole: bool,
     /// The first device has the whole role now.
     pub is_whole: bool,
-    /// The time since the node published its offer.
-    pub offered_for: Duration,
+    /// The time since the node published its offer; `None` before that.
+    pub offered_for: Option<Duration>,
 }
 
 impl Situation<'_> {
@@ -98,9 +98,10 @@ impl Situation<'_> {
         roles
     }
 
-    /// Whether the node has to end, because it must run all layers and cannot.
+    /// Whether the node has to end, because it must run all layers and cannot. Only a starting node does: a change of the
+    /// split must not end running nodes, whose votes may be needed to change it back.
     pub fn is_hopeless(&self) -> bool {
-        !self.fits_whole && self.split == Split::Experts && !self.deployment.is_staged()
+        self.offered_for.is_none() && !self.fits_whole && self.split == Split::Experts && !self.deployment.is_staged()
     }
 
     fn is_meant_to_run_all(&self) -> bool {
@@ -113,7 +114,7 @@ impl Situation<'_> {
         };
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
         let patience = if self.split == Split::Layers { PATIENCE_FOR_LAYERS } else { PATIENCE };
-        let is_planned = placement.of(self.node).next().is_some() || self.offered_for >= patience;
+        let is_planned = placement.of(self.node).next().is_some() || self.offered_for >= Some(patience);
         placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
     }
 }
@@ -169,7 +170,7 @@ pub(super) mod tests {
             devices: 1,
             fits_whole: true,
             is_whole: false,
-            offered_for: Duration::ZERO,
+            offered_for: None,
         })
     }
 
@@ -187,7 +188,7 @@ pub(super) mod tests {
         assert!(!runs_all(&alone, &none, |it| it.devices = 2));
         assert!(!runs_all(&alone, &none, |it| it.fits_whole = false));
         assert!(!runs_all(&mesh(&[1], None), &none, |_| ()), "its log has not reached its own admission");
-        assert!(!runs_all(&two, &none, |it| it.offered_for = Duration::MAX));
+        assert!(!runs_all(&two, &none, |it| it.offered_for = Some(Duration::MAX)));
         assert!(runs_all(&two, &none, |it| it.split = Split::Experts));
         assert!(runs_all(&two, &none, |it| it.is_whole = true), "it was alone before");
     }
@@ -197,11 +198,11 @@ pub(super) mod tests {
         let (others, own, mut deployment) = (mesh(&[1, 2], Some(1)), mesh(&[1, 2], Some(2)), Deployment::default());
         assert!(!runs_all(&others, &deployment, |_| ()));
         assert!(runs_all(&own, &deployment, |_| ()));
-        assert!(runs_all(&others, &deployment, |it| it.offered_for = PATIENCE));
-        assert!(!runs_all(&others, &deployment, |it| (it.offered_for, it.split) = (PATIENCE, Split::Layers)));
+        assert!(runs_all(&others, &deployment, |it| it.offered_for = Some(PATIENCE)));
+        assert!(!runs_all(&others, &deployment, |it| (it.offered_for, it.split) = (Some(PATIENCE), Split::Layers)));
 
         deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
-        assert!(!runs_all(&own, &deployment, |it| it.offered_for = Duration::MAX));
+        assert!(!runs_all(&own, &deployment, |it| it.offered_for = Some(Duration::MAX)));
         assert!(runs_all(&own, &deployment, |it| it.node = NodeId(1)), "a restarted node serves the old layout");
     }
 
@@ -218,13 +219,17 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_small_node_ends_only_under_an_expert_split() {
+    fn a_small_node_ends_only_if_it_starts_under_an_expert_split() {
         let (state, mut deployment) = (mesh(&[2], None), Deployment::default());
         let ends = |deployment: &Deployment, split, fits_whole| {
             with(&state, deployment, |it| Situation { split, fits_whole, ..it }.is_hopeless())
         };
         assert!(ends(&deployment, Split::Experts, false));
         assert!(!ends(&deployment, Split::Experts, true) && !ends(&deployment, Split::Auto, false));
+        let running = |it: Situation<'_>| {
+            Situation { split: Split::Experts, fits_whole: false, offered_for: Some(PATIENCE), ..it }.is_hopeless()
+        };
+        assert!(!with(&state, &deployment, running));
         deployment.stages = stages(&[(2, 0, 0..1, Precision::Q4)]);
         assert!(!ends(&deployment, Split::Experts, false), "its stage serves until the leader replaces it");
     }

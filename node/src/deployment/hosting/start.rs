@@ -80,7 +80,7 @@ impl Hosting {
             devices: survey.devices.len(),
             fits_whole: survey.whole.is_ok(),
             is_whole: self.roles.borrow().first() == Some(&Role::Whole),
-            offered_for: survey.offered.as_ref().map_or(Duration::ZERO, |(_, at)| at.elapsed()),
+            offered_for: survey.offered.as_ref().map(|(_, at)| at.elapsed()),
         };
         let fits = |device, stage: &Stage| {
             let role = Role::of(stage, spec);
