@@ -21,7 +21,7 @@ use super::stand_in::StandIn;
 use super::{ClientArgs, Failure, print, until_interrupted};
 use crate::catalog::inventory::parts::Selection;
 use crate::config::Size;
-use crate::control::weights::{Did, FetchFrom, Group, Listing, Report, Step, Stock, Talk, Task, run};
+use crate::control::weights::{Did, FetchFrom, Group, Listing, Report, Step, Stock, Talk, Task, run_deployed};
 use crate::control::{ControlError, Reply, Request, converse};
 use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
@@ -225,10 +225,11 @@ async fn alone(data: &Path, task: Task, screen: &mut Screen) -> Result<Value, Fa
             (Some(lock), None)
         }
     };
-    let stock = Stock::open(stand_in.as_ref().map_or(data, StandIn::path)).await.map_err(failed)?;
+    let (stock, deployment) =
+        Stock::open_deployed(stand_in.as_ref().map_or(data, StandIn::path)).await.map_err(failed)?;
     let stock = Stock { data: data.to_owned(), ..stock };
     let (talk, mut heard) = Talk::new();
-    let work = run(&stock, task, &talk);
+    let work = run_deployed(&stock, deployment, task, &talk);
     tokio::pin!(work);
     let done = loop {
         tokio::select! {

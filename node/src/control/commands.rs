@@ -27,11 +27,12 @@ use crate::import::restore::restore;
 use crate::import::{Importer, import};
 use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
+use crate::mesh::leader::planning_context;
 use crate::mesh::members::{Departure, FAREWELL};
 use crate::mesh::reports::{OwnMeasurements, gather};
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
-use crate::monitor::status::StatusView;
+use crate::monitor::status::{Extended, StatusView};
 use crate::placement::{MeshFacts, Proposal, Unplaceable, model_to_serve};
 
 /// How long `leave` waits for others to take over what this node holds: a download of all of it.
@@ -99,12 +100,14 @@ pub async fn converse(mut conversation: Conversation, mut node: CommandHandles) 
         Request::Plan { trace, answers } => {
             let reports = Arc::new(gather(&node.measurements).await);
             let facts = MeshFacts { reports, ..node.view.facts() };
-            let context = node.view.context();
+            let (context, split) = (planning_context(&node.view), conversation.split);
             let planned = run_blocking(move || {
                 let trace = trace.map(|file| RouteTrace::read(&file)).transpose().map_err(|error| error.to_string())?;
-                Proposal::with_context(&facts, &context, trace.as_ref(), answers)
+                Proposal::with_stages(&facts, &context, trace.as_ref(), answers, split)
             });
-            planned.await.and_then(|proposal| json(&node.status.plan(proposal)))
+            planned.await.and_then(|(proposal, pipeline)| {
+                json(&Extended { base: node.status.plan(proposal), extra: serde_json::json!({ "pipeline": pipeline }) })
+            })
         }
         Request::Place { replicas } => place(&node.view, replicas).await.and_then(|()| json(&())),
         Request::Weights { task } => see_to_weights(&mut conversation, &node, task).await,

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_cloud::{Environment, Location};
-use coel_store::{Bounds, ExpertId, NodeId, Preference, replace_file};
+use coel_store::{Bounds, ExpertId, NodeId, Preference, Split, replace_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -185,6 +185,22 @@ pub(crate) async fn ask_with_environment<T: DeserializeOwned>(
     exchange(data, Line { request, environment: Some(&Environment::of_process()) }, on_progress(progress)).await
 }
 
+/// Asks for a plan as if the mesh had this `split`. Older nodes ignore the field.
+pub(crate) async fn ask_plan<T: DeserializeOwned>(
+    data: &Path,
+    request: &Request,
+    split: Option<Split>,
+) -> Result<T, ControlError> {
+    #[derive(Serialize)]
+    struct PlanLine<'a> {
+        #[serde(flatten)]
+        request: &'a Request,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        split: Option<Split>,
+    }
+    exchange(data, PlanLine { request, split }, drop).await
+}
+
 /// Reads or changes a mesh setting through the node on `data`.
 ///
 /// # Errors
@@ -273,6 +289,8 @@ impl Incoming {
 pub struct Conversation {
     stream: UnixStream,
     environment: Option<Environment>,
+    /// The `--split` of `coel plan`.
+    split: Option<Split>,
 }
 
 impl Conversation {
@@ -292,6 +310,11 @@ impl Conversation {
                     environment: Environment,
                 }
                 self.environment = serde_json::from_str(&line).ok().map(|Variables { environment }| environment);
+                #[derive(Deserialize)]
+                struct Wanted {
+                    split: Split,
+                }
+                self.split = serde_json::from_str(&line).ok().map(|Wanted { split }| split);
                 Some(request)
             }
             (_, Err(error)) => {
@@ -350,7 +373,7 @@ impl Listener {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     self.is_told = false;
-                    return Conversation { stream, environment: None };
+                    return Conversation { stream, environment: None, split: None };
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut self.is_told, true) {

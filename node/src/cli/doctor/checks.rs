@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::reach::{Endpoint, Reply, Transport};
 use crate::base::system::Allowance;
 use crate::config::Size;
-use crate::monitor::status::{NodeStatus, Status};
+use crate::monitor::status::{DeploymentStatus, NodeStatus, StageStatus, Status};
 
 /// With less free disk than this, a node soon takes no more weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;
@@ -208,6 +208,8 @@ pub struct Idle {
     pub is_placed: bool,
     /// The placed model has no experts.
     pub is_dense: bool,
+    /// Which nodes run which layers.
+    pub deployment: DeploymentStatus,
     /// Nodes that the planner passes over: seconds until one answers for an expert, and until the others do.
     pub slow: BTreeMap<NodeId, (f64, f64)>,
 }
@@ -251,10 +253,19 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
     if peer.store_only {
         return fine(check, found + ", storage only");
     }
+    let stage = |stage: &StageStatus| format!(", layers {} {}", stage.hop.layers_text(), stage.state.name());
+    let stages: String = idle.deployment.stages_of(peer.node_id).map(stage).collect();
+    found += &stages;
     if experts > 0 {
         let loads =
             if ready < experts { format!("{ready} of {experts} experts ready") } else { format!("{experts} experts") };
         return fine(check, format!("{found}, {loads}"));
+    }
+    if !stages.is_empty() {
+        return fine(check, found);
+    }
+    if idle.deployment.entry_only.contains(&peer.node_id) {
+        return fine(check, found + ", entry only: it takes requests and runs no layers");
     }
     if !idle.is_placed {
         return fine(check, found + ", no model is placed yet");
@@ -399,6 +410,11 @@ mod tests {
         check(&NodeStatus { store_only: true, ..member("up", 0) }, &both, &placed(), "storage only", None);
         check(&member("up", 0), &both, &Idle::default(), "no model", None);
         check(&member("up", 0), &both, &Idle { is_dense: true, ..placed() }, "starting", None);
+        let stage = json!({"node": 2, "name": "cellar", "device": 0, "layers": [4, 8], "trunk": "q4", "trunk_wanted": "q4",
+                           "state": "running"});
+        let deployed = |deployment| Idle { deployment: serde_json::from_value(deployment).unwrap(), ..placed() };
+        check(&member("up", 0), &both, &deployed(json!({ "stages": [stage] })), "up, layers 4-7 running", None);
+        check(&member("up", 0), &both, &deployed(json!({ "entry_only": [2] })), "entry only", None);
         let small = NodeStatus { memory_budget_bytes: Some(GIB), ..member("up", 0) };
         check(&small, &both, &placed(), "budget is 1.0 GiB", Some("more memory"));
         let slow = Idle { slow: BTreeMap::from([(NodeId(2), (0.08, 0.003))]), ..placed() };

@@ -18,7 +18,7 @@ use super::{ClientArgs, Failure, print};
 use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
 use crate::config::{Config, NodeConfig, StartArgs};
 use crate::control::{ControlError, Request, ask};
-use crate::monitor::status::Status;
+use crate::monitor::status::{FullStatus, Status};
 use crate::placement::Proposal;
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, knock};
@@ -39,12 +39,12 @@ impl Doctor {
     /// Prints a line for each check, and fails if anything needs to be done.
     pub async fn run(self) -> Result<(), Failure> {
         let config = self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?.config;
-        let status = match ask::<Status>(&config.data, &Request::Status, |_, _, _| ()).await {
+        let status = match ask::<FullStatus>(&config.data, &Request::Status, |_, _, _| ()).await {
             Ok(status) => Some(status),
             Err(ControlError::NotRunning(_)) => None,
             Err(error) => return Err(error.into()),
         };
-        let mut findings = machine(&config, status.as_ref());
+        let mut findings = machine(&config, status.as_deref());
         match &status {
             Some(status) => findings.extend(mesh(&config, status).await),
             None => findings.push(checks::no_node(&config.data)),
@@ -122,7 +122,7 @@ fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
 }
 
 /// Looks at the mesh through the node that runs here, and knocks at its peers.
-async fn mesh(config: &Config, status: &Status) -> Vec<Finding> {
+async fn mesh(config: &Config, status: &FullStatus) -> Vec<Finding> {
     let (own, peers): (Vec<_>, Vec<_>) = status.nodes.iter().partition(|node| node.node_id == status.node_id);
     let own: Vec<_> = own.iter().flat_map(|node| endpoints(&node.addresses)).collect();
     let replies = join_all(peers.iter().map(|peer| {
@@ -135,7 +135,8 @@ async fn mesh(config: &Config, status: &Status) -> Vec<Finding> {
         join_all(theirs.take(ENDPOINTS_MAX).map(knock))
     }));
     let replies = replies.await;
-    let mut idle = Idle { is_placed: status.model.is_some(), is_dense: status.is_dense(), slow: Default::default() };
+    let (is_placed, deployment) = (status.model.is_some(), status.extra.deployment.clone());
+    let mut idle = Idle { is_placed, is_dense: status.is_dense(), deployment, slow: Default::default() };
     if idle.is_placed && !idle.is_dense && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0) {
         let plan = Request::Plan { trace: None, answers: None };
         if let Ok(proposal) = ask::<Proposal>(&config.data, &plan, |_, _, _| ()).await {

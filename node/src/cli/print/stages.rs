@@ -18,11 +18,11 @@ pub(super) fn summary<'a>(
     let DeploymentStatus { split, layers, stages, entry_only, route, pending, .. } = deployment;
     let mut line = |label: &str, text: String| writeln!(out, "{label:<10}{}", single_line(&text));
     let names = |nodes: &[NodeId]| nodes.iter().map(|node| name_of(*node)).collect::<Vec<_>>().join(", ");
-    match (layers, stages.len()) {
-        (0, _) => line("split", split.to_string())?,
-        (_, 0) if entry_only.is_empty() => line("split", format!("{split}: every node runs all {layers} layers"))?,
-        (_, 0) => line("split", format!("{split}: nodes with enough memory run all {layers} layers"))?,
-        (_, count) => line("split", format!("{split}: {layers} layers in {count} stage(s)"))?,
+    match stages.len() {
+        0 if route.is_empty() => line("split", split.to_string())?,
+        0 if entry_only.is_empty() => line("split", format!("{split}: every node runs all {layers} layers"))?,
+        0 => line("split", format!("{split}: nodes with enough memory run all {layers} layers"))?,
+        count => line("split", format!("{split}: {layers} layers in {count} stage(s)"))?,
     }
     if !stages.is_empty() || route.iter().any(|hop| hop.node != own) {
         line("route", if route.is_empty() { "none".into() } else { hops(route, " → ") })?;

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use coel_model::weights::parts::PartKind;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{
-    BlobEntry, BlobId, Blobs, ExpertId, Log, Manifest, ModelId, NodeId, Placement, Precision, Recovery, Slices, State,
+    BlobEntry, BlobId, Blobs, Deployment, ExpertId, Log, Manifest, ModelId, NodeId, Placement, Precision, Recovery,
+    Slices, State,
 };
 use tracing::warn;
 
@@ -82,13 +83,18 @@ impl Stock {
     /// # Errors
     /// In words, where the folder has no weights, or cannot be read.
     pub async fn open(data: &Path) -> Result<Self, String> {
-        let (state, node) = match Log::exists(data) {
-            false => (State::default(), None),
+        Ok(Self::open_deployed(data).await?.0)
+    }
+
+    /// Like [`Self::open`], with the model's deployment in the node's log.
+    pub(crate) async fn open_deployed(data: &Path) -> Result<(Self, Deployment), String> {
+        let (state, extensions, node) = match Log::exists(data) {
+            false => Default::default(),
             true => match Recovery::open(data).await {
-                Ok(log) => (log.state().clone(), Some(log.node())),
+                Ok(log) => (log.state().clone(), log.extensions().clone(), Some(log.node())),
                 Err(error) => {
                     warn!(%error, "the log has no assignment for this node");
-                    (State::default(), None)
+                    Default::default()
                 }
             },
         };
@@ -103,7 +109,7 @@ impl Stock {
             Ok::<_, String>((blobs, found.ok_or_else(|| format!("{}: {NO_MODEL}", folder.display()))?))
         });
         let (blobs, (model, manifest)) = opened.await?;
-        Ok(Self {
+        let stock = Self {
             data: data.to_owned(),
             blobs: Arc::new(blobs),
             model,
@@ -111,7 +117,8 @@ impl Stock {
             state: Arc::new(state),
             node,
             running: None,
-        })
+        };
+        Ok((stock, extensions.deployment(model).clone()))
     }
 
     /// The running node.
@@ -128,7 +135,8 @@ impl Stock {
         self.state.placement.as_ref().filter(|placement| placement.model == self.model)
     }
 
-    /// What this node is to have: what the placement gives to it, or everything, where it only stores weights.
+    /// What this node is to have if it runs all layers: what the placement gives to it, or everything, where it only stores
+    /// weights.
     pub fn assigned(&self) -> Assigned {
         if self.running.as_ref().is_some_and(|running| running.offer.get().store_only) {
             let has = |blob: &BlobEntry| self.blobs.has(&blob.id);

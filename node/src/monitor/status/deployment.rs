@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use coel_store::{Deployment, NodeId, Precision, Slot, Split, Stages, State};
+use coel_pipeline::{Hop, Route};
+use coel_store::{Deployment, ModelId, NodeId, Precision, Slot, Split, Stages, State};
 use serde::{Deserialize, Serialize};
 
 use crate::budget::StageOffer;
+use crate::deployment::hosting::Loaded;
+use crate::deployment::stages;
 use crate::mesh::MeshView;
 use crate::placement::model_to_serve;
 
@@ -118,9 +121,6 @@ pub struct PendingStatus {
     pub waiting: Vec<NodeId>,
 }
 
-/// A route's stages and its smallest KV pool.
-pub(crate) type OwnRoute = (Vec<(Slot, Range<u16>)>, u64);
-
 /// What a [`DeploymentStatus`] is made from.
 struct Facts<'a> {
     state: &'a State,
@@ -133,7 +133,7 @@ struct Facts<'a> {
 
 impl DeploymentStatus {
     /// The deployment as this node sees it now.
-    pub(crate) fn of(view: &MeshView, route: Option<OwnRoute>) -> Self {
+    pub(crate) fn of(view: &MeshView, loaded: &Loaded) -> Self {
         let (state, context) = (view.state(), view.context());
         let split = context.extensions.split;
         let Some((model, _)) = model_to_serve(&state) else { return Self { split, ..Self::default() } };
@@ -145,7 +145,7 @@ impl DeploymentStatus {
             down: view.down(),
         };
         let layers = view.model_meta(model).map_or(0, |meta| meta.config.num_hidden_layers);
-        Self { split, layers, ..facts.status(route) }
+        Self { split, layers, ..facts.status(route(view, loaded, model).as_ref()) }
     }
 
     /// The stages of one node.
@@ -167,8 +167,18 @@ impl DeploymentStatus {
     }
 }
 
+/// The route of a new request. A node that runs all layers on one device serves it there.
+fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Option<Route> {
+    let Some(whole) = loaded.whole() else { return stages::route(view, loaded, model).ok() };
+    let (device, _) = loaded.stages().pop()?;
+    let mut route = Route::default();
+    route.hops.push(Hop::new(Slot::new(view.node(), device), 0..whole.engine.layers().end as u16));
+    route.kv_tokens = whole.engine.kv_tokens();
+    Some(route)
+}
+
 impl Facts<'_> {
-    fn status(&self, route: Option<OwnRoute>) -> DeploymentStatus {
+    fn status(&self, route: Option<&Route>) -> DeploymentStatus {
         let deployment = self.deployment;
         let stage = |hop: HopStatus| {
             let slot = Slot::new(hop.node, hop.device);
@@ -194,12 +204,11 @@ impl Facts<'_> {
             let (fetched, waiting) = nodes.into_iter().partition(|node| pending.fetched.contains(node));
             PendingStatus { revision: pending.revision, stages: self.hops(&pending.layout.stages), fetched, waiting }
         });
-        let (hops, kv_tokens) = route.unzip();
         DeploymentStatus {
             stages: self.hops(&deployment.stages).into_iter().map(stage).collect(),
             entry_only: computing().filter(is_entry_only).collect(),
-            route: hops.iter().flatten().map(|(slot, layers)| self.hop(*slot, layers)).collect(),
-            kv_tokens,
+            route: route.iter().flat_map(|route| &route.hops).map(|hop| self.hop(hop.slot, &hop.layers)).collect(),
+            kv_tokens: route.map(|route| route.kv_tokens as u64),
             pending,
             ..DeploymentStatus::default()
         }

@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::compat::in_status::*;
 pub use crate::deployment::readiness::ReadinessView;
-pub(crate) use deployment::OwnRoute;
 pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
 pub(crate) use details::update_metrics;
 pub use details::{NodeAllowance, PlacementDetails};

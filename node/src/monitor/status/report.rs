@@ -12,7 +12,7 @@ use super::devices::{devices, total_ledger};
 use super::paging::StagedNode;
 use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
 use super::{
-    Ages, Counts, DeploymentStatus, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnRoute, OwnStatus,
+    Ages, Counts, DeploymentStatus, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnStatus,
     PlacementDetails, ReadinessView, ReplicaStatus, Status, StatusDetails, WireStatus, expert_key,
 };
 use crate::base::ids;
@@ -78,13 +78,7 @@ impl StatusView {
 
     /// The stages and this node's route, now.
     pub(crate) fn deployment(&self) -> DeploymentStatus {
-        DeploymentStatus::of(&self.view, self.route())
-    }
-
-    fn route(&self) -> Option<OwnRoute> {
-        let whole = self.loaded.whole()?;
-        let layers = 0..whole.engine.layers().end as u16;
-        Some((vec![(coel_store::Slot::new(self.view.node(), 0), layers)], whole.engine.kv_tokens() as u64))
+        DeploymentStatus::of(&self.view, &self.loaded)
     }
 
     /// A proposal together with the settings, load and moves behind the current placement.

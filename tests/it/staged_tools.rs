@@ -1,0 +1,80 @@
+//! Status, the dashboard, the weight tools and `leave` on a mesh whose model is split by layers.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use coel_node::control::weights::SliceRow;
+use coel_store::{Precision, Split};
+use coel_testnet::layout::Layout;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::progress::Progress;
+use coel_testnet::shares::Shares;
+use coel_testnet::stages::{self, Goal, spec};
+
+use crate::browser::Browser;
+use crate::support::{coel_at, fixture, launcher, turn};
+use crate::weights::ls;
+
+/// The layers whose trunk has a slice in the listing of `data` that is as `wanted`.
+async fn layers(data: &Path, wanted: impl Fn(&SliceRow) -> bool) -> BTreeSet<usize> {
+    let rows = ls(data, &[]).await.slices.into_iter().filter(wanted);
+    rows.filter_map(|row| row.part.strip_prefix("layer.")?.parse().ok()).collect()
+}
+
+fn assigned(layout: &Layout, node: &str) -> BTreeSet<usize> {
+    layout.stages_of(node).flat_map(|stage| stage.range()).collect()
+}
+
+async fn the_page_shows_the_route(api: &str, layout: &Layout) {
+    let Some(mut browser) = Browser::start().await else { return };
+    browser.resize(375, 700, "light").await;
+    browser.open(api).await;
+    let stops = layout.route.0.iter().map(|hop| hop.node.as_str()).collect::<Vec<_>>().join(",");
+    let shown = "[...document.querySelectorAll('#route .path b')].map((name) => name.textContent).join()";
+    browser.until(&format!("{shown} === 'entry,{stops},entry'")).await;
+    browser.until("document.querySelectorAll('#route .stage.used').length === 2").await;
+    browser.until("document.querySelector('#route .note').textContent.startsWith('entry takes requests')").await;
+    browser.until("document.documentElement.scrollWidth === 375").await;
+    assert_eq!(browser.complaints, [] as [&str; 0]);
+}
+
+#[tokio::test]
+async fn stages_are_shown_kept_by_gc_and_handed_over() {
+    let _turn = turn().await;
+    let shares = Shares::of(&fixture(), Precision::Exact, 512).unwrap();
+    let mut mesh = Mesh::new(launcher().with_split(Split::Layers)).unwrap();
+    // The node that imports the model is too small for its trunk.
+    for (name, bytes) in [("entry", shares.entry()), ("a", shares.stage(2)), ("b", shares.stage(2))] {
+        mesh.add(spec(name, bytes, &shares)).unwrap();
+    }
+    let layouts = stages::assemble(&mut mesh, &fixture(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
+    let (layout, [entry, a, b]) = (&layouts[0], [0, 1, 2].map(|node| mesh.nodes()[node].data()));
+
+    let status = coel_at(&entry, ["status"]).await;
+    for line in ["layers in 2 stage(s)", "no layers on entry", "running, on the route"] {
+        assert!(status.printed().contains(line), "{line:?} is not in\n{}", status.printed());
+    }
+    the_page_shows_the_route(&mesh.nodes()[0].api().unwrap(), layout).await;
+
+    for (data, node) in [(&entry, "entry"), (&a, "a"), (&b, "b")] {
+        assert_eq!(layers(data, |row| row.wanted).await, assigned(layout, node), "{node}");
+        assert_eq!(ls(data, &["--missing"]).await.slices, [], "{node}");
+    }
+    assert_eq!(layers(&entry, |row| row.others == ["a"]).await, assigned(layout, "a"));
+    coel_at(&b, ["weights", "fetch", "--all", "--precision", "exact"]).await.printed();
+    assert_eq!(layers(&b, |row| row.here).await.len(), shares.layers());
+    coel_at(&b, ["weights", "gc"]).await.printed();
+    assert_eq!(layers(&b, |row| row.here).await, assigned(layout, "b"));
+
+    // `leave` returns only once the other nodes have every layer.
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("c", shares.stage(2), &shares)], &invite).await.unwrap();
+    coel_at(&a, ["leave"]).await.printed();
+    let (on_b, on_c) = (layers(&b, |row| row.here).await, layers(&mesh.nodes()[3].data(), |row| row.here).await);
+    assert_eq!(&on_b | &on_c, (0..shares.layers()).collect());
+
+    // A stopped node finds its stage in its log.
+    mesh.node(2).stop().await;
+    let wanted = layers(&b, |row| row.wanted).await;
+    assert!(!wanted.is_empty() && wanted.len() < shares.layers(), "{wanted:?}");
+}
