@@ -1,8 +1,10 @@
 //! `coel plan`: what a home's own tokens need reaches the planner; and machines that are in no mesh are planned for.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use coel_node::placement::{JudgedBy, Proposal};
+use coel_node::placement::{JudgedBy, PipelinePlan, Proposal};
+use serde_json::Value;
 
 use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, fixture, mesh};
 
@@ -44,6 +46,9 @@ async fn a_plan_is_judged_by_the_tokens_of_each_home() {
     assert!(judged.homes.iter().all(|home| home.judged_by == JudgedBy::Trace), "{judged:?}");
     coel_at(&data, ["plan", "--trace", "/nowhere"]).await.refused(1, &["/nowhere"]);
 
+    let staged = coel_at(&data, ["plan", "--split", "layers"]).await;
+    assert!(staged.printed().contains("split by layers (--split layers)"), "{}", staged.printed());
+
     let shown = coel_at(&data, ["plan"]).await;
     let printed = shown.printed();
     assert!(
@@ -72,7 +77,7 @@ async fn machines_are_planned_for_that_are_in_no_mesh() {
         std::fs::write(&file, format!("{desks}\n{pi}\nmemory = '{pi_memory}'\n")).unwrap();
     };
     let plan = async |trace: &[&str]| -> Proposal {
-        let args = ["plan", "--nodes", &nodes, "--model", &model, "--json"];
+        let args = ["plan", "--nodes", &nodes, "--model", &model, "--split", "experts", "--json"];
         serde_json::from_str(coel(args.iter().chain(trace)).await.printed()).unwrap()
     };
     describe("40MiB");
@@ -90,7 +95,17 @@ async fn machines_are_planned_for_that_are_in_no_mesh() {
     assert!(rounds(&known) < 6.0 && rounds(&known) != rounds(&planned));
 
     describe("10MiB");
-    let refused = coel(["plan", "--nodes", &nodes, "--model", &model]).await;
+    let staged = ["plan", "--nodes", &nodes, "--model", &model, "--split", "layers"];
+    let json: Value = serde_json::from_str(coel(staged.iter().chain(&["--json"])).await.printed()).unwrap();
+    let pipeline: PipelinePlan = serde_json::from_value(json["pipeline"].clone()).unwrap();
+    let stages: BTreeSet<_> = pipeline.stages.iter().map(|stage| stage.name.as_str()).collect();
+    assert_eq!((stages, pipeline.routes.len()), (["desk-1", "desk-2"].into(), 3), "{pipeline:#?}");
+    let [desk, _, pi] = [0, 1, 2].map(|entry| 1.0 / pipeline.routes[entry].tokens_s);
+    assert!((0.018..0.022).contains(&(pi - desk)), "the small node pays one round trip a token: {pipeline:#?}");
+    let shown = coel(staged).await;
+    assert!(["route", " → desk-", "split by layers"].iter().all(|word| shown.printed().contains(word)));
+
+    let refused = coel(["plan", "--nodes", &nodes, "--model", &model, "--split", "experts"]).await;
     refused.refused(1, &["pi: ", "too small for the trunk", "bytes"]);
     coel(["plan", "--nodes", &nodes]).await.refused(2, &["--model"]);
 }

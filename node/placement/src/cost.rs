@@ -7,3 +7,4 @@ pub(crate) mod prompt;
 pub(crate) mod queueing;
 pub(crate) mod report;
 pub(crate) mod speed;
+pub(crate) mod tradeoffs;

@@ -171,6 +171,7 @@ impl Leader {
                             effects.push(effect);
                             moves = begun;
                         }
+                        report.problem = report.problem.or_else(|| self.staging.rollout.failure().cloned());
                     }
                     Step::Wait => {}
                     Step::Staged(action) => {

@@ -76,6 +76,8 @@ pub(crate) struct StageInput<'a> {
     pub incumbents: Vec<Stages>,
     /// How many times as fast a layout must be to replace an incumbent of the same quality.
     pub gain_min: f64,
+    /// An incumbent that still fits stays, whatever another layout would gain.
+    pub is_held: bool,
 }
 
 impl StageInput<'_> {
@@ -87,4 +89,4 @@ impl StageInput<'_> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -14,7 +14,7 @@ use super::folders::open_headers;
 use super::{ClientArgs, Failure, print};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::{KV_TOKENS, Rate, Size, size};
-use crate::control::{Request, ask};
+use crate::control::{Request, ask_plan};
 use crate::monitor::status::{Extended, FullPlan};
 use crate::placement::{Machine, PipelinePlan, Proposal};
 
@@ -96,7 +96,7 @@ impl Plan {
         let Some((file, model)) = self.nodes.as_deref().zip(self.model.as_deref()) else {
             let trace = self.trace.map(std::path::absolute).transpose()?;
             let request = Request::Plan { trace, answers };
-            let plan: Extended<FullPlan, Stages> = ask(&self.client.data.dir, &request, |_, _, _| ()).await?;
+            let plan: Extended<FullPlan, Stages> = ask_plan(&self.client.data.dir, &request, self.split).await?;
             if self.client.output.json {
                 return print::json(&plan);
             }

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coel_gossip::{Incoming, Protocol};
 use coel_model::nn::rounding::WireMode;
-use coel_store::{ExpertId, NodeId, Split, cbor};
+use coel_store::{Deployment, ExpertId, NodeId, Split, cbor};
 use tokio::time::sleep;
 
 use super::{MeshView, questions};
+use crate::base::ids;
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
 
 /// Longest answer: 256 tokens of 8 experts in a thousand layers.
@@ -104,9 +105,23 @@ impl OwnMeasurements {
             busy_percent: (own.written.busy(now) * 100.0) as u8,
             round_trip_us: self.view.round_trips_us(),
             wire: self.view.resolve_wire(self.wire),
-            ways: (self.ways)(),
+            ways: self.ways(),
             speed: (self.speed)(),
         }
+    }
+
+    /// What expert calls have measured of each link. Stages make no such calls, so the rate of large frames stands in for them.
+    fn ways(&self) -> BTreeMap<NodeId, WayReport> {
+        let (mut ways, state) = ((self.ways)(), self.view.state());
+        if self.view.extensions().deployments.values().any(Deployment::is_staged) {
+            for (peer, view) in self.view.peers().iter() {
+                let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(view.throughput_bytes_s) else {
+                    continue;
+                };
+                ways.entry(node).or_insert(WayReport::of_throughput(rate as u64));
+            }
+        }
+        ways
     }
 }
 

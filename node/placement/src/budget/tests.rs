@@ -140,7 +140,8 @@ fn ranges_of_layers_add_up_to_the_model() {
     let (first, last) = (whole.of_range(0..2), whole.of_range(2..6));
     let figures = |sizes: &ModelSizes| {
         let (trunk, read) = (sizes.trunk_bytes(Precision::Q4), sizes.trunk_bytes_read(Precision::Exact));
-        let kv = sizes.kv_bytes(100, KvPrecision::F16);
+        let saved_rows = sizes.footprint.saved_row_bytes() * sizes.kv_tokens(100) as u64;
+        let kv = sizes.kv_bytes(100, KvPrecision::F16) - saved_rows;
         [trunk, read, sizes.experts_bytes(Precision::Q8), kv, sizes.pairs_per_token()]
     };
     let sums: Vec<_> = figures(&first).into_iter().zip(figures(&last)).map(|(a, b)| a + b).collect();

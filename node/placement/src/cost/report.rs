@@ -75,6 +75,11 @@ impl HomeReport {
 }
 
 impl WayReport {
+    /// A link of which only the throughput is known.
+    pub fn of_throughput(bytes_s: u64) -> Self {
+        Self { call_us: (round_trip_s(0) * 1e6).round() as u32, bytes_s: Some(bytes_s) }
+    }
+
     fn is_like(self, other: Self) -> bool {
         let [bytes_s, others] = [self, other].map(|way| way.bytes_s.map(|bytes_s| bytes_s as f64));
         let is_same_throughput = match (bytes_s, others) {

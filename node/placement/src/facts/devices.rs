@@ -152,6 +152,7 @@ impl MeshContext {
             replicas: self.extensions.replicas(),
             incumbents: self.incumbents(facts, model),
             gain_min: GAIN_MIN,
+            is_held: false,
         }
     }
 

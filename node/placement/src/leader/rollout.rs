@@ -72,6 +72,9 @@ impl Rollout {
     ) -> Step {
         let deployment = context.extensions.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
+        self.failed.take_if(|(stages, at, _)| {
+            now >= *at + RETRY_AFTER || !matches!(aim, Aim::Layout(plan) if plan.stages == *stages)
+        });
         let plan = match aim {
             Aim::Layout(plan) => plan,
             Aim::Experts if withdrawal.is_none() => return Step::Experts,
@@ -115,6 +118,11 @@ impl Rollout {
         action.into()
     }
 
+    /// Why the latest layout was withdrawn, until it is tried again.
+    pub fn failure(&self) -> Option<&String> {
+        self.failed.as_ref().map(|(.., why)| why)
+    }
+
     /// Gives the layers of absent nodes to idle ones, and changes nothing else.
     pub fn cover(
         facts: &MeshFacts,
@@ -138,7 +146,7 @@ impl Rollout {
         Action { update, moves, ..Action::default() }.into()
     }
 
-    /// The step while `plan` is being downloaded; `None` once every node that is up has its part.
+    /// The step while `plan` is being downloaded; `None` once every node has its part.
     fn prepare(
         &mut self,
         facts: &MeshFacts,
@@ -148,7 +156,6 @@ impl Rollout {
         now: Instant,
     ) -> Option<Step> {
         let prepare = |layout| Some(Update::Prepare { model: model.id, layout });
-        self.failed.take_if(|(stages, at, _)| *stages != plan.stages || now >= *at + RETRY_AFTER);
         if let Some((.., why)) = &self.failed {
             let update = deployment.pending.as_ref().and_then(|_| prepare(None));
             let is_whole = update.is_none() && !deployment.is_staged();
@@ -164,7 +171,8 @@ impl Rollout {
         };
         let takers =
             layout.stages.keys().map(|slot| slot.node).chain(plan.candidates.iter().map(|candidate| candidate.node));
-        let missing = &(&takers.collect::<BTreeSet<_>>() - &pending.fetched) - &facts.down();
+        // A node that is down is planned out within seconds. Until then a layout that needs it must not replace one that serves.
+        let missing = &takers.collect::<BTreeSet<_>>() - &(&pending.fetched - &facts.down());
         if missing.is_empty() {
             return None;
         }

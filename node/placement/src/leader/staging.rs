@@ -68,13 +68,15 @@ struct Target {
 #[derive(Debug, Default)]
 pub(super) struct Staging {
     target: Option<Target>,
-    rollout: Rollout,
+    pub rollout: Rollout,
     /// The deployed stages, and since when this leader has seen them.
     deployed: Option<(Stages, Instant)>,
     /// When measurements moved layers, within the last hour.
     moved: Vec<Instant>,
     /// Since when a plan has been waiting for a round trip.
     unpinged_since: Option<Instant>,
+    /// `--split experts` was in force when there last was no target.
+    was_forbidden: bool,
 }
 
 impl Staging {
@@ -90,7 +92,7 @@ impl Staging {
         let Some((registered, model)) = facts.served() else { return Step::Experts };
         let deployment = context.extensions.deployment(model.id);
         if !deployment.is_staged() && (!context.has_stages() || context.extensions.split == Split::Experts) {
-            self.target = None;
+            (self.target, self.was_forbidden) = (None, context.extensions.split == Split::Experts);
             return self.rollout.step(facts, context, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
         }
         if self.deployed.as_ref().is_none_or(|(stages, _)| *stages != deployment.stages) {
@@ -117,7 +119,10 @@ impl Staging {
             resources,
         };
         let seen = (reports.clone(), self.gain_min(now), deployment.stages.clone());
-        let change = self.target.as_ref().and_then(|target| target.goal.change_to(&goal, &facts.state));
+        let change = match &self.target {
+            Some(target) => target.goal.change_to(&goal, &facts.state),
+            None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
+        };
         // Measurements change all the time, so a layout is carried out before they are looked at again.
         let holds = |target: &Target| {
             let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
@@ -127,6 +132,8 @@ impl Staging {
         if !self.target.as_ref().is_some_and(holds) {
             let mut input = context.stage_input(facts, model, &goal.resources, &loss, reports).levelled();
             input.gain_min = if change.is_some() { GAIN_MIN } else { seen.1 };
+            // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
+            input.is_held = input.gain_min.is_infinite() && self.target.is_some();
             let is_pinged = |node: NodeId| node == facts.node || context.round_trips_us.contains_key(&node);
             let is_known =
                 !context.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node));
@@ -156,7 +163,7 @@ impl Staging {
                     change.unwrap_or(Reason::Mesh(Cause::Popularity))
                 }
                 Some(_) => change.unwrap_or(Reason::Mesh(Cause::Traffic)),
-                None => first_reason(&goal, &deployment.stages, &facts.state),
+                None => change.unwrap_or_else(|| first_reason(&goal, &deployment.stages, &facts.state)),
             };
             self.target = Some(Target { goal, seen, aim, reason });
         }

@@ -5,8 +5,9 @@
 use coel_store::{Bounds, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::cost::tradeoffs::{Outlook, WORTH};
 use crate::plan::Candidate;
-use crate::search::outlook::{Outlook, PlannerInput, WORTH};
+use crate::search::outlook::PlannerInput;
 
 /// Bytes of memory that are added.
 pub(super) const MORE_BYTES: u64 = 1 << 30;

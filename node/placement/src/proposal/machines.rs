@@ -14,13 +14,14 @@ use crate::cost::device::DeviceSpeed;
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::Load;
 use crate::cost::speed::{Speeds, round_trip_s};
+use crate::cost::tradeoffs::Outlook;
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::REPLICAS_DEFAULT;
 use crate::facts::devices::devices_of;
 use crate::facts::inputs::candidate;
 use crate::facts::trunks::{Choices, choose};
 use crate::plan::Current;
-use crate::search::outlook::{Outlook, PlannerInput};
+use crate::search::outlook::PlannerInput;
 use crate::stages::{GAIN_MIN, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
@@ -111,6 +112,7 @@ impl Proposal {
             replicas: REPLICAS_DEFAULT,
             incumbents: Vec::new(),
             gain_min: GAIN_MIN,
+            is_held: false,
         };
         match input.clone().levelled().decide().map(|decision| decision.mode) {
             Ok(Mode::Staged(plan)) => Ok(describe(&input, &plan, &Layout::default(), |node| nodes[&node].name.clone())),

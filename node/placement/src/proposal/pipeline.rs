@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::alternatives::{Alternative, Change, MORE_BYTES};
 use super::{HomeProposal, JudgedBy, Proposal, Share};
 use crate::cost::device::PROMPT_TOKENS;
+use crate::cost::tradeoffs::{Outlook, WORTH};
 use crate::plan::fetch_bytes;
-use crate::search::outlook::{Outlook, WORTH};
 use crate::stages::{Device, Forecast, StageInput, StagedPlan};
 
 /// How a [`Proposal`] divides the model by layers. It has no stages if every node runs all layers.

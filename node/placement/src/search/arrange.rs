@@ -12,12 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::{Epoch, ExpertId, ModelId, NodeId, Placement, Precision, Replica};
 
 use super::homes::{Home, spread};
-use super::region::{HORIZON_S, REPAID, limits};
+use super::region::limits;
 use super::submodels::{Part, partition};
 use crate::budget::ExpertSizes;
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::token_s;
 use crate::cost::speed::{Decoding, Held, Speeds};
+use crate::cost::tradeoffs::{HORIZON_S, REPAID};
 use crate::experts::planner::{REPLICAS_DEFAULT, exchange_bytes};
 use crate::experts::safe_step::next_safe_step;
 use crate::plan::{Candidate, Current, Kept, Plan};

@@ -10,8 +10,8 @@ use coel_store::{ExpertId, NodeId, Precision, Replica};
 
 use super::arrange::{GAIN_MIN, is_reachable};
 use super::outlook::PlannerInput;
-use super::region::{HORIZON_S, REPAID};
 use crate::cost::evidence::Evidence;
+use crate::cost::tradeoffs::{HORIZON_S, REPAID};
 use crate::experts::planner::{exchange_bytes, plan_in_place};
 use crate::plan::{Candidate, Current, Plan};
 
@@ -39,7 +39,10 @@ impl PlannerInput<'_> {
         let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
         let saved = 1.0 - input.outlook_of(&spread).tokens_s / input.outlook_of(&layered).tokens_s;
         let is_repaid = HORIZON_S * saved > REPAID * (input.fetch_s(&layered, &nodes) - input.fetch_s(&spread, &nodes));
-        let is_better = saved > GAIN_MIN && is_repaid && is_reachable(&layered, self.current, candidates, self.experts);
+        // Where nothing has to move for it, a tie goes to the plan with fewer calls.
+        let is_free = self.current.values().all(BTreeMap::is_empty) || layered.replicas == self.placed();
+        let is_worth_it = if is_free { saved > -GAIN_MIN } else { saved > GAIN_MIN && is_repaid };
+        let is_better = is_worth_it && is_reachable(&layered, self.current, candidates, self.experts);
         if is_better { layered } else { spread }
     }
 

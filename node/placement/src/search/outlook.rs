@@ -1,35 +1,24 @@
 //! How well a mesh would serve with a plan.
 //!
-//! Owns [`PlannerInput`], all that a plan is made from, and [`Outlook`], what is said of the plan in two numbers. Proposals, alternatives and
+//! Owns [`PlannerInput`], all that a plan is made from. Proposals, alternatives and
 //! meshes that do not exist yet are planned and judged here alike.
 
 use std::collections::BTreeMap;
 
 use coel_store::{Assignment, Bounds, NodeId, Precision, Preference};
-use serde::{Deserialize, Serialize};
 
 use super::arrange::{arrange_replicated, is_reachable};
 use crate::budget::ExpertSizes;
 use crate::cost::evidence::Evidence;
 use crate::cost::predict::{Prediction, predict};
 use crate::cost::speed::{Held, Speeds};
+use crate::cost::tradeoffs::{Outlook, WORTH};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::{Shortfall, held_as, plan_replicated};
 use crate::plan::{Candidate, Current, Plan, assignment};
 
-/// How much faster answers must be for fewer bits.
-pub(crate) const WORTH: f64 = 1.1;
 /// Most planning passes in one plan. Two or three are typical.
 const PASSES_MAX: usize = 12;
-
-/// How well a mesh would serve.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Outlook {
-    /// Tokens a second of one answer, on average over the homes that there are.
-    pub tokens_s: f64,
-    /// Share of the experts that are held as in the checkpoint.
-    pub exact: f64,
-}
 
 /// What is planned with.
 pub(crate) struct PlannerInput<'a> {

@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::{NodeId, Preference};
 
 use super::arrange::is_reachable;
-use super::outlook::{PlannerInput, WORTH};
+use super::outlook::PlannerInput;
 use crate::cost::evidence::Evidence;
+use crate::cost::tradeoffs::{HORIZON_S, REPAID, WORTH, WORTH_BITS};
 use crate::experts::planner::{exchange_bytes, plan_replicated};
 use crate::plan::{Candidate, Plan, fetch_bytes};
 
@@ -19,13 +20,8 @@ use crate::plan::{Candidate, Plan, fetch_bytes};
 const LATER: f64 = 1.25;
 /// Ways to leave slow nodes out that are tried: each takes as long as a plan with all of them.
 const REGIONS_MAX: usize = 3;
-/// How much faster answers must be without a node, although others then hold some experts less exactly.
-pub(crate) const WORTH_BITS: f64 = 2.0;
-/// The same for a node that is left out already, by share, so that it does not come and go.
+/// The share of [`WORTH_BITS`] that applies to a node that is left out already, so that it does not come and go.
 const STAYS_OUT: f64 = 0.75;
-/// What is moved must save so many times the seconds of its fetching, if answers were written for an hour on end.
-pub(crate) const REPAID: f64 = 1.5;
-pub(crate) const HORIZON_S: f64 = 3600.0;
 
 /// The seconds that part the nodes which others ask from those that answer much later, where it may be worth it to leave these out.
 pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {

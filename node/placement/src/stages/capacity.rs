@@ -19,7 +19,7 @@ use crate::usage::written::weights;
 /// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
 pub(super) const FILL_MAX: f64 = 2.0;
 /// Losses that differ by less are equal.
-const EPSILON: f64 = 1e-9;
+pub(super) const EPSILON: f64 = 1e-9;
 
 /// Where a stage's experts go if its memory does not hold them all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -73,7 +73,7 @@ impl<'a> Search<'a> {
                 best = shorter;
             }
         }
-        chains.extend(self.repaired().filter(|chain| chain.len() >= stages_min));
+
         chains
     }
 
@@ -147,7 +147,7 @@ impl<'a> Search<'a> {
     }
 
     /// The deployed devices in their present order, which moves the fewest layers. A lost stage's place is left out.
-    fn repaired(&self) -> Option<Vec<Fitted>> {
+    pub fn repaired(&self) -> Option<Vec<Fitted>> {
         let input = self.planner.input;
         let start = |device: usize| Some(input.incumbents.first()?.get(&input.devices[device].slot)?.layers.start);
         let mut order: Vec<_> = self.usable().into_iter().filter_map(|device| Some((start(device)?, device))).collect();

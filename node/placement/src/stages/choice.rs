@@ -9,19 +9,16 @@ use std::collections::BTreeMap;
 use coel_store::{Precision, Preference, Split, Stages};
 
 use super::StageInput;
-use super::capacity::{Fitted, Level, Mix, Overflow, Planner};
+use super::capacity::{EPSILON, Fitted, Level, Mix, Overflow, Planner};
 use super::chain::Search;
 use super::layout::StagedPlan;
 use super::replicas::Spill;
 use super::timing::Work;
-use crate::search::outlook::{Outlook, WORTH};
-use crate::search::region::{HORIZON_S, REPAID, WORTH_BITS};
+use crate::cost::tradeoffs::{HORIZON_S, Outlook, REPAID, WORTH, WORTH_BITS};
 use crate::size::Size;
 
 /// The least gain in speed for which layers move.
 pub(crate) const GAIN_MIN: f64 = 1.1;
-/// The same for a first layout with stages over one without, which has fewer parts that can fail.
-const STAGES_GAIN_MIN: f64 = 1.02;
 /// Layouts whose expected loss is within this factor are of equal quality.
 pub(super) const LOSS_ALIKE: f64 = 1.1;
 /// How much slower a chain counts if none of its layers has the wanted replicas. Spare devices therefore replicate stages
@@ -62,6 +59,9 @@ pub(super) struct Contender<'a> {
     /// The factor by which its downloads make it count as slower.
     fetching: f64,
     is_incumbent: bool,
+    /// It would have been found whatever is deployed. Only these set the standard of quality: if that changed with each move,
+    /// moves could go in a circle.
+    is_independent: bool,
 }
 
 /// Whether and how the model is split.
@@ -104,7 +104,10 @@ impl StageInput<'_> {
             _ if self.split == Split::Experts => true,
             [] => false,
             [only] => only.whole_trunk.is_some() && self.incumbents.iter().all(Stages::is_empty),
-            _ => self.split == Split::Auto && Planner::new(self, Precision::Exact).is_everything_everywhere(),
+            _ => {
+                let planner = Planner::new(self, Precision::Exact);
+                self.split == Split::Auto && planner.devices().all(|device| planner.holds_everything(device))
+            }
         }
     }
 
@@ -147,8 +150,18 @@ impl StageInput<'_> {
         let whole = planners.iter().filter(|_| !needs_stages).filter_map(Planner::whole_contender).collect();
         let Some(mut whole) = self.pick(whole, &planners[0]) else { return staged };
         let Some(staged) = staged else { return Some(whole).filter(|whole| whole.planner.is_whole_feasible()) };
-        whole.cost_s /= STAGES_GAIN_MIN;
-        let both = vec![whole.clone(), Contender { cost_s: staged.merit.request_s, ..staged.clone() }];
+        // Nodes that hold everything survive one another's loss, so only a smaller node that helps much is a reason to split.
+        if planners[0].are_homes_complete() {
+            let mut stages = staged.design.iter().flat_map(|design| &design.stages);
+            if stages.all(|stage| planners[0].holds_everything(stage.device))
+                && whole.merit.loss <= staged.merit.loss + EPSILON
+            {
+                return Some(whole);
+            }
+            whole.cost_s /= GAIN_MIN;
+        }
+        let both =
+            vec![whole.clone(), Contender { cost_s: staged.merit.request_s, is_independent: true, ..staged.clone() }];
         let chosen = if self.devices.len() == 1 { whole } else { self.pick(both, &planners[0])? };
         Some(if chosen.design.is_some() || chosen.planner.is_whole_feasible() { chosen } else { staged })
     }
@@ -168,11 +181,15 @@ impl StageInput<'_> {
 
     /// The best contender; the first of equals. `reference` has no ceiling on precision.
     fn pick<'a>(&self, mut all: Vec<Contender<'a>>, reference: &Planner<'_>) -> Option<Contender<'a>> {
+        if self.is_held && all.iter().any(|one| one.is_incumbent) {
+            all.retain(|one| one.is_incumbent);
+        }
         let is_exacting = self.preference == Preference::Exact;
         let tier = |merit: &Merit| (merit.pages, is_exacting && !reference.is_best(merit.loss));
         let best_tier = all.iter().map(|one| tier(&one.merit)).min()?;
         all.retain(|one| tier(&one.merit) == best_tier);
-        let least_loss = all.iter().map(|one| one.merit.loss).fold(f64::MAX, f64::min);
+        let is_standard = |one: &&Contender<'_>| one.is_independent || all.iter().all(|other| !other.is_independent);
+        let least_loss = all.iter().filter(is_standard).map(|one| one.merit.loss).fold(f64::MAX, f64::min);
         let is_lossy =
             |one: &Contender<'_>| one.merit.loss > least_loss * LOSS_ALIKE && !reference.is_best(one.merit.loss);
         let cost_s = |one: &Contender<'_>| {
@@ -216,17 +233,34 @@ impl<'a> Planner<'a> {
             Some(Fitted { device, layers: self.all(), trunk, fill: 0.0, excess: 0.0 })
         });
         let fetching = self.fetching(&homes.collect::<Vec<_>>());
-        Some(Contender { planner: self, design: None, merit, cost_s: merit.request_s, fetching, is_incumbent })
+        Some(Contender {
+            planner: self,
+            design: None,
+            merit,
+            cost_s: merit.request_s,
+            fetching,
+            is_incumbent,
+            is_independent: true,
+        })
     }
 
     /// New chains: at the best quality that fits, and at lower ones where speed may justify them.
     fn fresh(&'a self, stages_min: usize) -> Vec<Contender<'a>> {
         let at = |level: Level| -> Vec<Contender<'a>> {
-            let chains = Search::new(self, level).chains(stages_min);
-            chains.iter().filter_map(|chain| self.complete(chain, level, &Stages::new())).collect()
+            let (search, complete) =
+                (Search::new(self, level), |chain: &Vec<Fitted>| self.complete(chain, level, &Stages::new()));
+            let repaired = search.repaired().filter(|chain| chain.len() >= stages_min).as_ref().and_then(complete);
+            let repaired = repaired.map(|repaired| Contender { is_independent: false, ..repaired });
+            search.chains(stages_min).iter().filter_map(complete).chain(repaired).collect()
         };
-        let best = Level::ladder().map(|level| (level, at(level))).find(|(_, found)| !found.is_empty());
-        let (level, mut found) = best.unwrap_or((Level::LOWEST, Vec::new()));
+        let (mut level, mut found) = (Level::LOWEST, Vec::new());
+        for step in Level::ladder() {
+            found.extend(at(step));
+            if found.iter().any(|one| one.is_independent) {
+                level = step;
+                break;
+            }
+        }
         if level != Level::BEST {
             found.extend(at(Level::BEST.spilling(Overflow::Peers)));
         }
@@ -266,7 +300,7 @@ impl<'a> Planner<'a> {
             let complete = routes.filter_map(|route| self.complete(&route, level, stages));
             complete.min_by(|a, b| retained(a).cmp(&retained(b)).then(a.merit.loss.total_cmp(&b.merit.loss)))
         };
-        levels.filter_map(at).map(|kept| Contender { is_incumbent: true, ..kept }).collect()
+        levels.filter_map(at).map(|kept| Contender { is_incumbent: true, is_independent: false, ..kept }).collect()
     }
 
     /// Completes a chain that fits at `level`, and judges it.
@@ -298,7 +332,7 @@ impl<'a> Planner<'a> {
         let (cost_s, fetching) =
             (contended_s * (1.0 + UNREPLICATED * self.unreplicated(&stages)), self.fetching(&stages));
         let design = Some(Design { stages, chain_len: chain.len(), spill });
-        Some(Contender { planner: self, design, merit, cost_s, fetching, is_incumbent: false })
+        Some(Contender { planner: self, design, merit, cost_s, fetching, is_incumbent: false, is_independent: true })
     }
 
     /// How much slower `stages` count for the longest download that they need, which an hour of requests must repay.

@@ -71,7 +71,7 @@ impl StageInput<'_> {
 
     /// The devices as outside load leaves them. A node's allowance is shared in proportion to their memory.
     fn under(&self, pressure: &Pressure) -> Self {
-        let mut loaded = Self { gain_min: GAIN_MIN, ..self.clone() };
+        let mut loaded = Self { gain_min: GAIN_MIN, is_held: false, ..self.clone() };
         for (device, speed) in loaded.devices.iter_mut().zip(&mut loaded.speeds) {
             let node = device.slot.node;
             if let Some(&allowed) = pressure.memory_bytes.get(&node) {

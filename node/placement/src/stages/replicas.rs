@@ -8,6 +8,7 @@ use std::ops::Range;
 use coel_store::{ExpertId, Precision, Split, Stages};
 
 use super::capacity::{FILL_MAX, Fitted, Level, Overflow, Planner, nearest};
+use super::timing::Timing;
 
 /// A replica is not worth its download if requests through it would take this many times as long.
 const SLOWER_MAX: f64 = 3.0;
@@ -124,13 +125,17 @@ impl Planner<'_> {
         (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
     }
 
-    /// Whether a route through `replicas` is within `slack` times the limits for a replica.
+    /// Whether a route through `replicas` is within `slack` times the limits for a replica. The limits hold both ways, or a slow
+    /// or distant node would get a stage just so that a good one can be its replica.
     fn is_useful(&self, chain: &[Fitted], replicas: &[Fitted], slack: f64) -> bool {
+        let has_traffic = |stage: &Fitted| self.input.written.get(&self.node(stage.device)) >= Some(&OWN_TRAFFIC);
+        let keeps_up = |route: Timing, other: Timing, has_traffic: bool| {
+            let is_near = route.latency_s() - other.latency_s() <= slack * LAN_S.max(FARTHER_MAX * other.token_s());
+            route.compute_s() <= slack * SLOWER_MAX * other.compute_s() && (is_near || has_traffic)
+        };
         let (usual, detour) = (self.chain_timing(chain), self.chain_timing(&via(chain, replicas)));
-        let has_traffic = |replica: &Fitted| self.input.written.get(&self.node(replica.device)) >= Some(&OWN_TRAFFIC);
-        let is_near = detour.latency_s() - usual.latency_s() <= slack * LAN_S.max(FARTHER_MAX * usual.token_s());
-        let is_fast = detour.compute_s() <= slack * SLOWER_MAX * usual.compute_s();
-        is_fast && (is_near || replicas.iter().all(has_traffic))
+        keeps_up(detour, usual, replicas.iter().all(has_traffic))
+            && keeps_up(usual, detour, chain.iter().any(has_traffic))
     }
 
     /// Moves the experts that `chain` has no memory for to nodes without a stage, the nearest first. It takes whole layers from

@@ -1,1 +1,439 @@
-//! Tests.
+//! A simulated mesh: the real leader and the real log state, with nodes that do at once what they are given.
+
+mod choices;
+mod rollout;
+mod worlds;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_store::manifest::FORMAT;
+use coel_store::{
+    BlobEntry, Cause, ExpertId, Extensions, Layout, Manifest, Member, Model, ModelId, Move, Outcome, PartEntry, Peer,
+    RunningStage, Slices, State, Update, apply_update,
+};
+use coel_weights::config::ModelSpec;
+
+use super::*;
+use crate::budget::{DeviceOffer, Limits, Offer, StageOffer};
+use crate::{
+    Decisions, Effect, HomeReport, Leader, LeaderReport, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts,
+    PipelinePlan, Proposal, SpeedReport,
+};
+
+const MODEL: ModelId = ModelId([3; 32]);
+const MIB: u64 = 1 << 20;
+const GB: u64 = 1_000_000_000;
+const KV_TOKENS: usize = 1024;
+
+/// One core of the machine on which the benchmarks run, with Granite's experts.
+const CORE: SpeedReport =
+    SpeedReport { bytes_s: 11_000_000_000, sliced_bytes_s: Some([10_000_000_000, 10_500_000_000]), rows_s: 22_000 };
+
+/// The shape of a model with BF16 weights.
+#[derive(Clone, Copy)]
+struct Shape {
+    layers: u16,
+    hidden: u64,
+    /// Query heads, key and value heads, and values per head.
+    heads: [u64; 3],
+    /// Experts of a layer, and how many a token uses; none in a dense model.
+    experts: [u16; 2],
+    width: u64,
+    vocabulary: u64,
+    is_tied: bool,
+}
+
+const GRANITE: Shape = Shape {
+    layers: 24,
+    hidden: 1024,
+    heads: [16, 8, 64],
+    experts: [32, 8],
+    width: 512,
+    vocabulary: 49_155,
+    is_tied: true,
+};
+const QWEN3_30B: Shape = Shape {
+    layers: 48,
+    hidden: 2048,
+    heads: [32, 4, 128],
+    experts: [128, 8],
+    width: 768,
+    vocabulary: 151_936,
+    is_tied: false,
+};
+const SMALL: Shape = Shape {
+    layers: 8,
+    hidden: 1024,
+    heads: [16, 8, 64],
+    experts: [8, 2],
+    width: 2048,
+    vocabulary: 4096,
+    is_tied: false,
+};
+const DENSE: Shape = Shape { experts: [0, 0], width: 8192, ..SMALL };
+
+impl Shape {
+    fn model(self) -> ModelFacts {
+        let Self {
+            layers,
+            hidden,
+            heads: [heads, kv_heads, head_dim],
+            experts: [count, top_k],
+            width,
+            vocabulary,
+            is_tied,
+        } = self;
+        let family = match count {
+            0 => r#""model_type": "llama""#.to_owned(),
+            _ => format!(
+                r#""model_type": "qwen3_moe", "num_experts": {count}, "num_experts_per_tok": {top_k}, "moe_intermediate_size": {width}"#
+            ),
+        };
+        let config = format!(
+            r#"{{{family}, "hidden_size": {hidden}, "intermediate_size": {width}, "num_hidden_layers": {layers},
+            "num_attention_heads": {heads}, "num_key_value_heads": {kv_heads}, "head_dim": {head_dim}, "vocab_size": {vocabulary},
+            "max_position_embeddings": 4096, "tie_word_embeddings": {is_tied}, "dtype": "bfloat16"}}"#
+        );
+        let blob = |bytes| BlobEntry { bytes, ..BlobEntry::default() };
+        let slices = |weights: u64| Slices {
+            exact: blob(2 * weights),
+            base: Some(blob(weights * 9 / 16)),
+            refine: Some(blob(weights / 2)),
+        };
+        let part = |name: String, weights| PartEntry { name, slices: slices(weights) };
+        let block = 3 * hidden * width;
+        let layer =
+            2 * hidden * (heads + kv_heads) * head_dim + if count == 0 { block } else { hidden * u64::from(count) };
+        let ends = [
+            part("embeddings".into(), vocabulary * hidden),
+            part("head".into(), if is_tied { hidden } else { vocabulary * hidden }),
+        ];
+        let ids = (0..layers).flat_map(|layer| (0..count).map(move |index| ExpertId::new(layer, index)));
+        let manifest = Manifest {
+            format: FORMAT,
+            architecture: "Test".into(),
+            files: Vec::new(),
+            trunk: (0..layers).map(|index| part(format!("layer.{index}"), layer)).chain(ends).collect(),
+            experts: ids.map(|id| (id, slices(block))).collect(),
+        };
+        let sizes = ModelSizes::of_spec(&manifest, 1000, &ModelSpec::parse(&config).unwrap());
+        ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
+    }
+}
+
+/// A simulated node.
+#[derive(Debug, Clone)]
+struct Node {
+    /// The memory of each device.
+    devices: Vec<u64>,
+    disk_bytes: Option<u64>,
+    /// For experts and trunk.
+    accepts: Bounds,
+    /// Its speed, as a multiple of [`CORE`].
+    speed: f64,
+    /// Between two nodes, the larger one counts.
+    ping_us: u32,
+}
+
+fn node(memory_bytes: u64) -> Node {
+    Node { devices: vec![memory_bytes], disk_bytes: None, accepts: Bounds::AUTO, speed: 1.0, ping_us: 300 }
+}
+
+/// A node with memory for this share of the exact model.
+fn holding(shape: Shape, share: f64) -> Node {
+    let sizes = shape.model().sizes;
+    let buffers = sizes.of_range(0..0).fixed_bytes(KV_TOKENS, Precision::Exact);
+    let all = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) - buffers + sizes.experts_bytes(Precision::Exact);
+    node(buffers + (all as f64 * share) as u64)
+}
+
+/// A mesh as node 1, which leads it and has every blob, sees it.
+struct Mesh {
+    facts: MeshFacts,
+    context: MeshContext,
+    nodes: BTreeMap<NodeId, Node>,
+    leader: Leader,
+    now: Instant,
+    report: LeaderReport,
+    /// What the log has accepted.
+    log: Vec<&'static str>,
+    moves: Vec<Move>,
+    /// Nodes whose downloads never finish.
+    stuck: BTreeSet<NodeId>,
+}
+
+impl Mesh {
+    fn new(shape: Shape, nodes: impl IntoIterator<Item = Node>) -> Self {
+        let mut state = State::default();
+        let popularity = vec![(1..=u32::from(shape.experts[0])).collect(); usize::from(shape.layers)];
+        state.models.insert(MODEL, Model { name: "test".into(), popularity, ..Model::default() });
+        let (node, model) = (NodeId(1), Some(shape.model()));
+        let facts = MeshFacts {
+            node,
+            leader: Some(node),
+            state: Arc::new(state),
+            members: BTreeMap::new(),
+            model,
+            reports: Arc::default(),
+        };
+        let mut mesh = Self {
+            facts,
+            context: MeshContext::default(),
+            nodes: BTreeMap::new(),
+            leader: Leader::default(),
+            now: Instant::now(),
+            report: LeaderReport::default(),
+            log: Vec::new(),
+            moves: Vec::new(),
+            stuck: BTreeSet::new(),
+        };
+        (1..).zip(nodes).for_each(|(id, node)| mesh.start(id, node));
+        mesh
+    }
+
+    fn settled(shape: Shape, nodes: impl IntoIterator<Item = Node>) -> Self {
+        let mut mesh = Self::new(shape, nodes);
+        mesh.settle();
+        mesh
+    }
+
+    /// A node joins, or restarts with other settings.
+    fn start(&mut self, id: u64, node: Node) {
+        let (id, sizes) = (NodeId(id), self.sizes());
+        let member = Member { peer: Peer(vec![id.0 as u8]), name: format!("node-{id}"), ..Member::default() };
+        self.state().members.insert(id, member);
+        let limits = Limits {
+            memory_bytes: node.devices[0],
+            vram_bytes: None,
+            offload_bytes: None,
+            disk_bytes: node.disk_bytes,
+            kv_tokens: KV_TOKENS,
+            kv: KvPrecision::default(),
+            experts: node.accepts,
+            trunk: node.accepts,
+        };
+        let trunk = sizes.trunk_precision(&limits, node.disk_bytes, 2);
+        let fits = sizes.check_memory("test", &limits).is_ok()
+            && node.disk_bytes.is_none_or(|bytes| sizes.check_disk("test", bytes, trunk).is_ok());
+        let scaled = |rate: u64| (rate as f64 * node.speed) as u64;
+        let rows_s = CORE.rows_s * 3 * GRANITE.hidden * GRANITE.width / sizes.block_weights();
+        let speed = Some(SpeedReport {
+            bytes_s: scaled(CORE.bytes_s),
+            sliced_bytes_s: CORE.sliced_bytes_s.map(|rates| rates.map(scaled)),
+            rows_s: scaled(rows_s),
+        });
+        let complete_models = if id.0 == 1 { vec![MODEL] } else { Vec::new() };
+        let offer = Offer { trunk: fits.then_some(trunk), speed, complete_models, ..sizes.offer(&limits, trunk) };
+        self.facts.members.insert(id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(offer)) });
+        let device = |&memory_bytes: &u64| DeviceOffer {
+            name: "cpu".into(),
+            memory_bytes,
+            fixed_bytes_max: memory_bytes,
+            speed,
+            prefill_percent: Some([220, 150]),
+        };
+        let stage_offer = StageOffer { devices: node.devices.iter().map(device).collect(), trunk: node.accepts };
+        self.context.stage_offers.insert(id, Arc::new(stage_offer));
+        self.nodes.insert(id, node);
+        self.measure();
+    }
+
+    /// Every node reports its round trips.
+    fn measure(&mut self) {
+        let report = |(&id, node): (&NodeId, &Node)| {
+            let others = self.nodes.iter().filter(|(other, _)| **other != id);
+            let round_trip_us = others.map(|(&other, far)| (other, far.ping_us.max(node.ping_us))).collect();
+            (id, HomeReport { round_trip_us, ..HomeReport::default() })
+        };
+        self.facts.reports = Arc::new(self.nodes.iter().map(report).collect());
+    }
+
+    fn report_of(&mut self, id: u64) -> &mut HomeReport {
+        Arc::make_mut(&mut self.facts.reports).get_mut(&NodeId(id)).unwrap()
+    }
+
+    fn sizes(&self) -> Arc<ModelSizes> {
+        self.facts.model.as_ref().unwrap().sizes.clone()
+    }
+
+    fn state(&mut self) -> &mut State {
+        Arc::make_mut(&mut self.facts.state)
+    }
+
+    fn extensions(&mut self) -> &mut Extensions {
+        Arc::make_mut(&mut self.context.extensions)
+    }
+
+    fn with(mut self, split: Split, replicas: u8) -> Self {
+        (self.extensions().split, self.extensions().replicas) = (split, Some(replicas));
+        self.settle();
+        self
+    }
+
+    fn set(&mut self, id: u64, liveness: Liveness) {
+        self.facts.members.get_mut(&NodeId(id)).unwrap().liveness = liveness;
+    }
+
+    fn update(&mut self, update: &Update) {
+        let (state, extensions) = (Arc::make_mut(&mut self.facts.state), Arc::make_mut(&mut self.context.extensions));
+        apply_update(state, extensions, update, None).unwrap();
+    }
+
+    /// One step of the leader; whether it changed the log.
+    fn step(&mut self) -> bool {
+        let (Decisions { effects, moves, update }, before) =
+            (self.leader.step(&self.facts, &self.context, self.now), self.log.len());
+        self.moves.extend(moves);
+        if let Some(update) = update {
+            self.update(&update);
+            self.log.push(match update {
+                Update::Deploy { .. } => "deploy",
+                Update::Prepare { layout: Some(_), .. } => "prepare",
+                _ => "withdraw",
+            });
+        }
+        for effect in effects {
+            match effect {
+                Effect::Propose { command, .. } => {
+                    assert!(matches!(coel_store::apply(self.state(), &command, None), Outcome::Epoch(_)));
+                    self.log.push("place");
+                }
+                Effect::Report(report) => self.report = report,
+                _ => {}
+            }
+        }
+        self.log.len() > before
+    }
+
+    /// The nodes that are up download and load what they are given.
+    fn work(&mut self) {
+        let deployment = self.context.extensions.deployment(MODEL).clone();
+        for node in &self.facts.up() - &self.stuck {
+            if let Some(pending) = &deployment.pending {
+                self.update(&Update::Fetched { model: MODEL, node, revision: pending.revision });
+            }
+            let stages =
+                deployment.stages_of(node).map(|(device, stage)| (device, RunningStage::new(stage.clone(), 1024)));
+            self.update(&Update::Running { model: MODEL, node, stages: stages.collect() });
+            let is_whole = !deployment.is_staged() && self.facts.offer(node).is_some_and(|offer| offer.trunk.is_some());
+            let Some(placed) = &mut self.state().placement else { continue };
+            placed.trunk_ready.extend(is_whole.then_some(node));
+            let own = placed.replicas.values_mut().filter_map(|hosts| hosts.get_mut(&node));
+            own.for_each(|replica| replica.ready = Some(replica.precision));
+        }
+    }
+
+    /// Runs until nothing changes, and returns what the log accepted meanwhile.
+    fn settle(&mut self) -> Vec<&'static str> {
+        let before = self.log.len();
+        while self.step() {
+            self.work();
+            assert!(self.log.len() < before + 40, "the leader does not come to rest: {:?}", self.log);
+        }
+        self.log[before..].to_vec()
+    }
+
+    fn after(&mut self, seconds: u64) -> Vec<&'static str> {
+        self.now += Duration::from_secs(seconds);
+        self.settle()
+    }
+
+    fn layout(&self) -> Layout {
+        let replicas = self.facts.state.placement.as_ref().map(|placed| crate::plan::assignment(&placed.replicas));
+        Layout::new(self.context.extensions.deployment(MODEL).stages.clone(), replicas.unwrap_or_default())
+    }
+
+    /// The node and the layers of each stage, by first layer.
+    fn stages(&self) -> Vec<(u64, Range<u16>)> {
+        let mut stages: Vec<_> =
+            self.layout().stages.into_iter().map(|(slot, stage)| (slot.node.0, stage.layers)).collect();
+        stages.sort_by_key(|(node, layers)| (layers.start, *node));
+        stages
+    }
+
+    fn staged_nodes(&self) -> BTreeSet<u64> {
+        self.stages().into_iter().map(|(node, _)| node).collect()
+    }
+
+    fn precisions(&self) -> BTreeSet<Precision> {
+        let Layout { stages, replicas, .. } = self.layout();
+        stages.values().map(|stage| stage.trunk).chain(replicas.values().flat_map(BTreeMap::values).copied()).collect()
+    }
+
+    fn causes(&mut self) -> BTreeSet<Cause> {
+        self.moves.drain(..).map(|record| record.cause).collect()
+    }
+
+    fn plan(&self, split: Option<Split>) -> (Proposal, PipelinePlan) {
+        Proposal::with_stages(&self.facts, &self.context, None, None, split).unwrap()
+    }
+
+    /// Checks the deployed stages against the budgets as a node counts them, and that they serve the whole model.
+    #[track_caller]
+    fn check(&self) {
+        let (layout, sizes) = (self.layout(), self.sizes());
+        for (&id, node) in &self.nodes {
+            let own = |layer: u16| {
+                layout.stages.iter().find(|(slot, stage)| slot.node == id && stage.layers.contains(&layer))
+            };
+            let held = layout.replicas.iter().filter_map(|(&expert, hosts)| Some((expert, *hosts.get(&id)?)));
+            assert!(held.clone().all(|(_, precision)| node.accepts.has(precision)));
+            let mut disk_bytes = sizes.files_bytes() + sizes.largest_expert_bytes(Precision::Exact);
+            for (device, &memory_bytes) in (0..).zip(&node.devices) {
+                let stage = layout.stages.get(&Slot::new(id, device));
+                let here =
+                    held.clone().filter(|(expert, _)| own(expert.layer).map_or(0, |(slot, _)| slot.device) == device);
+                let bytes: u64 = here.map(|(expert, precision)| sizes.expert_bytes(expert, precision)).sum();
+                if stage.is_none() && bytes == 0 {
+                    continue;
+                }
+                let range =
+                    sizes.of_range(stage.map_or(0..0, |stage| stage.layers.start.into()..stage.layers.end.into()));
+                let trunk = stage.map_or(node.accepts.lowest(), |stage| stage.trunk);
+                let room = memory_bytes.checked_sub(range.fixed_bytes(KV_TOKENS, trunk)).expect("the trunk fits");
+                let pages = node.disk_bytes.is_some() && room >= sizes.paging_bytes_min(node.accepts.lowest());
+                assert!(
+                    node.accepts.has(trunk) && (bytes <= room || pages),
+                    "node {id}: {bytes} of {room}, {:?}",
+                    layout.stages
+                );
+                disk_bytes += range.trunk_bytes(trunk) + bytes;
+            }
+            let takes_part = layout.nodes().any(|other| other == id);
+            assert!(
+                id.0 == 1 || !takes_part || node.disk_bytes.is_none_or(|most| disk_bytes <= most),
+                "node {id}: disk"
+            );
+        }
+        let ends = |layer: u16| layout.stages.values().any(|stage| stage.layers.end == layer);
+        assert!(ends(sizes.spec().layers().len() as u16), "{:?}", layout.stages);
+        assert!(
+            layout.stages.values().all(|stage| stage.layers.start == 0 || ends(stage.layers.start)),
+            "{:?}",
+            layout.stages
+        );
+        for (expert, hosts) in &layout.replicas {
+            let stages = layout.stages.values().filter(|stage| stage.layers.contains(&expert.layer));
+            assert_eq!(
+                stages.clone().map(|stage| stage.trunk).collect::<BTreeSet<_>>().len(),
+                1,
+                "{:?}",
+                layout.stages
+            );
+            assert_eq!(hosts.values().collect::<BTreeSet<_>>().len(), 1, "{expert}: {hosts:?}");
+            assert!(
+                hosts.len() == stages.count() && hosts.len() <= self.context.extensions.replicas(),
+                "{expert}: {hosts:?}"
+            );
+        }
+        assert_eq!(layout.replicas.len(), sizes.experts().len());
+    }
+}
+
+/// Two nodes with room for 63 % of Granite's Q4 experts beside the whole trunk.
+fn benchmark_pair(ping_us: u32) -> Mesh {
+    let node = Node { accepts: Bounds::only(Precision::Q4), ping_us, ..node(580 * MIB) };
+    Mesh::new(GRANITE, [node.clone(), node])
+}

@@ -31,13 +31,15 @@ impl Planner<'_> {
         self.devices().filter_map(home).collect()
     }
 
-    /// Whether each node has one device, which holds the whole model at the best precisions that it accepts.
-    pub fn is_everything_everywhere(&self) -> bool {
-        let holds_all = |device: usize| {
-            let whole_trunk = self.input.devices[device].whole_trunk;
-            whole_trunk.is_some() && self.fit(device, self.all(), Level::new(Precision::Exact, FILL_MAX)).is_some()
-        };
-        self.devices().all(holds_all)
+    /// Whether a device holds the whole model at the best precisions that it accepts.
+    pub fn holds_everything(&self, device: usize) -> bool {
+        self.input.devices[device].whole_trunk.is_some()
+            && self.fit(device, self.all(), Level::new(Precision::Exact, FILL_MAX)).is_some()
+    }
+
+    /// Whether that is true of every device that holds the whole trunk.
+    pub fn are_homes_complete(&self) -> bool {
+        self.homes().iter().all(|home| self.holds_everything(home.device))
     }
 
     /// The share of all experts that so many bytes of a home hold at `fill`.

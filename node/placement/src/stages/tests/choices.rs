@@ -1,0 +1,248 @@
+//! Which layout the planner chooses.
+
+use coel_store::Precision::{Exact, Q4};
+
+use super::*;
+use crate::budget::layers::LayerSizes;
+use crate::{Machine, WayReport};
+
+#[test]
+fn totals_per_layer_agree_with_the_sizes_of_a_range() {
+    for shape in [SMALL, DENSE, Shape { is_tied: true, ..SMALL }] {
+        let sizes = shape.model().sizes;
+        let (layers, kv) = (LayerSizes::new(&sizes), KvPrecision::default());
+        for range in (0..8).flat_map(|start| (start + 1..=8).map(move |end| start..end)) {
+            let (exact, pool) = (sizes.of_range(range.clone()), layers.pool(KV_TOKENS, kv).bytes(&range));
+            assert_eq!(
+                layers.trunk_bytes(&range, Q4) + pool + layers.buffer_bytes,
+                exact.fixed_bytes(KV_TOKENS, Q4),
+                "{range:?}"
+            );
+            assert_eq!(layers.read_bytes(&range, Q4), exact.trunk_bytes_read(Q4), "{range:?}");
+        }
+    }
+}
+
+#[test]
+fn two_nodes_with_most_of_granite_get_two_stages_on_every_link() {
+    for ping_us in [20, 500, 5_000, 20_000] {
+        for link_bytes_s in [None, Some(12_500_000), Some(5 * GB)] {
+            let mut mesh = benchmark_pair(ping_us);
+            mesh.report_of(1).ways.extend(link_bytes_s.map(|rate| (NodeId(2), WayReport::of_throughput(rate))));
+            assert_eq!(mesh.settle(), ["deploy"]);
+            let stages = mesh.stages();
+            assert!(
+                stages.len() == 2 && (12..=13).contains(&stages[0].1.end),
+                "{ping_us} {link_bytes_s:?}: {stages:?}"
+            );
+            mesh.check();
+        }
+    }
+    let mut unmeasured = benchmark_pair(0);
+    unmeasured.facts.reports = Arc::default();
+    assert_eq!((unmeasured.settle(), unmeasured.stages().len()), (vec!["deploy"], 2));
+}
+
+#[test]
+fn a_route_costs_one_round_trip_per_token_and_pipelines_the_prompt() {
+    let alone = Mesh::settled(GRANITE, [Node { accepts: Bounds::only(Q4), ..node(8 * GB) }]);
+    let one = alone.plan(None).0.homes[0].planned;
+    let route = |ping_us| benchmark_pair(ping_us).plan(None).1.routes[0].clone();
+    let (near, far) = (route(0), route(20_000));
+    assert!((1.0 / far.tokens_s - 1.0 / near.tokens_s - 0.020).abs() < 1e-4, "{near:?} {far:?}");
+    assert!((0.85..1.0).contains(&(near.tokens_s / one.tokens_s.unwrap())), "{near:?} {one:?}");
+    assert!((1.5..1.7).contains(&(near.prompt_tokens_s.unwrap() / one.prompt_tokens_s.unwrap())), "{near:?} {one:?}");
+}
+
+#[test]
+fn prefill_is_predicted_at_the_rate_of_the_precision_that_is_held() {
+    let predicted = |precision| {
+        let mesh = Mesh::settled(GRANITE, [Node { accepts: Bounds::only(precision), ..node(8 * GB) }]);
+        mesh.plan(None).0.homes[0].planned.prompt_tokens_s.unwrap()
+    };
+    // The core that `CORE` describes prefills 512 tokens at 169 tokens/s with Q4 weights.
+    assert!((0.85..1.15).contains(&(predicted(Q4) / 169.0)), "{}", predicted(Q4));
+    assert!((1.9..2.15).contains(&(predicted(Q4) / predicted(Exact))), "attention does not get faster");
+}
+
+#[test]
+fn auto_keeps_the_model_whole_where_stages_gain_nothing() {
+    for nodes in [
+        vec![holding(SMALL, 0.5)],
+        vec![holding(SMALL, 1.1); 3],
+        vec![holding(SMALL, 1.1), node(MIB)],
+        [vec![holding(SMALL, 1.1); 3], vec![node(MIB)]].concat(),
+    ] {
+        let mesh = Mesh::settled(SMALL, nodes);
+        assert_eq!((mesh.log.as_slice(), mesh.stages()), (&["place"][..], vec![]));
+    }
+}
+
+#[test]
+fn split_experts_plans_as_a_mesh_without_stage_offers_does() {
+    for share in [0.3, 0.7] {
+        let nodes = vec![holding(SMALL, share); 3];
+        let mut plain = Mesh::new(SMALL, nodes.clone());
+        plain.context.stage_offers.clear();
+        plain.settle();
+        assert_eq!(Mesh::new(SMALL, nodes).with(Split::Experts, 2).layout(), plain.layout());
+        assert!(plain.stages().is_empty() && !plain.layout().replicas.is_empty());
+    }
+}
+
+#[test]
+fn spare_nodes_replicate_stages_before_they_lengthen_the_chain() {
+    for shape in [SMALL, DENSE] {
+        let ranges = |count, replicas| {
+            let mesh = Mesh::new(shape, vec![holding(shape, 1.1); count]).with(Split::Layers, replicas);
+            if count > 1 {
+                mesh.check();
+            }
+            mesh.stages().into_iter().map(|(_, layers)| layers).collect::<Vec<_>>()
+        };
+        assert_eq!(ranges(1, 2), []);
+        assert_eq!(ranges(2, 2), [0..4, 4..8]);
+        assert_eq!(ranges(3, 2).iter().map(|layers| layers.start).collect::<BTreeSet<_>>().len(), 2);
+        assert_eq!(ranges(4, 2), [0..4, 0..4, 4..8, 4..8]);
+        assert_eq!(ranges(4, 1), [0..2, 2..4, 4..6, 6..8]);
+    }
+}
+
+#[test]
+fn precision_comes_before_replicas_and_before_speed() {
+    let lossless = Mesh::settled(SMALL, vec![holding(SMALL, 0.3); 4]);
+    assert_eq!((lossless.stages().len(), lossless.precisions()), (4, [Exact].into()));
+    let mut fast = Mesh::new(SMALL, vec![holding(SMALL, 0.3); 4]);
+    fast.state().preference = Preference::Speed;
+    let fast = fast.with(Split::Layers, 2);
+    assert!(fast.layout().replicas.values().flat_map(BTreeMap::values).all(|held| *held == Q4));
+    fast.check();
+    // A node that accepts only Q4 has room for everything, but gets nothing while the others can be exact.
+    let coarse = Node { accepts: Bounds::only(Q4), speed: 4.0, ..holding(SMALL, 1.0) };
+    let mixed = Mesh::settled(SMALL, [holding(SMALL, 0.6), holding(SMALL, 0.6), coarse]);
+    assert_eq!((mixed.staged_nodes(), mixed.precisions()), ([1, 2].into(), [Exact].into()));
+}
+
+#[test]
+fn frozen_and_preferred_precisions_hold_within_stages() {
+    let mut mesh = Mesh::settled(SMALL, vec![holding(SMALL, 0.25); 2]);
+    let (wanted, best) =
+        (ExpertId::new(5, 0), |mesh: &Mesh, expert| mesh.layout().replicas[&expert].values().copied().max());
+    assert_eq!((mesh.stages().len(), best(&mesh, wanted)), (2, Some(Q4)));
+    mesh.state().preferred.insert(wanted, Exact);
+    assert_eq!((mesh.settle(), best(&mesh, wanted)), (vec!["place"], Some(Exact)));
+    let precisions = |mesh: &Mesh| mesh.sizes().experts().keys().map(|&expert| best(mesh, expert)).collect::<Vec<_>>();
+    let frozen = precisions(&mesh);
+    mesh.update(&Update::Freeze(true));
+    mesh.start(3, holding(SMALL, 1.0));
+    mesh.settle();
+    assert_eq!(precisions(&mesh), frozen);
+}
+
+#[test]
+fn the_cut_follows_speed_and_memory() {
+    let layers = |nodes: [Node; 2]| {
+        let mesh = Mesh::new(GRANITE, nodes).with(Split::Layers, 1);
+        mesh.check();
+        mesh.stages().into_iter().find(|(node, _)| *node == 1).unwrap().1.len()
+    };
+    assert!(layers([Node { speed: 3.0, ..node(8 * GB) }, node(8 * GB)]) >= 18);
+    assert!((11..=13).contains(&layers([Node { speed: 1.5, ..node(8 * GB) }, node(8 * GB)])), "that may be noise");
+    assert!((5..=7).contains(&layers([holding(GRANITE, 0.3), node(8 * GB)])));
+}
+
+#[test]
+fn each_device_of_a_node_gets_a_stage() {
+    let both = Node { devices: vec![holding(SMALL, 1.1).devices[0]; 2], ..node(0) };
+    let mesh = Mesh::settled(SMALL, [both]);
+    assert_eq!(mesh.stages(), [(1, 0..4), (1, 4..8)]);
+    mesh.check();
+}
+
+#[test]
+fn a_distant_server_runs_layers_only_if_the_near_nodes_cannot() {
+    let (laptop, cloud) = (node(20 * MIB), Node { speed: 2.0, ping_us: 200_000, ..node(64 * GB) });
+    let with_edges = |share| {
+        let mesh =
+            Mesh::settled(GRANITE, [holding(GRANITE, share), holding(GRANITE, share), laptop.clone(), cloud.clone()]);
+        assert_eq!(mesh.precisions().into_iter().filter(|held| *held != Exact).count(), 0);
+        assert!(mesh.layout().nodes().all(|node| node.0 != 3), "the laptop only takes requests");
+        mesh
+    };
+    let near = with_edges(0.6);
+    assert_eq!((near.staged_nodes(), near.plan(None).1.routes.len()), ([1, 2].into(), 4));
+    assert!(with_edges(0.2).layout().nodes().any(|node| node.0 == 4));
+}
+
+#[test]
+fn the_node_that_takes_the_requests_is_an_end_of_the_route() {
+    for busy in 1..=4 {
+        let mut mesh = Mesh::new(SMALL, vec![Node { ping_us: 10_000, ..holding(SMALL, 0.45) }; 4]);
+        mesh.report_of(busy).written = 100_000;
+        let mesh = mesh.with(Split::Auto, 1);
+        let stages = mesh.stages();
+        assert!([&stages[0], &stages[stages.len() - 1]].iter().any(|(node, _)| *node == busy), "{busy}: {stages:?}");
+    }
+}
+
+#[test]
+fn a_stage_calls_a_peer_before_it_pages() {
+    let sizes = SMALL.model().sizes;
+    let q4 = |memory_bytes| Node { accepts: Bounds::only(Q4), ..node(memory_bytes) };
+    let (expert, buffers) = (sizes.largest_expert_bytes(Q4), sizes.of_range(0..0).fixed_bytes(KV_TOKENS, Q4));
+    let main = Node { disk_bytes: Some(10 * GB), ..q4(sizes.fixed_bytes(KV_TOKENS, Q4) + 62 * expert) };
+    let mesh = Mesh::settled(SMALL, [main.clone(), q4(buffers + 7 * expert)]);
+    let remote: Vec<_> =
+        mesh.layout().replicas.into_iter().filter(|(_, hosts)| hosts.contains_key(&NodeId(2))).collect();
+    assert_eq!(mesh.stages(), [(1, 0..8)]);
+    assert!(!remote.is_empty() && remote.iter().all(|(expert, _)| expert.layer == 7), "{remote:?}");
+    assert!(mesh.moves.iter().all(|record| record.paged_bytes == 0));
+    mesh.check();
+
+    let tiny = Node { devices: vec![sizes.fixed_bytes(KV_TOKENS, Q4) + 8 * expert], ..main };
+    let paging = Mesh::new(SMALL, [tiny.clone(), tiny]).with(Split::Layers, 2);
+    assert_eq!(paging.moves.iter().filter(|record| record.paged_bytes > 0).count(), 2);
+    paging.check();
+}
+
+#[test]
+fn scarce_memory_keeps_layers_local_in_both_modes() {
+    let sizes = QWEN3_30B.model().sizes;
+    let machine = |(name, memory_bytes): (&str, u64)| {
+        let (experts, trunk, kv) = (Bounds::AUTO, Bounds::AUTO, KvPrecision::default());
+        let limits = Limits {
+            memory_bytes,
+            vram_bytes: None,
+            offload_bytes: None,
+            disk_bytes: None,
+            kv_tokens: 4096,
+            kv,
+            experts,
+            trunk,
+        };
+        Machine { name: name.into(), limits, bytes_s: Some(50e9), ping_us: Some(1500), link_bytes_s: None }
+    };
+    let machines = [("desk", 24 * GB), ("one", 12 * GB), ("other", 12 * GB)].map(machine);
+    let plan = |split| Proposal::for_machines_with_stages("qwen", &sizes, &machines, None, 1.0, split).unwrap();
+    let (experts, _) = plan(Split::Experts);
+    let rounds: Vec<_> = experts.homes.iter().map(|home| home.planned.remote_rounds).collect();
+    assert!(rounds[0] < 26.0 && rounds[1] < 41.0 && rounds[2] < 41.0, "{rounds:?}");
+    let (auto, pipeline) = plan(Split::Auto);
+    assert!(pipeline.routes.iter().all(|route| route.stages.len() == 3), "{pipeline:?}");
+    assert!(auto.homes.iter().all(|home| home.planned.remote_rounds == 0.0));
+    assert!(auto.outlook.tokens_s > 1.3 * experts.outlook.tokens_s, "{:?} {:?}", auto.outlook, experts.outlook);
+    assert!(auto.outlook.exact > experts.outlook.exact, "one trunk leaves more for the experts than three");
+}
+
+#[test]
+fn dozens_of_nodes_share_a_deep_model() {
+    let shape = Shape { layers: 94, experts: [16, 4], ..SMALL };
+    let nodes = (0..48).map(|index| Node {
+        speed: f64::from(1 + index % 5),
+        ping_us: 200 + 300 * (index % 7),
+        ..holding(shape, 0.015 * f64::from(1 + index % 4))
+    });
+    let mesh = Mesh::settled(shape, nodes);
+    assert_eq!((mesh.log.as_slice(), mesh.precisions()), (&["deploy"][..], [Exact].into()));
+    mesh.check();
+}

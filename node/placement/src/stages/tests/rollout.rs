@@ -1,0 +1,217 @@
+//! How the leader changes stages.
+
+use super::*;
+use crate::{Allowance, Unplaceable};
+
+/// Nodes of which two hold the exact model between them.
+fn halves(shape: Shape, count: usize) -> Mesh {
+    let mut mesh = Mesh::settled(shape, vec![holding(shape, 0.6); count]);
+    assert_eq!(mesh.causes(), [Cause::FirstPlacement].into());
+    mesh
+}
+
+#[test]
+fn a_serving_mesh_downloads_before_its_layers_change() {
+    let mut mesh = Mesh::settled(SMALL, [holding(SMALL, 0.6)]);
+    mesh.causes();
+    mesh.start(2, holding(SMALL, 0.6));
+    assert!(mesh.step() && !mesh.step(), "nothing happens until both have fetched");
+    assert_eq!((mesh.log.as_slice(), mesh.stages()), (&["place", "prepare"][..], vec![]));
+    mesh.leader = Leader::default();
+    assert!(!mesh.step(), "a new leader keeps the pending layout");
+    mesh.work();
+    assert_eq!((mesh.settle(), mesh.stages().len()), (vec!["deploy"], 2));
+    mesh.check();
+}
+
+#[test]
+fn a_pending_layout_is_withdrawn_when_it_is_outdated_or_does_not_arrive() {
+    let pending = || {
+        let mut mesh = Mesh::settled(SMALL, [holding(SMALL, 0.6)]);
+        mesh.start(2, holding(SMALL, 0.6));
+        mesh.stuck.insert(NodeId(2));
+        assert_eq!(mesh.settle(), ["prepare"]);
+        mesh
+    };
+    let mut mesh = pending();
+    mesh.set(2, Liveness::Down);
+    assert_eq!([mesh.settle(), mesh.after(2)].concat().last(), Some(&"withdraw"));
+
+    let mut mesh = pending();
+    assert!(mesh.after(500).is_empty());
+    assert_eq!(mesh.after(200)[0], "withdraw");
+    assert!(
+        mesh.report.problem.as_ref().is_some_and(|why| why.starts_with("node-2 did not download")),
+        "{:?}",
+        mesh.report
+    );
+    mesh.stuck.clear();
+    assert!(mesh.after(600).ends_with(&["prepare", "deploy"]));
+    assert_eq!((mesh.report.problem.take(), mesh.stages().len()), (None, 2));
+}
+
+#[test]
+fn a_replica_is_added_and_dropped_without_a_pause() {
+    let mut mesh = halves(SMALL, 2);
+    let before = mesh.stages();
+    mesh.start(3, holding(SMALL, 0.6));
+    assert_eq!((mesh.settle(), mesh.causes()), (vec!["deploy"], [Cause::Joined].into()));
+    assert!(mesh.stages().len() == 3 && before.iter().all(|stage| mesh.stages().contains(stage)));
+    mesh.set(3, Liveness::Down);
+    assert!([mesh.settle(), mesh.after(29)].concat().is_empty() && mesh.report.awaited == [NodeId(3)].into());
+    assert_eq!((mesh.after(1), mesh.causes(), mesh.stages()), (vec!["deploy"], [Cause::Down].into(), before));
+}
+
+#[test]
+fn the_layers_of_an_absent_node_go_to_an_idle_one_and_later_to_the_rest() {
+    for shape in [SMALL, DENSE] {
+        let mut mesh = Mesh::new(shape, vec![holding(shape, 0.6); 2]).with(Split::Auto, 1);
+        let lost = mesh.stages().into_iter().find(|(node, _)| *node == 2).unwrap().1;
+        mesh.start(3, Node { speed: 0.1, ..holding(shape, 0.6) });
+        assert!(mesh.settle().is_empty());
+        mesh.set(2, Liveness::Down);
+        assert_eq!([mesh.settle(), mesh.after(1), mesh.after(1)], [vec![], vec![], vec!["deploy"]]);
+        assert!(mesh.stages().contains(&(3, lost.clone())) && mesh.stages().contains(&(2, lost)));
+        assert!(mesh.causes().contains(&Cause::Down));
+        mesh.set(3, Liveness::Down);
+        assert!([mesh.settle(), mesh.after(29)].concat().is_empty());
+        assert_eq!((mesh.after(1)[0], mesh.stages()), ("deploy", vec![]), "the last node serves alone, at fewer bits");
+        assert!(mesh.layout().replicas.values().all(|hosts| hosts.keys().eq([&NodeId(1)])));
+    }
+}
+
+#[test]
+fn a_leaving_node_hands_its_stage_over_and_a_former_member_loses_it() {
+    for shape in [SMALL, DENSE] {
+        let mut mesh = Mesh::new(shape, vec![holding(shape, 0.55); 4]).with(Split::Layers, 1);
+        assert_eq!((mesh.staged_nodes().len(), mesh.context.can_spare(&mesh.facts, NodeId(2))), (4, Ok(())));
+        mesh.causes();
+        mesh.state().members.get_mut(&NodeId(2)).unwrap().leaving = true;
+        assert_eq!((mesh.settle(), mesh.causes()), (vec!["prepare", "deploy"], [Cause::Left].into()));
+        assert!(mesh.layout().nodes().all(|node| node.0 != 2));
+        coel_store::apply(mesh.state(), &coel_store::Command::Leave { node: NodeId(3) }, None);
+        mesh.facts.members.remove(&NodeId(3));
+        mesh.context.stage_offers.remove(&NodeId(3));
+        mesh.extensions().deployments.get_mut(&MODEL).unwrap().running.retain(|slot, _| slot.node.0 != 3);
+        assert_eq!((mesh.settle(), mesh.staged_nodes()), (vec!["deploy"], [1, 4].into()));
+        mesh.check();
+    }
+}
+
+#[test]
+fn a_model_that_fits_no_chain_is_reported_and_its_nodes_cannot_be_spared() {
+    let mut mesh = Mesh::settled(DENSE, [holding(DENSE, 0.25)]);
+    let why = mesh.report.problem.clone().unwrap();
+    assert!(mesh.log.is_empty() && why.contains("even split by layers") && why.contains("of its 8 layers"), "{why}");
+    assert_eq!(mesh.plan(None).0.problem, Some(why));
+    mesh.start(2, holding(DENSE, 0.25));
+    assert_eq!((mesh.settle(), mesh.report.problem.take()), (vec!["deploy"], None));
+    assert!(matches!(mesh.context.can_spare(&mesh.facts, NodeId(2)), Err(Unplaceable::Short(_))));
+    mesh.extensions().split = Split::Experts;
+    assert!(mesh.settle().is_empty() && mesh.report.problem.is_some_and(|why| why.contains("the stages stay")));
+
+    let mesh = benchmark_pair(100).with(Split::Auto, 2);
+    assert!(mesh.context.can_hold(&mesh.facts, Bounds::AUTO).is_ok());
+    assert!(mesh.context.can_hold(&mesh.facts, Bounds::only(Precision::Exact)).is_err());
+}
+
+#[test]
+fn the_split_setting_switches_modes() {
+    let mut mesh = halves(SMALL, 2);
+    assert!(mesh.plan(Some(Split::Experts)).1.stages.is_empty() && mesh.plan(None).1.stages.len() == 2);
+    mesh.extensions().split = Split::Experts;
+    assert_eq!((&mesh.settle()[..2], mesh.stages()), (&["prepare", "deploy"][..], vec![]));
+    assert!(mesh.causes().contains(&Cause::Setting) && mesh.layout().replicas.values().all(|hosts| !hosts.is_empty()));
+    mesh.extensions().split = Split::Layers;
+    assert_eq!((mesh.settle(), mesh.causes()), (vec!["prepare", "deploy"], [Cause::Setting].into()));
+}
+
+#[test]
+fn budgets_that_shrank_at_a_restart_are_planned_for_at_once() {
+    let mut mesh = Mesh::settled(GRANITE, [Node { accepts: Bounds::only(Precision::Q4), ..node(8 * GB) }]);
+    for (id, node) in benchmark_pair(50).nodes {
+        mesh.start(id.0, node);
+    }
+    mesh.leader = Leader::default();
+    assert_eq!((mesh.settle().last(), mesh.stages().len()), (Some(&"deploy"), 2));
+    let smaller = Node { devices: vec![300 * MIB], ..mesh.nodes[&NodeId(2)].clone() };
+    mesh.causes();
+    mesh.start(2, smaller);
+    assert_eq!((mesh.settle().last(), mesh.causes()), (Some(&"deploy"), [Cause::Budget].into()));
+    mesh.check();
+}
+
+#[test]
+fn measurements_move_layers_only_for_a_lasting_gain() {
+    let mut mesh = Mesh::new(GRANITE, vec![node(8 * GB); 2]).with(Split::Layers, 2);
+    let slowed = |mesh: &mut Mesh, id, times: u64| {
+        let sliced_bytes_s = CORE.sliced_bytes_s.map(|rates| rates.map(|rate| rate * 10 / times));
+        mesh.report_of(id).speed =
+            Some(SpeedReport { bytes_s: CORE.bytes_s * 10 / times, sliced_bytes_s, rows_s: CORE.rows_s * 10 / times });
+    };
+    for round in 0..30 {
+        slowed(&mut mesh, 1 + round % 2, 10 + round % 9);
+        mesh.report_of(1).round_trip_us.insert(NodeId(2), 30 + 700 * (round as u32 % 4));
+        if round % 10 == 0 {
+            mesh.leader = Leader::default();
+        }
+        assert!(mesh.after(120).is_empty(), "noise moves nothing");
+    }
+    mesh.leader = Leader::default();
+    mesh.causes();
+    slowed(&mut mesh, 2, 80);
+    assert!(mesh.settle().is_empty(), "a new leader waits");
+    assert_eq!((mesh.after(15), mesh.causes()), (vec!["prepare", "deploy"], [Cause::Traffic].into()));
+    assert!(mesh.stages().iter().any(|(node, layers)| *node == 2 && layers.len() <= 4), "{:?}", mesh.stages());
+    slowed(&mut mesh, 1, 10);
+    slowed(&mut mesh, 2, 10);
+    assert!(mesh.after(300).is_empty(), "a smaller gain waits longer");
+    assert_eq!(mesh.after(300), ["prepare", "deploy"]);
+}
+
+#[test]
+fn memory_pressure_hands_layers_over_or_pages_and_ends() {
+    let press = |mesh: &mut Mesh, share: Option<f64>| {
+        let memory_bytes = share.map(|share| holding(SMALL, share).devices[0]);
+        mesh.context.allowances.insert(NodeId(2), Allowance { memory_bytes, ..Allowance::default() });
+        mesh.settle()
+    };
+    let mut roomy = Mesh::new(SMALL, vec![holding(SMALL, 1.1); 2]).with(Split::Layers, 2);
+    roomy.causes();
+    assert_eq!(
+        (press(&mut roomy, Some(0.2)), roomy.causes()),
+        (vec!["prepare", "deploy"], [Cause::MemoryPressure].into())
+    );
+    assert!(roomy.stages().iter().any(|(node, layers)| *node == 2 && layers.len() == 1));
+    assert!(roomy.after(3600).is_empty());
+    assert_eq!((press(&mut roomy, None), roomy.causes()), (vec!["prepare", "deploy"], [Cause::LoadEnded].into()));
+
+    let mut tight = halves(SMALL, 2);
+    let before = tight.layout();
+    assert_eq!((press(&mut tight, Some(0.35)), tight.layout()), (vec!["place"], before));
+    assert!(tight.moves.iter().any(|record| record.cause == Cause::MemoryPressure && record.paged_bytes > 0));
+    press(&mut tight, Some(0.15));
+    assert!(tight.precisions().len() > 1);
+    press(&mut tight, None);
+    assert_eq!(tight.precisions(), [Precision::Exact].into());
+}
+
+#[test]
+fn a_real_leader_waits_for_offers_and_briefly_for_a_round_trip() {
+    let mut mesh = benchmark_pair(100);
+    mesh.context.expects_stage_offers = true;
+    let offers = std::mem::take(&mut mesh.context.stage_offers);
+    assert!(mesh.settle().is_empty());
+    mesh.context.stage_offers = offers;
+    assert_eq!([mesh.settle(), mesh.after(2)], [vec![], vec!["deploy"]]);
+}
+
+#[test]
+fn without_a_complete_copy_trunks_are_planned_at_what_members_hold() {
+    let q8 = Node { accepts: Bounds::only(Precision::Q8), ..holding(DENSE, 0.4) };
+    let mut mesh = Mesh::settled(DENSE, [q8.clone(), q8]);
+    Arc::make_mut(mesh.facts.members.get_mut(&NodeId(1)).unwrap().offer.as_mut().unwrap()).complete_models.clear();
+    mesh.start(3, holding(DENSE, 1.1));
+    mesh.settle();
+    assert_eq!((mesh.stages().is_empty(), mesh.precisions()), (false, [Precision::Q8].into()));
+}
