@@ -56,7 +56,7 @@ class Node:
 
     def start(self, core: int | None, *how: str) -> None:
         command = [*COEL, *how, *FLAGS, "--name", self.name, "--data", self.data]
-        env = os.environ | {"COEL_SHED": "false"}
+        env = os.environ | {"COEL_SHED": "false", "COEL_SPLIT": "experts"}
         self.process = spawn(self.stack, core, *command, env=env, stderr=subprocess.DEVNULL)
         until(lambda: self.process.poll() is not None or self.status(), POLL_S)
         if self.process.poll() is not None:

@@ -8,6 +8,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+pub use self::transcript::{Token, Transcript};
+
+mod transcript;
+
 /// Hang guard of a whole answer. Killing any node must end a request well before.
 const ANSWER_LIMIT: Duration = Duration::from_secs(180);
 
@@ -54,7 +58,7 @@ pub async fn chat(api: &str, model: &str, question: &str, on_text: impl FnMut(&s
 /// # Errors
 /// [`AskError`].
 pub async fn stream(url: &str, body: Value, on_text: impl FnMut(&str)) -> Result<Answer, AskError> {
-    let limit = tokio::time::timeout(ANSWER_LIMIT, stream_unguarded(url, body, on_text));
+    let limit = tokio::time::timeout(ANSWER_LIMIT, stream_unguarded(url, body, on_text, |_| ()));
     let overdue = || broken(url, &format!("the reply did not finish within {} s", ANSWER_LIMIT.as_secs()));
     limit.await.unwrap_or_else(|_| Err(overdue()))
 }
@@ -63,7 +67,12 @@ fn broken(url: &str, reason: &dyn std::fmt::Display) -> AskError {
     AskError::Broken { url: url.to_owned(), reason: reason.to_string() }
 }
 
-async fn stream_unguarded(url: &str, mut body: Value, mut on_text: impl FnMut(&str)) -> Result<Answer, AskError> {
+async fn stream_unguarded(
+    url: &str,
+    mut body: Value,
+    mut on_text: impl FnMut(&str),
+    mut on_event: impl FnMut(&Value),
+) -> Result<Answer, AskError> {
     body["stream"] = true.into();
     body["stream_options"] = json!({"include_usage": true});
     // The node is on this machine, whatever the environment says of proxies.
@@ -78,7 +87,7 @@ async fn stream_unguarded(url: &str, mut body: Value, mut on_text: impl FnMut(&s
     }
     let mut reading = Reading::default();
     while let Some(bytes) = response.chunk().await.map_err(|error| broken(url, &describe(&error)))? {
-        reading.push(&bytes, &mut on_text)?;
+        reading.push(&bytes, &mut on_text, &mut on_event)?;
     }
     if reading.done { Ok(reading.end()) } else { Err(broken(url, &"the stream ended before [DONE]")) }
 }
@@ -109,7 +118,12 @@ struct Reading {
 }
 
 impl Reading {
-    fn push(&mut self, bytes: &[u8], on_text: &mut impl FnMut(&str)) -> Result<(), AskError> {
+    fn push(
+        &mut self,
+        bytes: &[u8],
+        on_text: &mut impl FnMut(&str),
+        on_event: &mut impl FnMut(&Value),
+    ) -> Result<(), AskError> {
         self.partial.extend_from_slice(bytes);
         while let Some(end) = self.partial.iter().position(|&byte| byte == b'\n') {
             let line: Vec<u8> = self.partial.drain(..=end).collect();
@@ -117,7 +131,11 @@ impl Reading {
             match line.trim_end().strip_prefix("data:").map(str::trim) {
                 None => {}
                 Some("[DONE]") => self.done = true,
-                Some(data) => self.event(&serde_json::from_str(data).unwrap_or_default(), on_text)?,
+                Some(data) => {
+                    let event = serde_json::from_str(data).unwrap_or_default();
+                    self.event(&event, on_text)?;
+                    on_event(&event);
+                }
             }
         }
         Ok(())
@@ -170,7 +188,7 @@ mod tests {
     fn read(pieces: &[&str]) -> Result<(Answer, bool), AskError> {
         let mut reading = Reading::default();
         for piece in pieces {
-            reading.push(piece.as_bytes(), &mut |_| ())?;
+            reading.push(piece.as_bytes(), &mut |_| (), &mut |_| ())?;
         }
         let done = reading.done;
         Ok((reading.end(), done))

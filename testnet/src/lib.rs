@@ -39,8 +39,8 @@ pub use bench::{
     agreement, calls as calls_bench, crossover as crossover_bench, links as links_bench, memory as memory_bench,
     placement as placement_bench, pull as pull_bench, weights as weights_bench,
 };
-pub use checkpoint::budget;
-pub use cluster::{mesh, node, settle};
+pub use checkpoint::{budget, prompts, shares};
+pub use cluster::{client, layout, mesh, node, settle, stages};
 pub use coel_node::system::set_commit;
 pub use faults::{disk, fault, power_cut};
 pub use main_job::{assigned, checks, job, report};

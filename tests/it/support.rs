@@ -144,10 +144,12 @@ pub async fn coel_at<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item 
     coel(args.chain(["--data".into(), data.into()])).await
 }
 
-/// Starts `coel COMMAND ARGS --data DIR`, and does not wait for its end.
+/// Starts `coel COMMAND ARGS --data DIR`, and does not wait for its end. Like the nodes of a [`Mesh`], a node splits by experts
+/// unless its flags say otherwise.
 pub fn start<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item = S>) -> Child {
     let args = args.into_iter().map(|arg| arg.as_ref().to_owned());
     let mut command = tokio::process::Command::from(unloaded(args.chain(["--data".into(), data.into()])));
+    command.env("COEL_SPLIT", "experts");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap()
 }
 

@@ -27,6 +27,7 @@ pub const SCENARIOS: &[(&str, &str)] = scenarios![
     "busy-laptop",
     "domain-shift",
     "dying-host",
+    "end-edge-cloud",
     "partition",
     "power-cuts",
     "short",

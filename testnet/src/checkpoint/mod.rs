@@ -2,6 +2,8 @@
 
 pub mod budget;
 pub(crate) mod bundled;
+pub mod prompts;
 pub(crate) mod reference;
 pub(crate) mod remote;
+pub mod shares;
 pub(crate) mod synthetic;

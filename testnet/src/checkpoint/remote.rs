@@ -1,13 +1,15 @@
 //! A model that the main job pulls from the Hub or a bucket: its size, and how much the nodes may download of it.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coel_cloud::{Location, LocationError};
 use coel_node::cloud::checkpoint::CloudCheckpoint;
 use coel_node::cloud::standalone;
 
+use super::bundled;
+use crate::progress::Progress;
 use crate::system::process::HUB_VARIABLES;
 
 /// What a node reads of a weight file's header, at most, for common checkpoints.
@@ -24,6 +26,16 @@ pub(crate) fn location(model: &Path) -> Result<Option<Location>> {
         Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
         Err(error) => Err(error.into()),
     }
+}
+
+/// The folder of a model argument: the bundled model's without one, and the Hugging Face cache's after a download.
+pub(crate) async fn folder(model: Option<&Path>, progress: &mut Progress) -> Result<PathBuf> {
+    let Some(model) = model else { return bundled::model() };
+    let Some(location) = location(model)? else { return Ok(model.to_owned()) };
+    progress.step(format!("downloading {}", location.name()));
+    let folder = standalone::download(&location, |done, total| progress.count("files, bytes", done, total)).await?;
+    progress.done(&format!("{} is in the Hugging Face cache", location.name()));
+    Ok(folder)
 }
 
 /// This process's [`HUB_VARIABLES`].

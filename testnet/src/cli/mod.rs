@@ -16,11 +16,14 @@ use coel_model::nn::wire_costs::{WireCosts, WireSetting};
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::weights::hub_cache;
 use coel_node::cli::console::{note, note_part, printable};
-use coel_node::cloud::standalone;
-use coel_store::Bounds;
+use coel_store::{Bounds, Split};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::bench::kills::Kills;
+use crate::bench::paper::Paper;
+use crate::bench::pipeline::Pipeline;
 use crate::bench::shift::Shift;
+use crate::bench::soak::Soak;
 use crate::bench::{agreement, calls, crossover, links, memory, placement, pull, weights};
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote::{self, Remote};
@@ -33,6 +36,7 @@ use crate::main_job::checks;
 use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
 use crate::main_job::report::Report;
+use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
 use crate::progress::Progress;
 use crate::system::namespaces;
@@ -71,6 +75,9 @@ struct Args {
     quality: WireSetting,
     #[command(flatten)]
     executor: ExecutorArg,
+    /// How the nodes divide the model: `experts`, `layers` (pipeline stages), or `auto` for the planner's choice.
+    #[arg(long, value_name = "SPLIT", default_value_t = Split::Experts, conflicts_with = "agreement")]
+    split: Split,
     /// The prompt.
     #[arg(long, value_name = "TEXT", default_value = "What is the capital of France?")]
     question: String,
@@ -102,6 +109,14 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Bench {
+    /// Decode, prefill, throughput and failover on two machines over three links, against one machine and llama.cpp RPC.
+    Pipeline(Pipeline),
+    /// Plot the CoEL paper's evaluation: latency on one server against two, and on two against three.
+    Paper(Paper),
+    /// Kill stages at random points of requests, and count wrong tokens, hangs and leaked KV pages.
+    Kills(Kills),
+    /// Serve concurrent clients on four nodes through repeated faults, and check tokens, hangs and memory.
+    Soak(Soak),
     /// Per-token cost of placements, compared with EPLB and other strategies. Starts no nodes.
     Placement {
         /// A folder of `coel model trace` outputs for another model: chat, code, plays, speeches and encyclopedia, each as
@@ -179,7 +194,13 @@ impl Bench {
     fn needs_namespaces(&self) -> bool {
         matches!(
             self,
-            Self::Links | Self::Predictions { .. } | Self::Optimum { .. } | Self::Crossover { run: true, .. }
+            Self::Pipeline(_)
+                | Self::Paper(_)
+                | Self::Soak(_)
+                | Self::Links
+                | Self::Predictions { .. }
+                | Self::Optimum { .. }
+                | Self::Crossover { run: true, .. }
         )
     }
 }
@@ -247,7 +268,8 @@ pub fn main() -> ExitCode {
     };
     let needs_namespaces = matches!(&args.command, Some(Command::Run(_)))
         || matches!(&args.command, Some(Command::Bench(bench)) if bench.needs_namespaces());
-    let entered = if needs_namespaces { namespaces::enter() } else { Ok(()) };
+    let needs_exact_links = matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Paper(_))));
+    let entered = if needs_namespaces { namespaces::enter(needs_exact_links) } else { Ok(()) };
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = entered.and_then(|()| runtime().context("cannot start the runtime"));
     exit_code(runtime.and_then(|runtime| runtime.block_on(run(&args))))
@@ -269,7 +291,7 @@ async fn run(args: &Args) -> Result<()> {
     }
     let mut interrupt = Interrupt::new()?;
     let launcher = Launcher::this_program().context("cannot tell which program this is")?;
-    let mut mesh = Mesh::new(launcher.with_executor(args.executor()))?;
+    let mut mesh = Mesh::new(launcher.with_executor(args.executor()).with_split(args.split))?;
     if args.keeps() {
         mesh.keep();
     }
@@ -301,6 +323,10 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     match &args.command {
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
+        Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(mesh.launcher()).await,
+        Some(Command::Bench(Bench::Paper(paper))) => return paper.run(mesh.launcher(), mesh.folder()).await,
+        Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
+        Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,
         Some(Command::Bench(Bench::Calls)) => return calls::measure(mesh.folder()).await,
@@ -348,15 +374,22 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let (report, answer) = job.ask_for_answer(mesh, |text| show(text, args.json)).await?;
     show("\n\n", args.json);
     let usage = Usage::of(mesh, remote.as_ref()).await?;
-    let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none()).await?;
-    let check = if remote.is_some() { checks::pull_failures } else { checks::failures };
-    let parts = [report.table().to_string(), report.summary(), usage.text()].into_iter().chain(execution.text());
+    let staging = Staging::of(mesh, &job.model, &answer).await?;
+    let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none(), staging.is_staged()).await?;
+    let check = match (args.split, &remote) {
+        (Split::Experts, None) => checks::failures,
+        (Split::Experts, Some(_)) => checks::pull_failures,
+        _ => checks::any_split_failures,
+    };
+    let summary = if staging.is_staged() { staging.summary(report.tokens_per_s) } else { report.summary() };
+    let parts = [report.table().to_string(), summary, usage.text()].into_iter().chain(execution.text());
     let tables = parts.collect::<Vec<_>>().join("\n");
-    let failures = [check(&report, &job.expected(&budget)), usage.failures(), execution.failures()];
+    let failures = [check(&report, &job.expected(&budget)), usage.failures(), execution.failures(), staging.failures()];
     verdict(&failures.concat()).inspect_err(|_| note(&tables))?;
     let mut document = serde_json::to_value(&report)?;
     usage.add_to(&mut document);
     execution.add_to(&mut document);
+    staging.add_to(&mut document);
     let written = writeln!(std::io::stdout(), "{}", if args.json { document.to_string() } else { tables });
     if args.once {
         return Ok(written?);
@@ -373,9 +406,7 @@ async fn prepare(args: &Args, progress: &mut Progress) -> Result<(Job, Option<Re
     let model_name = location.name().to_owned();
     // These import a private copy of a folder.
     if args.fault.is_some() || args.agreement.is_some() {
-        progress.step(format!("downloading {model_name}"));
-        let model = standalone::download(&location, |done, total| progress.count("files, bytes", done, total)).await?;
-        progress.done(&format!("{model_name} is in the Hugging Face cache"));
+        let model = remote::folder(Some(&job.model), progress).await?;
         return Ok((Job { model, model_name, ..job }, None));
     }
     progress.step(format!("reading the headers of {model_name}"));
@@ -410,7 +441,7 @@ fn how_to_go_on(job: &Job, report: &Report) -> String {
     format!(
         "\nThe mesh stays up until Ctrl-C. Every node serves the API:\n  curl --noproxy '*' \
          {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\nand reports its status:\n  \
-         {coel} status --data {data}\nStop one with `kill -9 {pid}` and ask again: the others hold its experts.",
+         {coel} status --data {data}\nStop one with `kill -9 {pid}` and ask again: the others take over.",
         api = first.api,
         data = first.data,
         pid = first.pid,
@@ -478,6 +509,7 @@ mod tests {
         let args = Args::try_parse_from(["coel-testnet"]).unwrap();
         let job = args.job();
         assert_eq!((job.nodes, job.percent, job.fault), (3, 70, None));
+        assert_eq!(args.split, Split::Experts);
         assert_eq!(job.question, "What is the capital of France?");
         assert!(job.model.join("config.json").exists());
     }
@@ -494,7 +526,13 @@ mod tests {
 
     #[test]
     fn wrong_usage_is_told_from_help() {
-        for wrong in [["--nodes", "0"], ["--budget", "much"], ["--fault", "gremlins"], ["--executor", "fast"]] {
+        for wrong in [
+            ["--nodes", "0"],
+            ["--budget", "much"],
+            ["--fault", "gremlins"],
+            ["--executor", "fast"],
+            ["--split", "rows"],
+        ] {
             let error = Args::try_parse_from(["coel-testnet"].into_iter().chain(wrong)).unwrap_err();
             assert!(error.use_stderr() && error.to_string().contains(wrong[1]), "{error}");
         }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use coel_node::control::Request;
 use coel_node::status::Status;
+use coel_store::Split;
 use tempfile::TempDir;
 
 use crate::checkpoint::budget::Budget;
@@ -126,6 +127,19 @@ impl Mesh {
     /// One node.
     pub fn node(&mut self, index: usize) -> &mut Node {
         &mut self.nodes[index]
+    }
+
+    /// The index of the node with this name.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn index_of(&self, name: &str) -> Result<usize> {
+        self.nodes.iter().position(|node| node.name() == name).with_context(|| format!("there is no node {name}"))
+    }
+
+    /// Sets the `--split` of nodes that are added from now on.
+    pub(crate) fn set_split(&mut self, split: Split) {
+        self.launcher = self.launcher.clone().with_split(split);
     }
 
     /// What every running node says; the reason in place of an answer.

@@ -1,7 +1,10 @@
 //! Node processes, and the mesh that they form.
 
+pub mod client;
 pub(crate) mod flags;
+pub mod layout;
 pub mod mesh;
 pub mod node;
 pub mod settle;
+pub mod stages;
 pub(crate) mod steps;

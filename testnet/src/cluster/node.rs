@@ -149,6 +149,11 @@ impl Node {
         self.spec.flags = flags;
     }
 
+    /// Restricts it to these cores from its next start on.
+    pub(crate) fn pin(&mut self, cores: Vec<usize>) {
+        self.spec.cores = cores;
+    }
+
     /// Gives it variables of its environment for its next start.
     pub fn set_env(&mut self, env: Vec<(OsString, OsString)>) {
         self.spec.env = env;
@@ -243,6 +248,7 @@ impl Node {
         };
         // A flag of the node's own counts more.
         command.env("COEL_DEVICE", "cpu");
+        command.env("COEL_SPLIT", self.launcher.split().name());
         // The nodes share one machine, so each would take the others for outside load.
         command.env("COEL_SHED", "false");
         if !self.senses_load {
@@ -332,7 +338,7 @@ impl Node {
         }
     }
 
-    fn signal(&mut self, signal: libc::c_int) {
+    pub(crate) fn signal(&mut self, signal: libc::c_int) {
         if let Some(process) = &mut self.process {
             process.signal(signal);
         }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_model::serve::setup::ExecutorKind;
+use coel_store::Split;
 
 use super::load::LoadPlan;
 use crate::cluster::flags::ExecutorArg;
@@ -18,6 +19,9 @@ pub struct Run {
     /// A checkpoint folder to use instead of the scenario's model.
     #[arg(long, value_name = "DIR")]
     model: Option<PathBuf>,
+    /// How the nodes divide the model: `experts`, `layers` or `auto` [default: the scenario's `split`, or experts].
+    #[arg(long, value_name = "SPLIT")]
+    split: Option<Split>,
     /// Print one JSON document on stdout.
     #[arg(long)]
     json: bool,
@@ -39,6 +43,12 @@ impl Run {
             ensure!(model.is_dir(), "--model {} is not a checkpoint folder", model.display());
             scenario.model = Some(model.clone());
         }
+        let split = self.split.or(load.routes.split).unwrap_or(Split::Experts);
+        ensure!(
+            split == Split::Experts || scenario.expect.remote_rounds.is_none(),
+            "this scenario expects remote_rounds, which needs --split experts"
+        );
+        mesh.set_split(split);
         let computes_nothing = scenario.nodes.iter().find(|node| node.compute.is_some() || node.run.is_some());
         if let Some(node) = computes_nothing.filter(|_| self.executor.executor != ExecutorKind::Tuned) {
             bail!("--executor does not apply to this scenario: {} is emulated, or runs another program", node.name);

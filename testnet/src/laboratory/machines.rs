@@ -1,24 +1,27 @@
 //! How the machines of a scenario come up: coel's nodes as one mesh, or other programs in their place.
 //!
-//! Owns what each is given, and the waiting until all that are asked serve. The invariant: links are without limits meanwhile, so a slow
-//! one delays no scenario's beginning. What the machines are asked then, it does not know.
+//! Owns what each is given, and the waiting until all that are asked serve. The invariant: links have no rate limit meanwhile, so a slow
+//! one delays no scenario's beginning. They have their delay only if the planner may choose stages, which it does by latency.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use coel_store::Split;
 use tokio::task::JoinSet;
 
 use super::MODEL;
 use super::load::{LoadDriver, LoadPlan, machine};
-use super::scenario::{NodeTable, Scenario};
+use super::scenario::{LinkTable, NodeTable, Scenario};
+use super::timeline::Stage;
 use super::values::Memory;
 use super::workload::Endpoint;
 use crate::checkpoint::budget::Budget;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec, Start};
 use crate::cluster::settle::Wanted;
+use crate::cluster::stages::{self, Goal};
 use crate::cluster::steps::{import, settle};
 use crate::faults::disk;
 use crate::faults::power_cut::{self, Disk};
@@ -78,6 +81,12 @@ pub(super) async fn start_for_load(
         node.place(if table.behind_nat { nat::behind(host, Ports::Kept, &folder).await? } else { host });
     }
     LoadDriver::check_sizes(load, mesh)?;
+    if mesh.launcher().split() != Split::Experts {
+        let stage = Stage::new(scenario, mesh, &links);
+        for table in &scenario.links {
+            stage.reshape(&LinkTable { rate: None, jitter: None, loss: None, ..table.clone() });
+        }
+    }
     match &budget {
         Some(budget) => assemble(mesh, budget, model, progress).await?,
         None => serve(mesh, scenario, progress).await?,
@@ -121,6 +130,13 @@ async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &m
         let invite = mesh.invite(nodes as u32 - 1).await?;
         mesh.join_from(1, &invite).await?;
         progress.done(&format!("{nodes} nodes are up"));
+    }
+    if mesh.launcher().split() != Split::Experts {
+        progress.step("placing and fetching the model");
+        let must_split = mesh.launcher().split() == Split::Layers && nodes > 1;
+        stages::wait_for(mesh, if must_split { Goal::STAGED } else { Goal::SERVING }).await?;
+        progress.done("every layer is served");
+        return Ok(());
     }
     progress.step("placing and fetching the experts");
     // Where budgets do not hold every expert as the checkpoint has it, the mesh finds fewer bits for some.

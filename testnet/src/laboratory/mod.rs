@@ -17,7 +17,7 @@ use self::equal::held_equal;
 use self::load::{LoadDriver, LoadPlan, LoadReport};
 use self::report::{Measured, Report};
 use self::scenario::{Event, Scenario};
-use self::timeline::{Record, Stage};
+use self::timeline::{Happened, Record, Stage};
 use self::workload::{Outcome, Request};
 use self::writes::Writes;
 use crate::cluster::mesh::Mesh;
@@ -34,6 +34,7 @@ pub mod plot;
 pub mod predictions;
 pub mod report;
 mod rounds;
+mod routes;
 pub mod scenario;
 mod ties;
 mod timeline;
@@ -92,8 +93,14 @@ async fn experiment(
     if !plan.episodes.is_empty() {
         stage.load = Some(LoadDriver::new(plan, stage.mesh).await?);
     }
+    let mut misplaced = plan.routes.trunk_failures(scenario, stage.mesh).await?;
+    let first_routes = routes::describe(scenario, stage.mesh).await;
+    let (watchers, begun) = (plan.routes.watch(scenario, stage.mesh)?, Instant::now());
     let writes = scenario.workload.writes_per_s.map(|rate| Writes::begin(stage.mesh.nodes(), rate));
     let (disturbed, record) = answer(&mut stage, &requests, &scenario.events).await?;
+    let (ended_s, last_routes) = (begun.elapsed().as_secs_f64(), routes::describe(scenario, stage.mesh).await);
+    misplaced.extend(watchers.join_all().await.into_iter().flatten());
+    misplaced.extend(plan.routes.trunk_failures(scenario, stage.mesh).await?);
     let trace = stage.load.take().map(LoadDriver::into_trace);
     progress.done("the disturbed run has ended");
     let remote_rounds = match scenario.expect.remote_rounds {
@@ -137,7 +144,10 @@ async fn experiment(
         &judged,
         Measured { equal, shapes, round_trips, undisturbed, disturbed, remote_rounds, agreement, record },
     );
-    report.failures.extend(unexplained);
+    report.failures.extend(unexplained.into_iter().chain(misplaced));
+    for (at_s, routes) in [(0.0, first_routes), (ended_s, last_routes)] {
+        report.events.extend(routes.into_iter().map(|what| Happened { at_s, what }));
+    }
     report.failures.extend(load.iter().flat_map(|load| load.failures(plan)));
     report.events.extend(trace.into_iter().flat_map(|trace| trace.moves));
     report.events.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));

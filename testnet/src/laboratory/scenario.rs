@@ -329,10 +329,14 @@ impl Scenario {
     ///
     /// # Errors
     /// No file; a file that is no scenario, with the field, its value and what to write instead.
-    /// A scenario with outside load, which this type cannot describe.
+    /// A scenario with outside load or keys about stages, which this type cannot describe.
     pub fn read(path: &Path) -> Result<Self> {
         let (scenario, load) = LoadPlan::read(path)?;
-        ensure!(load == LoadPlan::default(), "{} has outside load; run it with `coel-testnet run`", path.display());
+        ensure!(
+            load == LoadPlan::default(),
+            "{} has outside load or keys about stages; run it with `coel-testnet run`",
+            path.display()
+        );
         Ok(scenario)
     }
 
@@ -563,7 +567,7 @@ mod tests {
         files.iter().for_each(|file| assert!(!LoadPlan::read(file).unwrap().0.about.is_empty(), "{}", file.display()));
         let manual = std::fs::read_to_string(folder.join("README.md")).unwrap();
         let examples: Vec<_> = manual.split("```toml").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
-        assert_eq!(examples.len(), 3);
+        assert_eq!(examples.len(), 4);
         examples.into_iter().for_each(|example| drop(parse(example).unwrap()));
     }
 

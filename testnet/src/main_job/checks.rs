@@ -35,6 +35,12 @@ pub(crate) fn pull_failures(report: &Report, expected: &Expected) -> Vec<String>
     failures
 }
 
+/// The same where the planner could split by layers. Nodes may then have fetched for an earlier layout, or hold nothing.
+pub(crate) fn any_split_failures(report: &Report, expected: &Expected) -> Vec<String> {
+    let failures = [answered(report), covered(report, &Expected { replicas: 1, ..*expected }), agreed(report)];
+    failures.into_iter().flatten().chain(within_budget(report)).collect()
+}
+
 fn common_failures(report: &Report, expected: &Expected) -> Vec<String> {
     let mut failures = Vec::new();
     failures.extend(answered(report));

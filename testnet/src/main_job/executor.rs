@@ -19,21 +19,28 @@ pub(crate) struct Execution {
     classes: Vec<(String, Option<String>)>,
     /// From the reply's usage record.
     batch_invariant: Option<bool>,
-    /// With burn: the reply against tuned kernels, or why they were not compared.
+    /// With burn or stages: the reply against tuned kernels, or why they were not compared.
     reference: Option<Result<Comparison, &'static str>>,
 }
 
 impl Execution {
-    /// Asks the nodes for their classes and, with burn, computes the reference. `is_local` says whether the job's folder has
+    /// Asks the nodes for their classes and, with burn or stages, computes the reference. `is_local` says whether the job's folder has
     /// the weights.
-    pub async fn of(mesh: &Mesh, job: &Job, budget: &Budget, answer: &Answer, is_local: bool) -> Result<Self> {
+    pub async fn of(
+        mesh: &Mesh,
+        job: &Job,
+        budget: &Budget,
+        answer: &Answer,
+        is_local: bool,
+        is_staged: bool,
+    ) -> Result<Self> {
         let executor = mesh.launcher().executor();
         let mut classes = Vec::new();
         for node in mesh.nodes() {
             classes.push((node.name().to_owned(), node.status().await?.device));
         }
         let usage = &answer.usage["coel"];
-        let reference = if executor == ExecutorKind::Tuned {
+        let reference = if executor == ExecutorKind::Tuned && !is_staged {
             None
         } else if !is_local {
             Some(Err("the checkpoint is not in a local folder"))
@@ -64,8 +71,15 @@ impl Execution {
         if self.batch_invariant != Some(is_tuned) {
             failures.push(format!("usage.coel.batch_invariant should be {is_tuned} with the {executor} executor"));
         }
-        if let Some(Ok(Comparison::Different { expected })) = &self.reference {
-            failures.push(format!("the reply differs from that of tuned kernels, {expected:?}, and not at a near-tie"));
+        match &self.reference {
+            Some(Ok(Comparison::Different { expected })) => {
+                failures
+                    .push(format!("the reply differs from that of tuned kernels, {expected:?}, and not at a near-tie"));
+            }
+            Some(Ok(Comparison::NearTie { token })) if is_tuned => {
+                failures.push(format!("the reply differs from that of one process at token {token}"));
+            }
+            _ => {}
         }
         failures
     }
@@ -80,7 +94,7 @@ impl Execution {
         }
     }
 
-    /// With burn, a line that says what the reply was compared with.
+    /// With burn or stages, a line that says what the reply was compared with.
     pub fn text(&self) -> Option<String> {
         const REFERENCE: &str = "greedy decoding on tuned kernels in one process";
         let finding = match self.reference.as_ref()? {
@@ -89,6 +103,9 @@ impl Execution {
             Ok(Comparison::Different { .. }) => format!("differs from {REFERENCE}"),
             Err(why) => format!("was not compared with tuned kernels, because {why}"),
         };
+        if self.executor == ExecutorKind::Tuned {
+            return Some(format!("The reply's text {finding}."));
+        }
         Some(format!(
             "The nodes computed with {}, which is not batch-invariant. The reply's text {finding}.",
             self.executor
@@ -119,6 +136,6 @@ mod tests {
             let failures = execution.failures();
             assert!(failures.len() == 1 && failures[0].contains(named), "{named}: {failures:?}");
         }
-        assert_eq!(Execution { executor: ExecutorKind::Tuned, ..burn() }.failures().len(), 2);
+        assert_eq!(Execution { executor: ExecutorKind::Tuned, ..burn() }.failures().len(), 3);
     }
 }

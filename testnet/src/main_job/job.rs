@@ -15,7 +15,7 @@ use coel_node::cli::console::note;
 use coel_node::config::Size;
 use coel_node::control::Request;
 use coel_node::status::Status;
-use coel_store::{Bounds, free_disk_bytes};
+use coel_store::{Bounds, Split, free_disk_bytes};
 
 use crate::ask::{self, Answer};
 use crate::checkpoint::budget::Budget;
@@ -23,6 +23,7 @@ use crate::checkpoint::remote::hub_variables;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{NodeSpec, Start};
 use crate::cluster::settle::Wanted;
+use crate::cluster::stages::{self, Goal};
 use crate::cluster::steps::{POLL, STEP_LIMIT, register};
 pub use crate::cluster::steps::{import, settle};
 use crate::faults::fault::{self, Fault};
@@ -138,11 +139,16 @@ impl Job {
         budget: &Budget,
     ) -> Result<()> {
         let percent = self.percent;
-        let spec = |number| NodeSpec { env: hub_variables(), ..self.spec_with(budget, number, quality) };
+        let (split, is_dense) = (mesh.launcher().split(), budget.experts == 0);
+        let must_split = split == Split::Layers && self.nodes > 1;
+        let (memory_bytes, share) = match (is_dense, must_split) {
+            (true, true) => (budget.fixed_bytes * percent / 100, format!("{percent} % of the model")),
+            (true, false) => (budget.fixed_bytes, "the whole model".into()),
+            (false, _) => (budget.bytes(percent), format!("{percent} % of the experts")),
+        };
+        let spec = |number| NodeSpec { env: hub_variables(), memory_bytes, ..self.spec_with(budget, number, quality) };
         progress.step("starting node-1, which creates the mesh");
         mesh.create(spec(1)).await?;
-        let is_dense = budget.experts == 0;
-        let share = if is_dense { "the whole model".into() } else { format!("{percent} % of the experts") };
         progress.done(&format!("node-1 is up, with memory for {share}"));
         match source {
             Source::Copy => self.import(mesh, progress).await?,
@@ -161,6 +167,12 @@ impl Job {
         }
         if let Source::Pull(location) = source {
             self.pull(location, mesh, progress).await?;
+        }
+        if split != Split::Experts {
+            progress.step("placing the model and fetching it");
+            let layouts = stages::wait_for(mesh, if must_split { Goal::STAGED } else { Goal::SERVING }).await?;
+            progress.done(&format!("the last node's route is {}", layouts[self.nodes - 1].route));
+            return Ok(());
         }
         progress.step(if is_dense { "fetching the model" } else { "placing the experts and fetching them" });
         let statuses = settle(mesh, self.wanted(budget), progress).await?;

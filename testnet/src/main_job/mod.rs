@@ -5,4 +5,5 @@ pub mod checks;
 pub(crate) mod executor;
 pub mod job;
 pub mod report;
+pub(crate) mod staging;
 pub(crate) mod usage;

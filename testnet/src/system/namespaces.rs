@@ -12,16 +12,22 @@ use anyhow::{Context, Result, ensure};
 const ENTERED: &str = "COEL_TESTNET_ENTERED";
 
 /// Has this program run again as the root of a network and of disks of its own, unless it does already: only there may it make machines.
+/// With `keeps_privileges`, a caller that is root already gets no user namespace, in which it could not raise a thread's priority.
 ///
 /// # Errors
 /// A system that gives nobody such namespaces, with what to do. Otherwise the call does not return to the program that was called.
-pub fn enter() -> Result<()> {
+pub fn enter(keeps_privileges: bool) -> Result<()> {
     if std::env::var_os(ENTERED).is_some() {
         return Ok(());
     }
+    let is_privileged = keeps_privileges
+        && Command::new("unshare")
+            .args(["--net", "--mount", "true"])
+            .output()
+            .is_ok_and(|probe| probe.status.success());
     let unshare = || {
         let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--net", "--mount"]);
+        command.args(if is_privileged { &[][..] } else { &["--user", "--map-root-user"] }).args(["--net", "--mount"]);
         command
     };
     let probe =

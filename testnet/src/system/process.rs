@@ -17,6 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::setup::ExecutorKind;
+use coel_store::Split;
 
 /// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
 pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
@@ -30,6 +31,7 @@ const REAP_POLL: Duration = Duration::from_millis(20);
 pub struct Launcher {
     program: PathBuf,
     executor: ExecutorKind,
+    split: Split,
 }
 
 impl Launcher {
@@ -43,7 +45,7 @@ impl Launcher {
 
     /// Another program whose main function is [`crate::main`].
     pub fn of(program: impl Into<PathBuf>) -> Self {
-        Self { program: program.into(), executor: ExecutorKind::default() }
+        Self { program: program.into(), executor: ExecutorKind::default(), split: Split::Experts }
     }
 
     /// Starts nodes with this executor, unless their own flags name one.
@@ -54,6 +56,16 @@ impl Launcher {
 
     pub(crate) fn executor(&self) -> ExecutorKind {
         self.executor
+    }
+
+    /// Starts nodes with this `--split`, unless their own flags name one. The default is `experts`, unlike a node's own.
+    #[must_use]
+    pub fn with_split(self, split: Split) -> Self {
+        Self { split, ..self }
+    }
+
+    pub(crate) fn split(&self) -> Split {
+        self.split
     }
 
     /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read.

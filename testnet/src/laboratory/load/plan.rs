@@ -1,4 +1,4 @@
-//! The keys of a scenario file that describe outside load. Pure, apart from reading the file.
+//! The keys of a scenario file that describe outside load, and those of its [`RoutePlan`]. Pure, apart from reading the file.
 //!
 //! [`Scenario`] is a released, exhaustive type. These keys are therefore taken out of the document first, and the rest is
 //! parsed as a `Scenario`, with its line numbers intact.
@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue, Deserializer, Error, ValueDeserializer};
 use toml::{Spanned, Table};
 
+use crate::laboratory::routes::RoutePlan;
 use crate::laboratory::scenario::{self, Scenario};
 use crate::laboratory::values::{Share, Time};
 
@@ -33,6 +34,7 @@ pub struct LoadPlan {
     pub memory_returned: Option<Time>,
     /// How soon after a load the former precision and replicas must be back.
     pub restored: Option<Time>,
+    pub routes: RoutePlan,
 }
 
 /// One load on one node, from its start to its end.
@@ -139,6 +141,7 @@ impl LoadPlan {
         events.sort_by_key(|event| event.at);
         events.into_iter().try_for_each(|event| plan.add(event, &scenario))?;
         plan.check(&scenario)?;
+        plan.routes.check(&scenario)?;
         Ok((scenario, plan))
     }
 
@@ -146,6 +149,7 @@ impl LoadPlan {
     fn split(&mut self, text: &str) -> Result<(Scenario, Vec<Event>), Error> {
         let mut document = DeTable::parse(text)?;
         let root = document.get_mut();
+        self.routes.split = take_from(root, "split")?;
         if let Some(DeValue::Array(nodes)) = root.get_mut("nodes").map(Spanned::get_mut) {
             for (index, node) in nodes.iter_mut().enumerate() {
                 if take(node, "shed")? == Some(true) {
@@ -155,6 +159,8 @@ impl LoadPlan {
         }
         if let Some(expect) = root.get_mut("expect") {
             (self.memory_returned, self.restored) = (take(expect, "memory_returned")?, take(expect, "restored")?);
+            self.routes.work = take(expect, "work")?.unwrap_or_default();
+            self.routes.entry_only = take(expect, "entry_only")?.unwrap_or_default();
         }
         let mut events = Vec::new();
         if let Some(DeValue::Array(all)) = root.get_mut("events").map(Spanned::get_mut) {
@@ -240,6 +246,10 @@ impl LoadPlan {
 /// Removes a key from a table and parses its value.
 fn take<T: DeserializeOwned>(table: &mut Spanned<DeValue>, key: &str) -> Result<Option<T>, Error> {
     let DeValue::Table(table) = table.get_mut() else { return Ok(None) };
+    take_from(table, key)
+}
+
+fn take_from<T: DeserializeOwned>(table: &mut DeTable, key: &str) -> Result<Option<T>, Error> {
     let Some(entry) = table.remove_entry(key) else { return Ok(None) };
     // Only a table's deserializer adds the value's position to a conversion error.
     let alone = Spanned::new(entry.1.span(), DeTable::from_iter([entry]));
@@ -294,6 +304,9 @@ mod tests {
             (ended("kill = 'a'"), "b has no load then"),
             (format!("events = [{{ at = '1s', {cpu} }}]"), "never ends"),
             ("expect.restored = 'soon'".into(), "line 2"),
+            ("split = 'rows'".into(), "layers"),
+            ("expect.entry_only = ['c']".into(), "no node \"c\""),
+            ("expect.work = [{ node = 'a', from = '2s', until = '1s', used = true }]".into(), "not after"),
             ("expect.restored = '1m'".into(), "needs a cpu_load"),
             (ended(cpu) + "\nexpect.memory_returned = '1s'", "needs a memory_load"),
         ] {

@@ -1,0 +1,240 @@
+//! The two experiments of the CoEL paper's evaluation, with plots: `coel-testnet bench paper`.
+//!
+//! Each of `n` servers has memory for one of `n` stages. Three servers are always emulated, so that two cores are enough, and
+//! so are the two that they are compared with.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use coel_store::{Precision, Split};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::rig::{Link, Rig, two_cores};
+use crate::ask::Transcript;
+use crate::checkpoint::prompts::Prompts;
+use crate::checkpoint::shares::Shares;
+use crate::checkpoint::{remote, synthetic};
+use crate::cluster::layout::Route;
+use crate::cluster::stages::{self, Goal, MODEL};
+use crate::laboratory::plot::{Plot, Series};
+use crate::laboratory::report::table;
+use crate::progress::Progress;
+use crate::system::process::Launcher;
+
+/// The lengths that each experiment varies.
+const LENGTHS: [usize; 6] = [64, 128, 256, 512, 1024, 2048];
+/// The length that it holds fixed.
+const FIXED_TOKENS: usize = 128;
+const KV_TOKENS: usize = 2304;
+/// Layers of the emulated model, which is otherwise shaped like the bundled one. Both 2 and 3 divide it.
+const LAYERS: u16 = 12;
+/// 1,200 MB/s and 7,000 MFLOP/s. A token then takes about 18 ms to decode and 3 ms to prefill, as on one core with a model of 1B.
+const EMULATED: &str = "emulated:1200:7000";
+const REPLY_LIMIT: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Paper {
+    /// Compare one server with two on this checkpoint folder or Hub name, at Q4 and on one real core each [default: emulate them].
+    #[arg(long, value_name = "MODEL")]
+    model: Option<PathBuf>,
+    /// Write paper-output.svg and paper-input.svg to this folder.
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    plots: PathBuf,
+    /// The longest input and output.
+    #[arg(long, value_name = "TOKENS", default_value_t = 2048, value_parser = clap::value_parser!(u16).range(64..=2048))]
+    longest: u16,
+    /// Print one JSON document on stdout.
+    #[arg(long)]
+    json: bool,
+}
+
+/// A model, and what computes it.
+struct Subject {
+    dir: PathBuf,
+    is_emulated: bool,
+}
+
+/// A comparison of two meshes.
+#[derive(Debug, Serialize)]
+struct Experiment {
+    /// `input` or `output`.
+    varies: &'static str,
+    /// `emulated` or `real`.
+    compute: &'static str,
+    tokens: Vec<usize>,
+    curves: [Curve; 2],
+    /// What the paper reports.
+    paper: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+struct Curve {
+    servers: u8,
+    route: Route,
+    /// From the request to the last token, for each length.
+    latency_s: Vec<f64>,
+}
+
+impl Paper {
+    pub async fn run(&self, launcher: &Launcher, scratch: &Path) -> Result<()> {
+        std::fs::create_dir_all(&self.plots).with_context(|| format!("cannot create {}", self.plots.display()))?;
+        let mut progress = Progress::new();
+        let experiments = self.measure(&launcher.clone().with_split(Split::Layers), scratch, &mut progress).await;
+        progress.clear();
+        let (experiments, mut out) = (experiments?, std::io::stdout());
+        for experiment in &experiments {
+            let path = self.plots.join(format!("paper-{}.svg", experiment.varies));
+            std::fs::write(&path, experiment.plot().svg())
+                .with_context(|| format!("cannot write {}", path.display()))?;
+            if !self.json {
+                writeln!(out, "{}\nPlot: {}\n", experiment.text(), path.display())?;
+            }
+        }
+        if self.json {
+            writeln!(out, "{}", json!({"experiments": experiments}))?;
+        }
+        Ok(())
+    }
+
+    async fn measure(&self, launcher: &Launcher, scratch: &Path, progress: &mut Progress) -> Result<[Experiment; 2]> {
+        let tokens: Vec<_> = LENGTHS.into_iter().filter(|length| *length <= usize::from(self.longest)).collect();
+        let shape = [("max_position_embeddings", json!(KV_TOKENS))];
+        let emulated = Subject { dir: synthetic::checkpoint(scratch, LAYERS, &shape).await?.0, is_emulated: true };
+        let real = match &self.model {
+            Some(model) => Some(Subject { dir: remote::folder(Some(model), progress).await?, is_emulated: false }),
+            None => None,
+        };
+        let first = real.as_ref().unwrap_or(&emulated);
+        let outputs = Experiment {
+            varies: "output",
+            compute: if first.is_emulated { "emulated" } else { "real" },
+            tokens: tokens.clone(),
+            curves: [
+                first.vary_output(launcher, 1, &tokens, progress).await?,
+                first.vary_output(launcher, 2, &tokens, progress).await?,
+            ],
+            paper: "two servers have 1.69 times the latency of one",
+        };
+        let curves = [
+            emulated.vary_input(launcher, 2, &tokens, progress).await?,
+            emulated.vary_input(launcher, 3, &tokens, progress).await?,
+        ];
+        let paper = "three servers are 1.04 to 1.19 times as fast as two";
+        Ok([outputs, Experiment { varies: "input", compute: "emulated", tokens, curves, paper }])
+    }
+}
+
+impl Subject {
+    /// A mesh of this many servers that can take a sequence of `tokens`.
+    async fn start(&self, launcher: &Launcher, servers: u8, tokens: usize, progress: &mut Progress) -> Result<Rig> {
+        let shares = Shares::of(&self.dir, if self.is_emulated { Precision::Exact } else { Precision::Q4 }, KV_TOKENS)?;
+        let context = shares.context_tokens();
+        ensure!(tokens <= context, "the model's context of {context} tokens does not hold {tokens}; lower --longest");
+        let (mut rig, count) = (Rig::new(launcher.clone(), servers).await?, usize::from(servers));
+        for server in 0..count {
+            let mut spec = stages::spec(&format!("server-{}", server + 1), shares.stage(count), &shares);
+            if self.is_emulated {
+                spec.flags.extend(["--device".into(), EMULATED.into()]);
+            } else {
+                spec.cores = vec![two_cores()?[server]];
+            }
+            rig.add(spec)?;
+        }
+        let goal = Goal { stages: if count > 1 { count } else { 0 }, ..Goal::SERVING };
+        stages::assemble(&mut rig.mesh, &self.dir, goal, progress).await?;
+        rig.connect(Link::GIGABIT);
+        Ok(rig)
+    }
+
+    /// One long reply gives the latency of every shorter one.
+    async fn vary_output(
+        &self,
+        launcher: &Launcher,
+        servers: u8,
+        lengths: &[usize],
+        progress: &mut Progress,
+    ) -> Result<Curve> {
+        let longest = lengths.iter().copied().max().unwrap_or(0);
+        let rig = self.start(launcher, servers, FIXED_TOKENS + longest, progress).await?;
+        progress.step(format!("{longest} output tokens on {servers} server(s)"));
+        let reply = complete(&rig, Prompts::of(&self.dir)?.take(FIXED_TOKENS), longest).await?;
+        progress.done(&format!("{servers} server(s) took {:.1} s", reply.last_token_s()));
+        let latency_s = lengths.iter().map(|length| reply.arrivals[length - 1].as_secs_f64()).collect();
+        Ok(Curve { servers, route: Route::of_usage(&reply.usage), latency_s })
+    }
+
+    async fn vary_input(
+        &self,
+        launcher: &Launcher,
+        servers: u8,
+        lengths: &[usize],
+        progress: &mut Progress,
+    ) -> Result<Curve> {
+        let longest = lengths.iter().copied().max().unwrap_or(0);
+        let rig = self.start(launcher, servers, longest + FIXED_TOKENS, progress).await?;
+        progress.step(format!("inputs of up to {longest} tokens on {servers} servers"));
+        let (mut prompts, mut curve) =
+            (Prompts::of(&self.dir)?, Curve { servers, route: Route::default(), latency_s: Vec::new() });
+        for &length in lengths {
+            let reply = complete(&rig, prompts.take(length), FIXED_TOKENS).await?;
+            curve.latency_s.push(reply.last_token_s());
+            curve.route = Route::of_usage(&reply.usage);
+        }
+        progress.done(&format!("{servers} servers are measured"));
+        Ok(curve)
+    }
+}
+
+/// A reply of exactly this length. Log-probabilities make the stream mark each token, also one without text.
+async fn complete(rig: &Rig, prompt: Vec<u32>, max_tokens: usize) -> Result<Transcript> {
+    let body: Value = json!({
+        "model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true, "logprobs": 0,
+    });
+    let reply = rig.client()?.with_limit(REPLY_LIMIT).complete(body).await?;
+    ensure!(reply.cached_tokens() == 0, "a prompt hit the prefix cache, which would distort the result");
+    ensure!(reply.arrivals.len() == max_tokens, "a reply has {} tokens instead of {max_tokens}", reply.arrivals.len());
+    Ok(reply)
+}
+
+impl Curve {
+    fn name(&self) -> String {
+        format!("{} server{}", self.servers, if self.servers == 1 { "" } else { "s" })
+    }
+}
+
+impl Experiment {
+    fn title(&self) -> String {
+        let fixed = if self.varies == "input" { "output" } else { "input" };
+        format!(
+            "Latency by {} length, {fixed} {FIXED_TOKENS} tokens, {} compute, {}",
+            self.varies,
+            self.compute,
+            Link::GIGABIT
+        )
+    }
+
+    /// The ratio that the paper reports: the latency of two servers over that of one, or of three.
+    fn text(&self) -> String {
+        let [fewer, more] = &self.curves;
+        let (two, other) = if fewer.servers == 2 { (fewer, more) } else { (more, fewer) };
+        let rows = self.tokens.iter().enumerate().map(|(index, tokens)| {
+            let seconds = |curve: &Curve| format!("{:.2} s", curve.latency_s[index]);
+            let ratio = two.latency_s[index] / other.latency_s[index];
+            vec![tokens.to_string(), seconds(fewer), seconds(more), format!("{ratio:.2}")]
+        });
+        let table = table([self.varies, &fewer.name(), &more.name(), &format!("2 over {}", other.servers)], rows);
+        format!("{}\n{table}\nRoute: {}\nIn the paper, {}.", self.title(), more.route, self.paper)
+    }
+
+    fn plot(&self) -> Plot {
+        let series = self.curves.iter().flat_map(|curve| {
+            let points: Vec<_> = self.tokens.iter().map(|tokens| *tokens as f64).zip(curve.latency_s.clone()).collect();
+            [true, false].map(|is_line| Series { name: curve.name(), points: points.clone(), is_line })
+        });
+        let x = format!("{} tokens (in the paper, {})", self.varies, self.paper);
+        Plot { title: self.title(), x, y: "seconds".into(), series: series.collect(), marks: Vec::new() }
+    }
+}

@@ -1,0 +1,131 @@
+//! llama.cpp on the same machines, cores and links, with the second half of the layers on its RPC server.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::TcpStream;
+
+use super::machines::Machines;
+use super::{OUTPUT_TOKENS, PROMPT_TOKENS, SETUPS};
+use crate::bench::rig::Link;
+use crate::network::{self, switch};
+use crate::system::process::{Process, pinned};
+
+const PORT: u16 = 50052;
+const LISTEN_LIMIT: Duration = Duration::from_secs(30);
+/// The length of the first test of each kind, which loads the model and warms up.
+const WARM_UP_TOKENS: usize = 8;
+
+/// One measurement.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Test {
+    /// An index into [`SETUPS`].
+    pub setup: usize,
+    pub is_prefill: bool,
+}
+
+pub(super) struct Llama {
+    bench: PathBuf,
+    server: PathBuf,
+    gguf: PathBuf,
+    /// The RPC server, from the first test that needs it.
+    serving: Option<Process>,
+}
+
+impl Llama {
+    /// Checks that the programs and the model are there.
+    pub fn find(dir: &Path, gguf: &Path) -> Result<Self> {
+        let find = |names: &[&str]| {
+            let found = names.iter().map(|name| dir.join(name)).find(|path| path.is_file());
+            found.with_context(|| format!("--llama {} has no {}", dir.display(), names.join(" or ")))
+        };
+        ensure!(gguf.is_file(), "--gguf {} is not a file", gguf.display());
+        let (bench, server) = (find(&["llama-bench"])?, find(&["ggml-rpc-server", "rpc-server"])?);
+        Ok(Self { bench, server, gguf: gguf.to_owned(), serving: None })
+    }
+
+    /// Runs the tests, and returns each with its tokens per second.
+    pub async fn measure(&mut self, machines: &Machines, tests: Vec<Test>) -> Result<Vec<(Test, f64)>> {
+        let (alone, linked): (Vec<_>, Vec<_>) = tests.into_iter().partition(|test| SETUPS[test.setup].is_none());
+        let mut results = Vec::new();
+        if !alone.is_empty() {
+            results.extend(self.run(machines, &alone, &[]).await?);
+        }
+        if !linked.is_empty() {
+            self.serve(machines).await?;
+            // The output head counts as a layer, and stays on the first machine with the embeddings.
+            let (server, layers) = (format!("{}:{PORT}", switch::address(1)), machines.shares.layers() / 2 + 1);
+            let flags = ["--rpc", &server, "-ngl", &layers.to_string(), "-ot", "^(output|token_embd).*=CPU"];
+            results.extend(self.run(machines, &linked, &flags).await?);
+        }
+        Ok(results)
+    }
+
+    async fn serve(&mut self, machines: &Machines) -> Result<()> {
+        if self.serving.is_some() {
+            return Ok(());
+        }
+        let (address, log) = (switch::address(1), machines.two.mesh.folder().join("rpc-server.log"));
+        let mut command = Command::new(&self.server);
+        command.args(["--host", &address.to_string(), "--port", &PORT.to_string(), "--threads", "1"]);
+        let host = machines.two.host(1);
+        self.serving = Some(Process::start(host.run(&pinned(&machines.cores[1..], &command)), &log)?);
+        let listens = async move || {
+            while TcpStream::connect((address, PORT)).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(LISTEN_LIMIT, network::visit(host.namespace(), listens)).await.with_context(|| {
+            format!("llama.cpp's RPC server does not listen:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
+        })?
+    }
+
+    /// One `llama-bench` process loads the model over a fast link and runs all tests. The link changes as it announces each.
+    async fn run(&self, machines: &Machines, tests: &[Test], flags: &[&str]) -> Result<Vec<(Test, f64)>> {
+        let mut command = Command::new(&self.bench);
+        command.arg("-m").arg(&self.gguf).args(flags);
+        command.args(["-t", "1", "-r", "1", "--no-warmup", "--progress", "-o", "json"]);
+        // It runs all prompts before all generations.
+        let mut order = Vec::new();
+        for (flag, is_prefill, tokens) in [("-p", true, PROMPT_TOKENS), ("-n", false, OUTPUT_TOKENS)] {
+            let tests: Vec<_> = tests.iter().filter(|test| test.is_prefill == is_prefill).collect();
+            command.args([flag, &format!("{WARM_UP_TOKENS}{}", format!(",{tokens}").repeat(tests.len()))]);
+            order.push(None);
+            order.extend(tests.into_iter().copied().map(Some));
+        }
+        let mut command =
+            tokio::process::Command::from(machines.two.host(0).run(&pinned(&machines.cores[..1], &command)));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        machines.two.connect(Link::LOADING);
+        let mut child = command.spawn().with_context(|| format!("cannot run {}", self.bench.display()))?;
+        let mut lines = BufReader::new(child.stderr.take().context("llama-bench has no stderr")?).lines();
+        let follow = async {
+            let (mut started, mut last) = (0, String::new());
+            while let Ok(Some(line)) = lines.next_line().await {
+                if line.starts_with("llama-bench: benchmark ") && line.ends_with(": starting") {
+                    let link = order.get(started).and_then(|test| SETUPS[test.as_ref()?.setup]);
+                    machines.two.connect(link.unwrap_or(Link::LOADING));
+                    started += 1;
+                }
+                last = line;
+            }
+            (started, last)
+        };
+        let ((started, last), output) = tokio::join!(follow, child.wait_with_output());
+        let output = output?;
+        ensure!(output.status.success(), "llama-bench failed ({}): {last}", output.status);
+        let rows: Vec<Value> = serde_json::from_slice(&output.stdout).context("llama-bench printed no JSON")?;
+        ensure!(
+            started == order.len() && rows.len() == order.len(),
+            "llama-bench announced {started} tests and reported {}, instead of {}",
+            rows.len(),
+            order.len()
+        );
+        let measured = order.into_iter().zip(rows).filter_map(|(test, row)| Some((test?, row["avg_ts"].as_f64())));
+        measured.map(|(test, tokens_s)| Ok((test, tokens_s.context("llama-bench reported no avg_ts")?))).collect()
+    }
+}

@@ -1,0 +1,122 @@
+//! The meshes that are compared: one machine that holds the whole model at Q4, and two that each hold part of it.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use coel_store::{Precision, Split};
+use serde_json::{Value, json};
+
+use super::{OUTPUT_TOKENS, SHORT_PROMPT_TOKENS};
+use crate::bench::rig::{Link, Rig, two_cores};
+use crate::checkpoint::prompts::Prompts;
+use crate::checkpoint::shares::Shares;
+use crate::cluster::client::Client;
+use crate::cluster::node::{NodeSpec, Start};
+use crate::cluster::stages::{self, Goal, MODEL};
+use crate::cluster::steps::import;
+use crate::network::switch;
+use crate::progress::Progress;
+use crate::system::process::Launcher;
+
+/// The share of the experts that fits on each of two machines.
+pub(super) const PERCENT: u64 = 63;
+const LONG_PROMPT_TOKENS: usize = 2048;
+/// Enough for a long prompt and its reply, or for the concurrent requests.
+const KV_TOKENS: usize = 2560;
+/// Two that are measured, and two that later replicate them.
+const MACHINES: u8 = 4;
+
+pub(super) struct Machines {
+    pub one: Rig,
+    pub two: Rig,
+    pub shares: Shares,
+    pub cores: [usize; 2],
+    /// The length of a long prompt: 2,048 tokens, if the model's context allows.
+    pub long_tokens: usize,
+    prompts: Prompts,
+    goal: Goal,
+}
+
+impl Machines {
+    /// Imports the model once, and starts both meshes from copies of that data folder.
+    pub async fn start(launcher: Launcher, model: &Path, progress: &mut Progress) -> Result<Self> {
+        let (cores, shares) = (two_cores()?, Shares::of(model, Precision::Q4, KV_TOKENS)?);
+        let long_tokens = LONG_PROMPT_TOKENS.min(shares.context_tokens().saturating_sub(OUTPUT_TOKENS));
+        ensure!(long_tokens >= SHORT_PROMPT_TOKENS, "the model's context is too short for this benchmark");
+        let goal = if launcher.split() == Split::Layers { Goal::STAGED } else { Goal::SERVING };
+        let one = Rig::new(launcher.clone().with_split(Split::Auto), 1).await?;
+        let (two, prompts) = (Rig::new(launcher, MACHINES).await?, Prompts::of(model)?);
+        let mut machines = Self { one, two, shares, cores, long_tokens, prompts, goal };
+
+        // The import may use every core.
+        let whole = NodeSpec { memory_bytes: machines.shares.whole(), cores: Vec::new(), ..machines.spec(0) };
+        machines.one.add(whole)?.start(&Start::New).await?;
+        import(&machines.one.mesh, std::path::absolute(model)?, MODEL, progress).await?;
+        progress.step("starting one machine, and two");
+        stages::wait_for(&mut machines.one.mesh, Goal::SERVING.at_once()).await?;
+        let first = machines.spec(0);
+        let alone = machines.one.mesh.node(0);
+        alone.stop().await;
+        clone_data(&alone.data(), &machines.two.add(first)?.data())?;
+        alone.pin(vec![cores[0]]);
+        alone.start(&Start::Again).await?;
+        // One after the other, because nodes measure their speed as they load.
+        stages::wait_for(&mut machines.one.mesh, Goal::SERVING.at_once()).await?;
+        machines.two.mesh.node(0).start(&Start::Again).await?;
+        machines.grow(2).await?;
+        let layouts = stages::wait_for(&mut machines.two.mesh, goal).await?;
+        progress.done(&format!("both meshes serve; the route is {}", layouts[0].route));
+        Ok(machines)
+    }
+
+    /// The first machine has the first core. The others share the second, and only one of them is on a route.
+    fn spec(&self, machine: usize) -> NodeSpec {
+        let mut spec = stages::spec(&format!("m{machine}"), self.shares.percent(PERCENT), &self.shares);
+        spec.flags.extend(["--listen".into(), format!("/ip4/{}/tcp/4600", switch::address(machine)).into()]);
+        NodeSpec { cores: vec![self.cores[machine.min(1)]], ..spec }
+    }
+
+    /// Has nodes join the second mesh until it has this many.
+    pub async fn grow(&mut self, nodes: usize) -> Result<()> {
+        let from = self.two.mesh.nodes().len();
+        for machine in from..nodes {
+            self.two.add(self.spec(machine))?;
+        }
+        let invite = self.two.mesh.invite((nodes - from) as u32).await?;
+        self.two.mesh.join_from(from, &invite).await
+    }
+
+    /// A client of one machine, or of two on this link, after a request that warms up connections and caches.
+    pub async fn prepare(&mut self, link: Option<Link>) -> Result<Client> {
+        if let Some(link) = link {
+            self.two.connect(link);
+            stages::wait_for(&mut self.two.mesh, self.goal.at_once()).await?;
+        }
+        let client = if link.is_some() { &self.two } else { &self.one }.client()?;
+        client.complete(self.request(SHORT_PROMPT_TOKENS, 4)).await?;
+        Ok(client)
+    }
+
+    /// A request with a new prompt, whose reply has exactly this length.
+    pub fn request(&mut self, prompt_tokens: usize, max_tokens: usize) -> Value {
+        let prompt = self.prompts.take(prompt_tokens);
+        json!({"model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true})
+    }
+}
+
+/// Copies a stopped node's data folder. Blobs, which are named by their hash and never change, are linked.
+fn clone_data(from: &Path, to: &Path) -> Result<()> {
+    std::fs::create_dir_all(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let (kind, from, to) = (entry.file_type()?, entry.path(), to.join(entry.file_name()));
+        if kind.is_dir() {
+            clone_data(&from, &to)?;
+        } else if kind.is_file() && entry.file_name().len() == 2 * blake3::OUT_LEN {
+            std::fs::hard_link(&from, &to).with_context(|| format!("cannot link {}", from.display()))?;
+        } else if kind.is_file() {
+            std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+        }
+    }
+    Ok(())
+}

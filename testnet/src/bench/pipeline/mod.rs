@@ -1,0 +1,184 @@
+//! One machine against two over three links, with llama.cpp's RPC backend beside coel: `coel-testnet bench pipeline`.
+//!
+//! A machine is a network namespace and one core. Both meshes run throughout, and each round measures every setup once, in
+//! the reverse order of the round before. A figure is the median of its rounds.
+
+mod llama;
+mod machines;
+mod pause;
+mod results;
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use coel_store::Split;
+
+use self::llama::{Llama, Test};
+use self::machines::Machines;
+use self::results::Results;
+use super::rig::Link;
+use crate::checkpoint::remote;
+use crate::cluster::layout::Route;
+use crate::network::{self, switch};
+use crate::progress::Progress;
+use crate::system::process::Launcher;
+
+/// One machine, then two on each link.
+const SETUPS: [Option<Link>; 4] =
+    [None, Some(Link::GIGABIT), Some(Link { rtt_ms: 5.0, mbit_s: 100.0 }), Some(Link { rtt_ms: 20.0, mbit_s: 100.0 })];
+const SHORT_PROMPT_TOKENS: usize = 4;
+const PROMPT_TOKENS: usize = 512;
+const OUTPUT_TOKENS: usize = 64;
+const BATCH_REQUESTS: usize = 16;
+/// How often the link's round trip is measured while coel runs.
+const PROBE_PERIOD: Duration = Duration::from_millis(50);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Pipeline {
+    /// A checkpoint folder or a Hub name [default: the bundled model].
+    #[arg(long, value_name = "MODEL")]
+    model: Option<PathBuf>,
+    /// The folder with llama.cpp's `llama-bench` and RPC server.
+    #[arg(long, value_name = "DIR", requires = "gguf")]
+    llama: Option<PathBuf>,
+    /// The same model for llama.cpp, at Q4_0.
+    #[arg(long, value_name = "FILE", requires = "llama")]
+    gguf: Option<PathBuf>,
+    /// What to measure.
+    #[arg(long, value_name = "ROW", value_delimiter = ',', default_value = "decode,prefill,long-prefill,batch,pause")]
+    rows: Vec<Row>,
+    /// Measurements of each figure.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// How two machines divide the model: `layers`, `experts` or `auto`. The row `pause` is measured only with `layers`.
+    #[arg(long, value_name = "SPLIT", default_value_t = Split::Layers)]
+    split: Split,
+    /// Print one JSON document on stdout.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Row {
+    /// 64 tokens after a short prompt, on each link.
+    Decode,
+    /// A prompt of 512 tokens, on each link.
+    Prefill,
+    /// A prompt of 2,048 tokens at 1 Gbit/s.
+    LongPrefill,
+    /// 16 concurrent requests at 1 Gbit/s.
+    Batch,
+    /// The pause when a replicated stage is killed at 2,048 tokens of context.
+    Pause,
+}
+
+impl Pipeline {
+    pub async fn run(&self, launcher: &Launcher) -> Result<()> {
+        let mut progress = Progress::new();
+        let results = self.measure(launcher.clone().with_split(self.split), &mut progress).await;
+        progress.clear();
+        let results = results?;
+        let text = if self.json { results.to_json().to_string() } else { results.to_string() };
+        Ok(writeln!(std::io::stdout(), "{text}")?)
+    }
+
+    fn has(&self, row: Row) -> bool {
+        self.rows.contains(&row)
+    }
+
+    async fn measure(&self, launcher: Launcher, progress: &mut Progress) -> Result<Results> {
+        let has_pause = self.has(Row::Pause) && self.split == Split::Layers;
+        ensure!(has_pause || self.rows.iter().any(|row| *row != Row::Pause), "--rows pause needs --split layers");
+        let programs = self.llama.as_deref().zip(self.gguf.as_deref());
+        let mut llama = programs.map(|(dir, gguf)| Llama::find(dir, gguf)).transpose()?;
+        let model = remote::folder(self.model.as_deref(), progress).await?;
+        let mut machines = Machines::start(launcher, &model, progress).await?;
+        let mut results = Results::new(&model, self.split, machines.long_tokens);
+        for round in 0..self.rounds {
+            let mut order: Vec<_> = (0..SETUPS.len()).collect();
+            if round % 2 == 1 {
+                order.reverse();
+            }
+            progress.step(format!("round {} of {}", round + 1, self.rounds));
+            for row in [Row::Decode, Row::Prefill, Row::LongPrefill, Row::Batch] {
+                let is_on_every_link = matches!(row, Row::Decode | Row::Prefill);
+                for &setup in order.iter().filter(|setup| self.has(row) && (is_on_every_link || **setup < 2)) {
+                    measure_coel(&mut machines, row, setup, &mut results).await?;
+                }
+                if let Some(llama) = llama.as_mut().filter(|_| row == Row::Decode) {
+                    // Its prefill would take half of the run's time, so it is measured once.
+                    let rows = [(Row::Prefill, round == 0), (Row::Decode, true)];
+                    let rows: Vec<_> = rows.iter().filter(|(row, is_due)| *is_due && self.has(*row)).collect();
+                    let tests = rows.iter().flat_map(|(row, _)| {
+                        order.iter().map(|&setup| Test { setup, is_prefill: *row == Row::Prefill })
+                    });
+                    for (test, tokens_s) in llama.measure(&machines, tests.collect()).await? {
+                        let setup = &mut results.setups[test.setup];
+                        if test.is_prefill { &mut setup.llama_prefill } else { &mut setup.llama_decode }.push(tokens_s);
+                    }
+                }
+            }
+            progress.done(&format!("round {} is measured", round + 1));
+        }
+        drop(llama);
+        if has_pause {
+            if !self.has(Row::LongPrefill) {
+                measure_coel(&mut machines, Row::LongPrefill, 0, &mut results).await?;
+            }
+            pause::measure(machines, self.rounds, &mut results, progress).await?;
+        }
+        Ok(results)
+    }
+}
+
+/// Adds one sample of a row on a setup.
+async fn measure_coel(machines: &mut Machines, row: Row, setup: usize, results: &mut Results) -> Result<()> {
+    let (client, link) = (machines.prepare(SETUPS[setup]).await?, SETUPS[setup]);
+    let (requests, prompt_tokens, output_tokens) = match row {
+        Row::Decode => (1, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),
+        Row::Prefill => (1, PROMPT_TOKENS.min(machines.long_tokens), 1),
+        Row::LongPrefill | Row::Pause => (1, machines.long_tokens, 1),
+        Row::Batch => (BATCH_REQUESTS, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),
+    };
+    let bodies = (0..requests).map(|_| machines.request(prompt_tokens, output_tokens)).collect();
+    let (done, is_done) = mpsc::channel::<()>();
+    let probe = async move || {
+        network::prioritize_thread();
+        let mut round_trips = Vec::new();
+        // The thread has nothing else to do, so it may block.
+        while link.is_some() && is_done.recv_timeout(PROBE_PERIOD) == Err(RecvTimeoutError::Timeout) {
+            round_trips.push(network::round_trip(switch::address(1)).await.as_secs_f64() * 1e3);
+        }
+        round_trips
+    };
+    let probe = tokio::spawn(network::visit(machines.two.host(0).namespace(), probe));
+    let begun = Instant::now();
+    let replies = client.complete_all(bodies).await?;
+    let elapsed_s = begun.elapsed().as_secs_f64();
+    drop(done);
+    let round_trips = probe.await??;
+    for reply in &replies {
+        ensure!(reply.cached_tokens() == 0, "a prompt hit the prefix cache, which would distort the result");
+        ensure!(reply.failovers() == 0, "a request failed over, which would distort the result");
+        ensure!(reply.usage["completion_tokens"] == output_tokens, "a reply ended early: {}", reply.usage);
+    }
+    let (reply, figures) = (&replies[0], &mut results.setups[setup]);
+    figures.route = Route::of_usage(&reply.usage);
+    let prefill = prompt_tokens as f64 / reply.first_token_s();
+    match row {
+        Row::Decode => {
+            figures.decode.push((output_tokens - 1) as f64 / (reply.last_token_s() - reply.first_token_s()));
+            figures.decode_rtt_ms.0.extend(round_trips);
+        }
+        Row::Prefill => {
+            figures.prefill.push(prefill);
+            figures.prefill_rtt_ms.0.extend(round_trips);
+        }
+        Row::LongPrefill | Row::Pause => figures.long_prefill.push(prefill),
+        Row::Batch => figures.batch.push((requests * output_tokens) as f64 / elapsed_s),
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! The pause in a reply when a stage that has a replica is killed.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::machines::Machines;
+use super::results::Results;
+use crate::bench::rig::Link;
+use crate::cluster::client::Client;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::Start;
+use crate::cluster::stages::{self, Goal};
+use crate::progress::Progress;
+
+/// The stage is killed after this many tokens of the reply, or after the first multiple at which a standby has caught up.
+const TOKENS_BEFORE: usize = 16;
+/// The pause is the longest gap among this many tokens after the kill.
+const TOKENS_AFTER: usize = 8;
+/// How many positions a standby that has caught up may still lack.
+const STANDBY_LAG: usize = 96;
+
+/// Adds a replica of each stage, and kills the remote stage of a long request `rounds` times with standby and without.
+pub(super) async fn measure(
+    mut machines: Machines,
+    rounds: u8,
+    results: &mut Results,
+    progress: &mut Progress,
+) -> Result<()> {
+    progress.step("two more machines replicate the stages");
+    machines.two.connect(Link::LOADING);
+    machines.grow(4).await?;
+    stages::wait_for(&mut machines.two.mesh, Goal::REPLICATED).await?;
+    progress.done("every stage has a replica");
+    let whole_prefill_s = results.setups[0].long_prefill.median().map(|rate| machines.long_tokens as f64 / rate);
+    machines.two.connect(Link::GIGABIT);
+    let flags = machines.two.mesh.nodes()[0].spec().flags.clone();
+    for standby in [false, true] {
+        progress.step(format!("killing a stage with --standby {standby}"));
+        let entry = machines.two.mesh.node(0);
+        entry.stop().await;
+        entry.set_flags([flags.clone(), vec!["--standby".into(), standby.to_string().into()]].concat());
+        entry.start(&Start::Again).await?;
+        for _ in 0..rounds {
+            let Kill { after_tokens, layers, pause } = kill_once(&mut machines, standby).await?;
+            if standby { &mut results.standby_pause_s } else { &mut results.pause_s }.push(pause.as_secs_f64());
+            results.standby_kill_tokens.0.extend(standby.then_some(after_tokens as f64));
+            let share = layers as f64 / machines.shares.layers() as f64;
+            results.stage_prefill_s.0.extend(whole_prefill_s.map(|seconds| seconds * share));
+        }
+        progress.done(&format!("the pause with --standby {standby} is measured"));
+    }
+    Ok(())
+}
+
+struct Kill {
+    /// The tokens of the reply before it.
+    after_tokens: usize,
+    /// The number of layers that were lost.
+    layers: usize,
+    pause: Duration,
+}
+
+async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
+    let layouts = stages::wait_for(&mut machines.two.mesh, Goal::REPLICATED).await?;
+    let (shares, prompt_tokens) = (&machines.shares, machines.long_tokens);
+    let max_tokens = shares.kv_tokens.min(shares.context_tokens()) - prompt_tokens;
+    let (body, client) = (machines.request(prompt_tokens, max_tokens), machines.two.client()?);
+    let mesh = &mut machines.two.mesh;
+    let before = client.metrics().await?;
+    let grown = async |name| anyhow::Ok(client.metrics().await?.get(name)? - before.get(name)?);
+
+    let (mut reply, mut after_tokens) = (client.start(body), TOKENS_BEFORE);
+    // Either replica may be on the route. That one computes a batch for each token, and a standby far fewer.
+    reply.receives(1).await;
+    let idle = batches(mesh).await?;
+    reply.receives(reply.received() + TOKENS_AFTER).await;
+    let busy = batches(mesh).await?;
+    let victim = (1..busy.len()).max_by_key(|node| busy[*node] - idle[*node]).context("there is no remote stage")?;
+    let layers = layouts[0].stages_of(mesh.nodes()[victim].name()).map(|stage| stage.range().len()).sum();
+    while reply.receives(after_tokens).await
+        && standby
+        && after_tokens + TOKENS_BEFORE + 2 * TOKENS_AFTER < max_tokens
+        && grown("coel_stage_positions_primed_total").await? as usize + STANDBY_LAG < prompt_tokens + after_tokens
+    {
+        after_tokens += TOKENS_BEFORE;
+    }
+    reply.receives(reply.received() + 1).await;
+    let (mut last, mut pause) = (Instant::now(), Duration::ZERO);
+    let victim = mesh.node(victim);
+    // Without reaping it, which takes as long as freeing its memory.
+    victim.signal(libc::SIGKILL);
+    for _ in 0..TOKENS_AFTER {
+        if !reply.receives(reply.received() + 1).await {
+            reply.finish().await?.complete()?;
+            bail!("the reply ended before its stage was killed");
+        }
+        pause = pause.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+    }
+    drop(reply);
+    ensure!(grown("coel_stage_failovers_total").await? > 0.0, "the request ended without failing over");
+    victim.kill();
+    victim.start(&Start::Again).await?;
+    Ok(Kill { after_tokens, layers, pause })
+}
+
+/// The number of batches that each node has computed.
+async fn batches(mesh: &Mesh) -> Result<Vec<u64>> {
+    let mut counts = Vec::new();
+    for node in mesh.nodes() {
+        counts.push(Client::of(node)?.metrics().await?.get("coel_flights_total")? as u64);
+    }
+    Ok(counts)
+}

@@ -1,0 +1,184 @@
+//! The measurements of `bench pipeline`, and the figures that follow from them. Pure.
+
+use std::fmt;
+use std::path::Path;
+
+use coel_store::Split;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::machines::PERCENT;
+use super::{BATCH_REQUESTS, SETUPS};
+use crate::bench::rig::Link;
+use crate::bench::samples::{Samples, cell};
+use crate::cluster::layout::Route;
+use crate::laboratory::report::table;
+
+/// One machine, or two on a link. Speeds are in tokens per second.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Setup {
+    link: Option<Link>,
+    pub route: Route,
+    pub decode: Samples,
+    pub prefill: Samples,
+    pub long_prefill: Samples,
+    pub batch: Samples,
+    pub llama_decode: Samples,
+    pub llama_prefill: Samples,
+    /// The link's round trip while coel decodes, which keeps one core busy.
+    #[serde(serialize_with = "median")]
+    pub decode_rtt_ms: Samples,
+    /// The same during prefill, which keeps both cores busy and may queue packets.
+    #[serde(serialize_with = "median")]
+    pub prefill_rtt_ms: Samples,
+}
+
+fn median<S: serde::Serializer>(samples: &Samples, serializer: S) -> Result<S::Ok, S::Error> {
+    samples.median().serialize(serializer)
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Results {
+    model: String,
+    split: Split,
+    long_prompt_tokens: usize,
+    pub setups: [Setup; SETUPS.len()],
+    pub pause_s: Samples,
+    pub standby_pause_s: Samples,
+    /// The tokens of the reply until the standby had caught up, and the stage was killed.
+    pub standby_kill_tokens: Samples,
+    /// One machine's prefill time for a long prompt, times the killed stage's share of the layers.
+    pub stage_prefill_s: Samples,
+}
+
+/// A result with its targets.
+#[derive(Debug, Serialize)]
+struct Figure {
+    name: String,
+    measured: f64,
+    required: f64,
+    aim: f64,
+    /// `aim`, `required` or `neither`.
+    meets: &'static str,
+}
+
+impl Figure {
+    fn new(name: String, measured: f64, required: f64, aim: f64, is_lower_better: bool) -> Self {
+        let holds = |target| if is_lower_better { measured <= target } else { measured >= target };
+        let meets = [(aim, "aim"), (required, "required")].into_iter().find(|(target, _)| holds(*target));
+        Self { name, measured, required, aim, meets: meets.map_or("neither", |(_, name)| name) }
+    }
+}
+
+impl Results {
+    pub fn new(model: &Path, split: Split, long_prompt_tokens: usize) -> Self {
+        let setups = SETUPS.map(|link| Setup { link, ..Setup::default() });
+        Self { model: model.display().to_string(), split, long_prompt_tokens, setups, ..Self::default() }
+    }
+
+    /// The figures whose rows were measured.
+    fn figures(&self) -> Vec<Figure> {
+        let [one, gigabit, ..] = &self.setups;
+        let linked = || self.setups.iter().filter_map(|setup| Some((setup.link?, setup)));
+        let at_most = |name, value: Option<f64>, required, aim| Some(Figure::new(name, value?, required, aim, true));
+        let at_least = |name, value: Option<f64>, required, aim| Some(Figure::new(name, value?, required, aim, false));
+        let token_ms = |setup: &Setup| Some(1e3 / setup.decode.median()?);
+        let mut figures = Vec::new();
+        figures.extend(linked().map(|(link, setup)| {
+            let extra_ms = token_ms(setup).zip(token_ms(one)).map(|(two, one)| two - one - link.rtt_ms);
+            at_most(format!("ms per token beyond one machine and a round trip, {link}"), extra_ms, 4.0, 1.0)
+        }));
+        figures.extend(linked().map(|(link, setup)| {
+            at_least(format!("decode over llama.cpp RPC, {link}"), setup.decode.over(&setup.llama_decode), 1.1, 1.4)
+        }));
+        let name = format!("prefill of {} tokens, two machines over one", self.long_prompt_tokens);
+        figures.push(at_least(name, gigabit.long_prefill.over(&one.long_prefill), 1.5, 1.85));
+        let name = format!("total decode of {BATCH_REQUESTS} requests, two machines over one");
+        figures.push(at_least(name, gigabit.batch.over(&one.batch), 1.2, 1.5));
+        for (standby, pause_s) in [(false, &self.pause_s), (true, &self.standby_pause_s)] {
+            let name = format!("seconds of pause when a stage is killed, --standby {standby}");
+            let required = self.stage_prefill_s.median().map(|seconds| seconds + 1.0);
+            figures.push(required.and_then(|required| at_most(name, pause_s.median(), required, 0.5)));
+        }
+        figures.into_iter().flatten().collect()
+    }
+
+    pub fn to_json(&self) -> Value {
+        let mut document = json!(self);
+        document["figures"] = json!(self.figures());
+        document
+    }
+}
+
+impl fmt::Display for Results {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [one, gigabit, ..] = &self.setups;
+        let speed = |samples: &Samples| cell(samples.median(), 1);
+        let rows = self.setups.iter().map(|setup| {
+            let [decode, prefill] = [&setup.decode_rtt_ms, &setup.prefill_rtt_ms].map(|rtt| cell(rtt.median(), 2));
+            vec![
+                setup.link.map_or("one machine".into(), |link| format!("two, {link}")),
+                speed(&setup.decode),
+                speed(&setup.llama_decode),
+                cell(setup.decode.over(&setup.llama_decode), 2),
+                speed(&setup.prefill),
+                speed(&setup.llama_prefill),
+                format!("{decode} / {prefill}"),
+            ]
+        });
+        let header = ["tokens/s", "coel decode", "llama.cpp", "ratio", "coel prefill", "llama.cpp", "round trip, ms"];
+        writeln!(f, "{}", table(header, rows))?;
+        let figures = self.figures().into_iter().map(|Figure { name, measured, required, aim, meets }| {
+            vec![name, format!("{measured:.2}"), format!("{required:.2}"), format!("{aim:.2}"), meets.into()]
+        });
+        writeln!(f, "{}", table(["figure", "measured", "required", "aim", "meets"], figures))?;
+        let long = format!("Prefill of {} tokens", self.long_prompt_tokens);
+        let batch = format!("{BATCH_REQUESTS} requests");
+        for (name, one, two) in [(long, &one.long_prefill, &gigabit.long_prefill), (batch, &one.batch, &gigabit.batch)]
+        {
+            if two.median().is_some() {
+                writeln!(f, "{name}: {} tokens/s on one machine, {} on two.", speed(one), speed(two))?;
+            }
+        }
+        if let Some(seconds) = self.stage_prefill_s.median() {
+            writeln!(f, "The killed stage's layers take {seconds:.2} s of one machine's prefill.")?;
+        }
+        if let Some(tokens) = self.standby_kill_tokens.median() {
+            writeln!(
+                f,
+                "With a standby, the kill waited for it to catch up, and came after {tokens:.0} tokens of the reply."
+            )?;
+        }
+        if gigabit.route != Route::default() {
+            writeln!(f, "Route: {}.", gigabit.route)?;
+        }
+        write!(
+            f,
+            "Medians; Q4, one core per machine, room for {PERCENT} % of the experts on each of two, --split {}. Round trips were \
+             measured during coel's decode / prefill.",
+            self.split
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_follow_from_the_medians_of_the_measured_rows() {
+        let mut results = Results::new(Path::new("model"), Split::Layers, 2048);
+        results.setups[0].decode = Samples(vec![40.0, 400.0, 4.0]);
+        // 25 ms on one machine, 5 ms on the link, and 2 ms more.
+        results.setups[2].decode = Samples(vec![1e3 / 32.0]);
+        results.setups[2].llama_decode = Samples(vec![10.0, 30.0]);
+        results.setups[0].batch = Samples(vec![100.0]);
+        results.setups[1].batch = Samples(vec![110.0]);
+        (results.stage_prefill_s, results.pause_s) = (Samples(vec![6.0]), Samples(vec![6.5]));
+        let figures = results.figures();
+        let found: Vec<_> = figures.iter().map(|figure| (format!("{:.2}", figure.measured), figure.meets)).collect();
+        let expected = [("2.00", "required"), ("1.56", "aim"), ("1.10", "neither"), ("6.50", "required")];
+        assert_eq!(found, expected.map(|(value, meets)| (value.to_owned(), meets)));
+        assert_eq!(results.to_json()["setups"][0]["decode"]["median"], 40.0);
+    }
+}

@@ -1,0 +1,313 @@
+//! Four nodes serve concurrent clients through one fault after another: `coel-testnet bench soak`.
+//!
+//! Every reply must equal that of one node, and only a node that is itself hit by a fault may fail a request. The first
+//! node and a node on its route are never killed, so that a leak has time to show in their memory.
+
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use coel_node::cli::console::note;
+use coel_node::config::Size;
+use coel_store::Split;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use serde::Serialize;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::oracle::{self, Case, Oracle};
+use super::rig::{Link, Rig};
+use super::samples::Samples;
+use crate::checkpoint::bundled;
+use crate::cluster::client::Client;
+use crate::cluster::node::Start;
+use crate::cluster::stages::{self, Goal};
+use crate::laboratory::report::table;
+use crate::network;
+use crate::network::link::Shape;
+use crate::progress::Progress;
+use crate::system::process::Launcher;
+
+const NODES: usize = 4;
+const CLIENTS: u64 = 4;
+/// Together they are several times the KV cache, so the prefix cache both hits and evicts.
+const CASES: usize = 48;
+/// The mean time between a client's requests, which keeps the machine mostly idle.
+const THINKING: Duration = Duration::from_millis(1500);
+/// The share of requests whose client disconnects during the reply.
+const ABANDONED_SHARE: f64 = 0.05;
+/// A fault lasts for up to this share of the period.
+const FAULT_SHARE: f64 = 0.4;
+/// How much a node's memory may grow from the second quarter of the run to the last. The first fills caches.
+const GROWTH_BYTES_MAX: f64 = (8 << 20) as f64;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Soak {
+    /// How long it runs.
+    #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..))]
+    minutes: u16,
+    /// Seconds from one fault to the next.
+    #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = clap::value_parser!(u8).range(1..=60))]
+    period: u8,
+    /// How the nodes divide the model: `layers`, `experts` or `auto`.
+    #[arg(long, value_name = "SPLIT", default_value_t = Split::Layers)]
+    split: Split,
+    /// Chooses the requests and the faults.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    seed: u64,
+    /// Print one JSON document on stdout.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Kill,
+    Suspend,
+    Partition,
+    SlowLink,
+}
+
+/// What the clients share.
+struct Workload {
+    cases: Vec<Case>,
+    clients: Vec<Client>,
+    /// For each node, a count that is odd from the start of a fault on it until the mesh has recovered.
+    disturbances: [AtomicU64; NODES],
+    /// Ends the clients' pauses, so that a fault finds requests in flight.
+    before_fault: Notify,
+    ends: Instant,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Tally {
+    faults: usize,
+    replies: usize,
+    failed_over: usize,
+    abandoned: usize,
+    /// Requests that failed on a node that was hit by a fault.
+    interrupted: usize,
+    wrong_replies: usize,
+    hangs: usize,
+    errors: usize,
+    memory: Vec<Memory>,
+    failures: Vec<String>,
+}
+
+/// The resident memory of a node that was never killed: medians of the second and the last quarter of the run.
+#[derive(Debug, PartialEq, Serialize)]
+struct Memory {
+    node: String,
+    early_bytes: u64,
+    late_bytes: u64,
+}
+
+impl Memory {
+    fn of(node: &str, samples: &[f64]) -> Self {
+        let quarter = |index: usize| {
+            let part = &samples[index * samples.len() / 4..((index + 1) * samples.len()).div_ceil(4)];
+            Samples(part.to_vec()).median().unwrap_or(0.0) as u64
+        };
+        Self { node: node.into(), early_bytes: quarter(1), late_bytes: quarter(3) }
+    }
+
+    fn is_flat(&self) -> bool {
+        self.late_bytes as f64 <= self.early_bytes as f64 + GROWTH_BYTES_MAX
+    }
+}
+
+impl Soak {
+    pub async fn run(&self, launcher: &Launcher, scratch: &Path) -> Result<()> {
+        let (mut rng, progress) = (SmallRng::seed_from_u64(self.seed), &mut Progress::new());
+        let (_links, mut hosts) = network::hosts(1, 0, scratch).await?;
+        let (mut oracle, mut cases) = (Oracle::start(launcher, hosts.pop()).await?, Vec::new());
+        for _ in 0..CASES {
+            let (prompt_tokens, max_tokens) = (rng.random_range(4..400), rng.random_range(16..96));
+            cases.push(oracle.case(prompt_tokens, max_tokens, &mut rng).await?);
+        }
+        drop(oracle);
+        let (mut rig, shares) =
+            (Rig::new(launcher.clone().with_split(self.split), NODES as u8).await?, oracle::shares()?);
+        let is_staged = self.split == Split::Layers;
+        for number in 1..=NODES {
+            let memory_bytes = if is_staged { shares.stage(2) } else { shares.percent(70) };
+            rig.add(stages::spec(&format!("node-{number}"), memory_bytes, &shares))?;
+        }
+        let goal = if is_staged { Goal::REPLICATED } else { Goal::SERVING };
+        let layouts = stages::assemble(&mut rig.mesh, &bundled::model()?, goal, progress).await?;
+        let partner =
+            layouts[0].route.0.iter().filter_map(|hop| rig.mesh.index_of(&hop.node).ok()).find(|node| *node != 0);
+        rig.connect(Link::GIGABIT);
+
+        let workload = Arc::new(Workload {
+            cases,
+            clients: rig.mesh.nodes().iter().map(Client::of).collect::<Result<_>>()?,
+            disturbances: Default::default(),
+            before_fault: Notify::new(),
+            ends: Instant::now() + Duration::from_secs(60 * u64::from(self.minutes)),
+        });
+        let clients = (0..CLIENTS).map(|_| workload.clone().ask(SmallRng::from_rng(&mut rng)));
+        let clients: JoinSet<_> = clients.collect();
+        let mut tally = Tally::default();
+        let spared = [0, partner.unwrap_or(1)];
+        if let Err(error) = self.disturb(&mut rig, &workload, goal.at_once(), spared, &mut rng, &mut tally).await {
+            tally.failures.push(format!("{error:#}"));
+        } else {
+            for client in clients.join_all().await {
+                tally.add(client?);
+            }
+            tally.failures.extend(stages::leaks(&mut rig.mesh).await?);
+        }
+        let text = if self.json { serde_json::to_string(&tally)? } else { tally.text() };
+        writeln!(std::io::stdout(), "{text}")?;
+        if !tally.failures.is_empty() {
+            rig.mesh.keep();
+            tally.failures.push(format!("the nodes' logs are in {}", rig.mesh.folder().display()));
+        }
+        ensure!(tally.failures.is_empty(), "the soak failed with --seed {}:\n{}", self.seed, tally.failures.join("\n"));
+        Ok(())
+    }
+
+    /// Injects faults in turn until the workload ends, and checks the memory of the `spared` nodes.
+    async fn disturb(
+        &self,
+        rig: &mut Rig,
+        workload: &Workload,
+        goal: Goal,
+        spared: [usize; 2],
+        rng: &mut SmallRng,
+        tally: &mut Tally,
+    ) -> Result<()> {
+        let (period, mut resident) = (Duration::from_secs(self.period.into()), [Vec::new(), Vec::new()]);
+        for fault in [Fault::Kill, Fault::Suspend, Fault::Partition, Fault::SlowLink].into_iter().cycle() {
+            let begun = Instant::now();
+            if begun >= workload.ends {
+                break;
+            }
+            let nodes: Vec<_> = (0..NODES).filter(|node| fault != Fault::Kill || !spared.contains(node)).collect();
+            let node = *nodes.choose(rng).context("no node is left to kill")?;
+            let lasts = period.mul_f64(FAULT_SHARE * rng.random::<f64>());
+            workload.before_fault.notify_waiters();
+            tokio::time::sleep(Duration::from_millis(rng.random_range(10..100))).await;
+            workload.disturbances[node].fetch_add(1, Ordering::SeqCst);
+            inject(rig, fault, node, lasts).await?;
+            stages::wait_for(&mut rig.mesh, goal).await?;
+            workload.disturbances[node].fetch_add(1, Ordering::SeqCst);
+            tally.faults += 1;
+            let (name, recovered) = (rig.mesh.nodes()[node].name(), begun.elapsed());
+            note(format_args!(
+                "fault {}: {fault:?} on {name} for {lasts:.1?}, recovered at {recovered:.1?}",
+                tally.faults
+            ));
+            tokio::time::sleep_until((begun + period).into()).await;
+            for (samples, node) in resident.iter_mut().zip(spared) {
+                samples.extend(rig.mesh.nodes()[node].rss_bytes().map(|bytes| bytes as f64));
+            }
+        }
+        let memory =
+            spared.iter().zip(&resident).map(|(node, samples)| Memory::of(rig.mesh.nodes()[*node].name(), samples));
+        tally.memory = memory.collect();
+        let grown = tally.memory.iter().filter(|memory| !memory.is_flat());
+        tally.failures.extend(grown.map(|memory| format!("the memory of {} grows", memory.node)));
+        Ok(())
+    }
+}
+
+/// Applies a fault to a node, and undoes it later.
+async fn inject(rig: &mut Rig, fault: Fault, node: usize, lasts: Duration) -> Result<()> {
+    match fault {
+        Fault::Kill => rig.mesh.node(node).kill(),
+        Fault::Suspend => rig.mesh.node(node).suspend(),
+        Fault::Partition => rig.links.lock().cut_off(&[node]),
+        Fault::SlowLink => rig.reshape(node, Shape { loss: 0.02, ..Link { rtt_ms: 80.0, mbit_s: 4.0 }.shape() }),
+    }
+    tokio::time::sleep(lasts).await;
+    match fault {
+        Fault::Kill => rig.mesh.node(node).start(&Start::Again).await?,
+        Fault::Suspend => rig.mesh.node(node).resume(),
+        Fault::Partition => rig.links.lock().cut_off(&[]),
+        Fault::SlowLink => rig.connect(Link::GIGABIT),
+    }
+    Ok(())
+}
+
+impl Workload {
+    /// One client, which sends random requests to random nodes until the end.
+    async fn ask(self: Arc<Self>, mut rng: SmallRng) -> Result<Tally> {
+        let mut tally = Tally::default();
+        while Instant::now() < self.ends {
+            let _ =
+                tokio::time::timeout(THINKING.mul_f64(2.0 * rng.random::<f64>()), self.before_fault.notified()).await;
+            let (node, case) = (rng.random_range(0..NODES), &self.cases[rng.random_range(0..CASES)]);
+            let before = self.disturbances[node].load(Ordering::SeqCst);
+            let mut reply = self.clients[node].start(case.body.clone());
+            if rng.random_bool(ABANDONED_SHARE) && reply.receives(1).await {
+                tally.abandoned += 1;
+                continue;
+            }
+            let reply = reply.finish().await?;
+            let is_disturbed = before % 2 == 1 || before != self.disturbances[node].load(Ordering::SeqCst);
+            tally.failed_over += usize::from(reply.failovers() > 0);
+            let mistake = case.mistake(&reply);
+            tally.wrong_replies += usize::from(mistake.is_some());
+            let (count, error) = match &reply.error {
+                None => (&mut tally.replies, None),
+                Some(error) if reply.timed_out => (&mut tally.hangs, Some(error.to_string())),
+                Some(_) if is_disturbed => (&mut tally.interrupted, None),
+                Some(error) => (&mut tally.errors, Some(error.to_string())),
+            };
+            *count += 1;
+            for failure in mistake.into_iter().chain(error) {
+                let failure = format!("a request to node-{}: {failure}", node + 1);
+                note(&failure);
+                tally.failures.push(failure);
+            }
+        }
+        Ok(tally)
+    }
+}
+
+impl Tally {
+    fn add(&mut self, client: Self) {
+        self.replies += client.replies;
+        self.failed_over += client.failed_over;
+        self.abandoned += client.abandoned;
+        self.interrupted += client.interrupted;
+        self.wrong_replies += client.wrong_replies;
+        self.hangs += client.hangs;
+        self.errors += client.errors;
+        self.failures.extend(client.failures);
+    }
+
+    fn text(&self) -> String {
+        let Self { faults, replies, failed_over, abandoned, interrupted, wrong_replies, hangs, errors, .. } = self;
+        let counts = [faults, replies, failed_over, abandoned, interrupted, wrong_replies, hangs, errors];
+        let header = ["faults", "replies", "failed over", "abandoned", "entry was hit", "wrong", "hangs", "errors"];
+        let memory = self.memory.iter().map(|memory| {
+            vec![memory.node.clone(), Size(memory.early_bytes).to_string(), Size(memory.late_bytes).to_string()]
+        });
+        let memory = table(["resident memory", "second quarter", "last quarter"], memory);
+        format!("{}\n{memory}", table(header, [counts.map(usize::to_string).into()]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warm_up_and_spikes_are_flat_but_steady_growth_is_not() {
+        let is_flat = |mib: fn(u32) -> u32| {
+            let samples: Vec<_> = (0..40).map(|index| f64::from(mib(index) << 20)).collect();
+            Memory::of("a", &samples).is_flat()
+        };
+        assert!(is_flat(|index| 10 * index.min(9)) && is_flat(|index| if index == 38 { 500 } else { 50 }));
+        assert!(!is_flat(|index| 50 + index));
+        assert_eq!(Memory::of("a", &[7.0]), Memory { node: "a".into(), early_bytes: 7, late_bytes: 7 });
+    }
+}

@@ -1,0 +1,72 @@
+//! Memory budgets that hold a given part of a model at one precision.
+
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use coel_model::weights::folder::ModelFolder;
+use coel_node::budget::ModelSizes;
+use coel_store::Precision;
+
+/// Experts that a budget has room for beyond those it is meant to hold, so that a node can exchange some.
+const SPARE_EXPERTS: u64 = 4;
+
+/// A model's sizes for nodes with this precision and KV cache.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Shares {
+    pub sizes: ModelSizes,
+    pub precision: Precision,
+    pub kv_tokens: usize,
+}
+
+impl Shares {
+    /// # Errors
+    /// A folder without a checkpoint.
+    pub fn of(dir: &Path, precision: Precision, kv_tokens: usize) -> Result<Self> {
+        let folder =
+            ModelFolder::open(dir).with_context(|| format!("the model in {} cannot be opened", dir.display()))?;
+        Ok(Self { sizes: ModelSizes::of_folder(&folder), precision, kv_tokens })
+    }
+
+    /// The model's number of layers.
+    pub fn layers(&self) -> usize {
+        self.sizes.spec().layers().len()
+    }
+
+    /// The model's longest sequence.
+    pub(crate) fn context_tokens(&self) -> usize {
+        self.sizes.spec().config().max_position_embeddings
+    }
+
+    fn range_bytes(&self, layers: Range<usize>) -> u64 {
+        let sizes = self.sizes.of_range(layers);
+        let spare = SPARE_EXPERTS * sizes.largest_expert_bytes(self.precision);
+        sizes.fixed_bytes(self.kv_tokens, self.precision) + sizes.experts_bytes(self.precision) + spare
+    }
+
+    /// Memory for the whole model.
+    pub fn whole(&self) -> u64 {
+        self.range_bytes(0..self.layers())
+    }
+
+    /// Memory for any one of `stages` equal stages, with its experts.
+    pub fn stage(&self, stages: usize) -> u64 {
+        let boundary = |stage: usize| stage * self.layers() / stages;
+        (0..stages).map(|stage| self.range_bytes(boundary(stage)..boundary(stage + 1))).max().unwrap_or(0)
+    }
+
+    /// Memory for an entry node, which holds no weights.
+    pub fn entry(&self) -> u64 {
+        self.range_bytes(0..0)
+    }
+
+    /// Memory for the whole trunk and `percent` of the experts, or for `percent` of a dense model.
+    pub fn percent(&self, percent: u64) -> u64 {
+        let fixed = self.sizes.fixed_bytes(self.kv_tokens, self.precision);
+        match self.sizes.experts_bytes(self.precision) {
+            0 => fixed * percent / 100,
+            experts => fixed + experts * percent / 100,
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! A client of one node's HTTP API, which runs on that node's machine.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::node::Node;
+use crate::ask::Transcript;
+use crate::network;
+
+/// A reply that takes longer hangs. A node itself gives up on missing layers after 120 s.
+const REPLY_LIMIT: Duration = Duration::from_secs(150);
+const METRICS_LIMIT: Duration = Duration::from_secs(20);
+
+/// Where a node is asked. On loopback, it is valid until the node restarts.
+#[derive(Debug, Clone)]
+pub struct Client {
+    namespace: Option<PathBuf>,
+    api: String,
+    limit: Duration,
+}
+
+/// A completion in progress. Dropping it closes the connection.
+#[derive(Debug)]
+pub struct Streaming {
+    received: watch::Receiver<usize>,
+    task: JoinHandle<Result<Transcript>>,
+}
+
+/// A node's `/metrics` page.
+#[derive(Debug)]
+pub struct Metrics(String);
+
+impl Client {
+    /// # Errors
+    /// A node that is not up.
+    pub fn of(node: &Node) -> Result<Self> {
+        Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_LIMIT })
+    }
+
+    /// Gives each reply this much time.
+    #[must_use]
+    pub(crate) fn with_limit(self, limit: Duration) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Chat completions for a body with `messages`, and text completions otherwise.
+    fn url(&self, body: &Value) -> String {
+        format!("{}/v1/{}completions", self.api, if body["messages"].is_array() { "chat/" } else { "" })
+    }
+
+    async fn visit<F>(&self, task: F) -> Result<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        match &self.namespace {
+            Some(namespace) => network::visit(namespace.clone(), || task).await,
+            None => Ok(task.await),
+        }
+    }
+
+    /// Sends a request in the background.
+    pub fn start(&self, body: Value) -> Streaming {
+        let (client, url, limit) = (self.clone(), self.url(&body), self.limit);
+        let (sender, received) = watch::channel(0);
+        let record = async move { Transcript::record(&url, body, limit, |count| _ = sender.send_replace(count)).await };
+        Streaming { received, task: tokio::spawn(async move { client.visit(record).await }) }
+    }
+
+    /// # Errors
+    /// An incomplete reply.
+    pub async fn complete(&self, body: Value) -> Result<Transcript> {
+        Ok(self.start(body).finish().await?.complete()?)
+    }
+
+    /// Sends all requests at once from one thread, and returns their replies in the order in which they ended.
+    pub(crate) async fn complete_all(&self, bodies: Vec<Value>) -> Result<Vec<Transcript>> {
+        let client = self.clone();
+        let all = async move {
+            let record = |body: Value| {
+                let (url, limit) = (client.url(&body), client.limit);
+                async move { Transcript::record(&url, body, limit, |_| ()).await }
+            };
+            let requests: JoinSet<_> = bodies.into_iter().map(record).collect();
+            requests.join_all().await
+        };
+        self.visit(all).await?.into_iter().map(|transcript| Ok(transcript.complete()?)).collect()
+    }
+
+    /// # Errors
+    /// A node that does not answer.
+    pub async fn metrics(&self) -> Result<Metrics> {
+        let url = format!("{}/metrics", self.api);
+        let get = async move {
+            let client = reqwest::Client::builder().no_proxy().timeout(METRICS_LIMIT).build()?;
+            client.get(url).send().await?.text().await
+        };
+        Ok(Metrics(self.visit(get).await??))
+    }
+}
+
+impl Streaming {
+    /// Waits for this many tokens. Returns `false` if the reply ended with fewer.
+    pub async fn receives(&mut self, tokens: usize) -> bool {
+        self.received.wait_for(|received| *received >= tokens).await.is_ok()
+    }
+
+    /// The number of tokens so far.
+    pub fn received(&self) -> usize {
+        *self.received.borrow()
+    }
+
+    /// Whether the reply has ended, in any way.
+    pub fn has_ended(&self) -> bool {
+        self.task.is_finished()
+    }
+
+    /// Waits for the end of the reply.
+    ///
+    /// # Errors
+    /// A machine that cannot be entered. What the node does is in the transcript.
+    pub async fn finish(mut self) -> Result<Transcript> {
+        (&mut self.task).await?
+    }
+}
+
+impl Drop for Streaming {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Metrics {
+    /// The value of a metric without labels, such as `coel_kv_pages_used`.
+    ///
+    /// # Errors
+    /// A metric that the node does not have.
+    pub fn get(&self, name: &str) -> Result<f64> {
+        let value = self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+        value.with_context(|| format!("the node has no metric {name}"))
+    }
+}

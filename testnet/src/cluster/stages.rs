@@ -1,0 +1,211 @@
+//! Meshes that may split a model by layers: starting one, and waiting until it is stable or idle.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use coel_node::control::Request;
+use coel_node::status::{FullStatus, Status};
+
+use super::client::Client;
+use super::layout::Layout;
+use super::mesh::Mesh;
+use super::node::{Node, NodeSpec, Start};
+use super::steps::{STEP_LIMIT, import};
+use crate::checkpoint::shares::Shares;
+use crate::progress::Progress;
+
+/// The name under which [`assemble`] registers the model.
+pub const MODEL: &str = "model";
+const POLL: Duration = Duration::from_millis(100);
+const STATUS_LIMIT: Duration = Duration::from_secs(20);
+/// A problem that a node reports for this long will not pass.
+const PROBLEM_LIMIT: Duration = Duration::from_secs(20);
+/// Longer than a stage's lease.
+const RELEASE_LIMIT: Duration = Duration::from_secs(45);
+
+/// What the running nodes of a mesh shall come to, besides serving with everything loaded.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Goal {
+    /// The fewest stages of the layout.
+    pub stages: usize,
+    /// Whether a route must remain without any one node.
+    pub is_replicated: bool,
+    /// How long the placement must have stayed the same.
+    pub stable_for: Duration,
+}
+
+impl Goal {
+    /// Any split, stable for long enough that the planner has seen every node.
+    pub const SERVING: Self = Self { stages: 0, is_replicated: false, stable_for: Duration::from_secs(2) };
+    /// A split by layers.
+    pub const STAGED: Self = Self { stages: 2, ..Self::SERVING };
+    /// A split by layers that survives the loss of any node.
+    pub const REPLICATED: Self = Self { is_replicated: true, ..Self::STAGED };
+
+    /// The same goal, reached as soon as it holds.
+    #[must_use]
+    pub const fn at_once(self) -> Self {
+        Self { stable_for: Duration::ZERO, ..self }
+    }
+
+    /// What is still missing, by the views of all running nodes.
+    fn missing(&self, views: &[(Status, Layout)]) -> Option<String> {
+        views.iter().find_map(|(status, layout)| {
+            let is_up = |name: &String| {
+                status.nodes.iter().any(|node| node.name == *name && ["self", "up"].contains(&node.liveness.as_str()))
+            };
+            let has_stage = layout.stages_of(&status.name).next().is_some();
+            let has_trunk = status.own.ledger.is_some_and(|ledger| ledger.trunk_bytes > 0);
+            let assigned = status.placement.values().flatten().filter(|replica| replica.node == status.node_id);
+            let is_replicated = layout.stages.iter().all(|stage| layout.survives(&stage.node));
+            let missing = if let Some((other, _)) = views.iter().find(|(other, _)| !is_up(&other.name)) {
+                format!("{} is not up", other.name)
+            } else if !status.readiness.ready {
+                status.readiness.to_string()
+            } else if layout.is_changing || has_stage && !has_trunk {
+                "stages are loading".into()
+            } else if assigned.count() > status.own.experts
+                || status.placement.values().flatten().any(|replica| !replica.ready)
+            {
+                format!("experts are loading, {} are loaded here", status.own.experts)
+            } else if layout.stages.len() < self.stages {
+                format!("there are {} stages instead of {}", layout.stages.len(), self.stages)
+            } else if self.is_replicated && !is_replicated {
+                format!("not every stage has a replica: {:?}", layout.stages)
+            } else if (status.epoch, &layout.stages) != (views[0].0.epoch, &views[0].1.stages) {
+                "the log is replicating".into()
+            } else {
+                return None;
+            };
+            Some(format!("{}: {missing}", status.name))
+        })
+    }
+}
+
+/// A CPU node with this much memory that holds weights only at the precision of `shares`.
+pub fn spec(name: &str, memory_bytes: u64, shares: &Shares) -> NodeSpec {
+    let precision = shares.precision.to_string();
+    let flags = ["--precision", &precision, "--trunk", &precision, "--priority", "normal"].map(Into::into).into();
+    NodeSpec { name: name.into(), memory_bytes, kv_tokens: shares.kv_tokens, flags, ..NodeSpec::default() }
+}
+
+/// Starts the nodes that were added to `mesh`, imports `model` on the first, and waits for `goal`.
+///
+/// # Errors
+/// The step that failed, with what the nodes said.
+pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut Progress) -> Result<Vec<Layout>> {
+    mesh.node(0).start(&Start::New).await?;
+    if mesh.nodes().len() > 1 {
+        let invite = mesh.invite(mesh.nodes().len() as u32 - 1).await?;
+        mesh.join_from(1, &invite).await?;
+    }
+    import(mesh, std::path::absolute(model)?, MODEL, progress).await?;
+    wait_for(mesh, goal).await
+}
+
+/// A node's status, and the deployment as it sees it.
+///
+/// # Errors
+/// A node that does not answer.
+pub async fn view(node: &Node) -> Result<(Status, Layout)> {
+    let asked = tokio::time::timeout(STATUS_LIMIT, node.ask::<FullStatus>(&Request::Status, |_, _, _| ())).await;
+    let full = asked.with_context(|| format!("{} does not report its status", node.name()))??;
+    Ok((full.base, Layout::of(&full.extra.deployment)))
+}
+
+/// Waits until all nodes have reached `goal`, and returns each one's view.
+///
+/// # Errors
+/// A node that has ended; a problem that lasts; no progress for several minutes.
+pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
+    let (mut last, mut changed, mut healthy) = (None, Instant::now(), Instant::now());
+    loop {
+        let mut views = Vec::new();
+        for index in 0..mesh.nodes().len() {
+            mesh.node(index).check_alive()?;
+            views.push(view(&mesh.nodes()[index]).await?);
+        }
+        let missing = goal.missing(&views);
+        let now = Some((missing.clone(), views[0].0.epoch, views[0].1.stages.clone()));
+        if now != last {
+            (last, changed) = (now, Instant::now());
+        }
+        let Some(missing) = missing else {
+            if changed.elapsed() >= goal.stable_for {
+                return Ok(views.into_iter().map(|(_, layout)| layout).collect());
+            }
+            healthy = Instant::now();
+            tokio::time::sleep(POLL).await;
+            continue;
+        };
+        let problem = views.iter().find_map(|(status, _)| {
+            Some(format!("{}: {}", status.name, status.readiness.problem.as_ref().or(status.planner.as_ref())?))
+        });
+        match problem {
+            Some(problem) if healthy.elapsed() > PROBLEM_LIMIT => bail!("the mesh cannot serve: {problem}"),
+            Some(_) => {}
+            None => healthy = Instant::now(),
+        }
+        if changed.elapsed() > STEP_LIMIT {
+            bail!("no progress for {} s: {missing}\n{}", STEP_LIMIT.as_secs(), mesh.last_words().await);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Waits until no running node holds a KV page or a stage session. Returns what is still held once every lease has expired.
+///
+/// # Errors
+/// A node that does not answer.
+pub async fn leaks(mesh: &mut Mesh) -> Result<Vec<String>> {
+    let begun = Instant::now();
+    loop {
+        let mut held = Vec::new();
+        for index in 0..mesh.nodes().len() {
+            let node = mesh.node(index);
+            if !node.is_running() {
+                continue;
+            }
+            let metrics = Client::of(node)?.metrics().await?;
+            let (pages, sessions) = (metrics.get("coel_kv_pages_used")?, metrics.get("coel_stage_sessions")?);
+            if pages + sessions > 0.0 {
+                held.push(format!("{} holds {pages} KV pages and {sessions} sessions", node.name()));
+            }
+        }
+        if held.is_empty() || begun.elapsed() > RELEASE_LIMIT {
+            return Ok(held);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::cluster::layout::tests::hops;
+    use crate::cluster::settle::tests::status;
+
+    #[test]
+    fn a_goal_names_what_is_missing() {
+        let missing = |goal: Goal, changes: Value, stages: &[(&str, usize, usize)], is_changing| {
+            let layout = Layout { stages: hops(stages), is_changing, ..Layout::default() };
+            goal.missing(&[(status("node-1", &changes), layout)]).unwrap_or_default()
+        };
+        let two = [("node-2", 0, 3), ("node-3", 3, 6)];
+        assert_eq!(missing(Goal::STAGED, json!({}), &two, false), "");
+        for (found, expected) in [
+            (missing(Goal::STAGED, json!({}), &[], false), "0 stages"),
+            (missing(Goal::STAGED, json!({}), &two, true), "stages are loading"),
+            (missing(Goal::STAGED, json!({}), &[("node-1", 0, 3), two[1]], false), "stages are loading"),
+            (missing(Goal::STAGED, json!({"own": {"experts": 1}}), &two, false), "experts are loading"),
+            (missing(Goal::STAGED, json!({"nodes": []}), &two, false), "node-1 is not up"),
+            (missing(Goal::REPLICATED, json!({}), &two, false), "replica"),
+        ] {
+            assert!(found.contains(expected), "{found:?} lacks {expected:?}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! A scenario's `split`, and its expectations of which nodes compute and which hold no trunk.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use coel_store::Split;
+use serde::Deserialize;
+use tokio::task::JoinSet;
+
+use super::scenario::Scenario;
+use super::values::Time;
+use crate::cluster::client::Client;
+use crate::cluster::layout::Route;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::stages::view;
+
+/// The keys of a scenario file that concern stages. The default has none.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RoutePlan {
+    pub split: Option<Split>,
+    /// `expect.work`.
+    pub work: Vec<Work>,
+    /// `expect.entry_only`: nodes that hold no trunk before and after the disturbed run.
+    pub entry_only: Vec<String>,
+}
+
+/// Whether a node computes, as a stage or as a host of experts, during part of the disturbed run.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Work {
+    node: String,
+    from: Option<Time>,
+    until: Time,
+    used: bool,
+}
+
+impl Work {
+    /// Counts the node's rows at both times, and says what is not as expected.
+    async fn watch(self, client: Client, begun: Instant) -> Option<String> {
+        let rows_at = async |at: Duration| {
+            tokio::time::sleep_until((begun + at).into()).await;
+            let metrics = client.metrics().await?;
+            anyhow::Ok(metrics.get("coel_flight_rows_total")? + metrics.get("coel_rows_served_total")?)
+        };
+        let (Self { node, until: Time(until), used, .. }, from) = (&self, self.from.map(|at| at.0).unwrap_or_default());
+        let (before, after) = (rows_at(from).await, rows_at(*until).await);
+        match before.and_then(|before| Ok(after? - before)) {
+            Ok(rows) if (rows > 0.0) == *used => None,
+            Ok(rows) => {
+                let expected = if *used { "used" } else { "unused" };
+                Some(format!("{node} should be {expected} from {from:?} to {until:?}, but computed {rows} rows"))
+            }
+            Err(error) => Some(format!("cannot tell whether {node} is used from {from:?} to {until:?}: {error:#}")),
+        }
+    }
+}
+
+impl RoutePlan {
+    pub fn check(&self, scenario: &Scenario) -> Result<()> {
+        ensure!(
+            *self == Self::default() || scenario.nodes.iter().all(|node| node.run.is_none()),
+            "split, expect.work and expect.entry_only are for nodes that run coel; leave them out"
+        );
+        self.entry_only.iter().try_for_each(|name| scenario.check_name("expect.entry_only", name))?;
+        for Work { node, from, until, .. } in &self.work {
+            scenario.check_name("expect.work", node)?;
+            ensure!(*from < Some(*until), "expect.work: until = {:?} for {node} is not after its from", until.0);
+        }
+        Ok(())
+    }
+
+    /// Starts watching the nodes at the start of the disturbed run. Each task returns a failure, if it finds one.
+    pub fn watch(&self, scenario: &Scenario, mesh: &Mesh) -> Result<JoinSet<Option<String>>> {
+        let (mut watchers, begun) = (JoinSet::new(), Instant::now());
+        for work in &self.work {
+            watchers.spawn(work.clone().watch(Client::of(&mesh.nodes()[scenario.index(&work.node)])?, begun));
+        }
+        Ok(watchers)
+    }
+
+    /// A failure for each entry-only node that holds a trunk now.
+    pub async fn trunk_failures(&self, scenario: &Scenario, mesh: &Mesh) -> Result<Vec<String>> {
+        let mut failures = Vec::new();
+        for name in &self.entry_only {
+            let (status, _) = view(&mesh.nodes()[scenario.index(name)]).await?;
+            let bytes = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
+            failures
+                .extend((bytes > 0).then(|| format!("{name} should be entry-only, but holds {bytes} bytes of trunk")));
+        }
+        Ok(failures)
+    }
+}
+
+/// The current route of each node that is asked and answers, in words. There are none with `--split experts`.
+pub async fn describe(scenario: &Scenario, mesh: &Mesh) -> Vec<String> {
+    let mut routes = Vec::new();
+    for index in scenario.asked().into_iter().filter(|_| mesh.launcher().split() != Split::Experts) {
+        if let Ok((status, layout)) = view(&mesh.nodes()[index]).await
+            && layout.route != Route::default()
+        {
+            routes.push(format!("route from {}: {}", status.name, layout.route));
+        }
+    }
+    routes
+}

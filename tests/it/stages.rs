@@ -1,0 +1,231 @@
+//! A model that is split by layers gives the tokens of one node, through failures and changes of the split.
+
+use std::path::Path;
+use std::time::Duration;
+
+use coel_model::tools::synth::SynthSpec;
+use coel_store::{Precision, Split};
+use coel_testnet::ask::Transcript;
+use coel_testnet::client::Client;
+use coel_testnet::layout::{Layout, Route};
+use coel_testnet::mesh::Mesh;
+use coel_testnet::network;
+use coel_testnet::network::link::Shape;
+use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::progress::Progress;
+use coel_testnet::prompts::Prompts;
+use coel_testnet::shares::Shares;
+use coel_testnet::stages::{self, Goal, MODEL, spec};
+use serde_json::{Value, json};
+
+use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher, testnet, turn};
+
+const KV_TOKENS: usize = 2048;
+
+fn shares(model: &Path) -> Shares {
+    Shares::of(model, Precision::Exact, KV_TOKENS).unwrap()
+}
+
+async fn mesh(model: &Path, split: Split, nodes: Vec<NodeSpec>, goal: Goal) -> (Mesh, Vec<Layout>) {
+    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
+    nodes.into_iter().for_each(|node| _ = mesh.add(node).unwrap());
+    let layouts = stages::assemble(&mut mesh, model, goal, &mut Progress::new()).await.unwrap();
+    (mesh, layouts)
+}
+
+/// One node with the whole model.
+async fn alone(model: &Path) -> Mesh {
+    let shares = shares(model);
+    mesh(model, Split::Auto, vec![spec("alone", shares.whole(), &shares)], Goal::SERVING.at_once()).await.0
+}
+
+fn client(mesh: &Mesh, node: usize) -> Client {
+    Client::of(&mesh.nodes()[node]).unwrap()
+}
+
+/// A greedy request with log-probabilities, with `changes` on top.
+fn request(prompt: &[u32], max_tokens: usize, changes: Value) -> Value {
+    let mut body = json!({
+        "model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true, "logprobs": 2,
+    });
+    body.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    body
+}
+
+#[track_caller]
+fn assert_same(reply: &Transcript, expected: &Transcript) {
+    assert!(reply.error.is_none() && !expected.tokens.is_empty(), "{reply:?}");
+    assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
+}
+
+/// Asks both, compares the replies, and returns the one from `split`.
+async fn compare(split: &Client, alone: &Client, body: Value) -> Transcript {
+    let (reply, expected) = tokio::join!(split.complete(body.clone()), alone.complete(body.clone()));
+    let reply = reply.unwrap_or_else(|error| panic!("{error:#}: {body}"));
+    assert_same(&reply, &expected.unwrap());
+    reply
+}
+
+/// Each node has loaded the trunk of its own layers and nothing else, within its budget.
+async fn assert_own_trunks(mesh: &Mesh, shares: &Shares) {
+    for node in mesh.nodes() {
+        let (status, layout) = stages::view(node).await.unwrap();
+        let needed = layout.stages_of(node.name()).map(|stage| shares.sizes.of_range(stage.range()));
+        let needed: u64 = needed.map(|sizes| sizes.trunk_bytes(Precision::Exact)).sum();
+        let loaded = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
+        assert!(loaded.abs_diff(needed) <= needed / 20, "{} has {loaded} bytes instead of {needed}", node.name());
+        assert!(loaded < shares.sizes.trunk_bytes(Precision::Exact) * 3 / 4, "{} has most of the trunk", node.name());
+        assert!(status.own.memory_bytes <= status.own.memory_budget_bytes, "{:?}", status.own);
+    }
+}
+
+#[tokio::test]
+async fn two_stages_and_an_entry_node_reply_like_one_node() {
+    const ENTRY: usize = 2;
+    let _turn = turn().await;
+    let (model, shares) = (fixture(), shares(&fixture()));
+    let nodes = [("a", shares.stage(2)), ("b", shares.stage(2)), ("entry", shares.entry())];
+    let nodes = nodes.map(|(name, bytes)| spec(name, bytes, &shares)).into();
+    let ((mut mesh, layouts), alone) = tokio::join!(mesh(&model, Split::Layers, nodes, Goal::STAGED), alone(&model));
+    let (alone, mut prompts) = (client(&alone, 0), Prompts::of(&model).unwrap());
+    assert_eq!(layouts[ENTRY].stages_of("entry").count(), 0);
+    assert_own_trunks(&mesh, &shares).await;
+
+    let schema = json!({"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]});
+    let bodies = [
+        request(&prompts.take(300), 12, json!({})),
+        request(&prompts.take(3), 24, json!({"temperature": 1.1, "top_p": 0.9, "top_k": 50, "seed": 7})),
+        request(
+            &prompts.take(40),
+            24,
+            json!({"frequency_penalty": 0.8, "presence_penalty": 0.5, "repetition_penalty": 1.3}),
+        ),
+        request(&prompts.take(260), 2, json!({"echo": true})),
+        json!({
+            "model": MODEL, "messages": [{"role": "user", "content": QUESTION}], "max_tokens": 16, "temperature": 0.7, "seed": 1,
+            "logprobs": true, "top_logprobs": 2,
+            "response_format": {"type": "json_schema", "json_schema": {"name": "city", "schema": schema}},
+        }),
+    ];
+    for node in 0..3 {
+        for body in &bodies {
+            let reply = compare(&client(&mesh, node), &alone, body.clone()).await;
+            let route = Route::of_usage(&reply.usage);
+            assert!(route.tiles(shares.layers()) && route.uses("a") && route.uses("b"), "{}", reply.usage);
+        }
+    }
+
+    // The prefix cache spans the stages, whichever node takes the request.
+    let mut prompt = prompts.take(200);
+    assert_eq!(compare(&client(&mesh, 0), &alone, request(&prompt, 4, json!({}))).await.cached_tokens(), 0);
+    prompt.extend(prompts.take(20));
+    let cached = compare(&client(&mesh, ENTRY), &alone, request(&prompt, 4, json!({}))).await.cached_tokens();
+    assert!((160..=200).contains(&cached), "{cached} tokens were cached");
+
+    // A stage holds pages for a client, and frees them when it disconnects.
+    let endless = request(&prompts.take(40), 2000, json!({}));
+    let mut reply = client(&mesh, ENTRY).start(endless.clone());
+    assert!(reply.receives(2).await);
+    let metrics = client(&mesh, 1).metrics().await.unwrap();
+    assert!(metrics.get("coel_stage_sessions").unwrap() > 0.0 || reply.has_ended());
+    drop(reply);
+    assert_eq!(stages::leaks(&mut mesh).await.unwrap(), [""; 0]);
+
+    // Without a replica, a request waits for its stage.
+    let body = request(&prompts.take(40), 300, json!({"temperature": 0.9, "seed": 3}));
+    let mut reply = client(&mesh, ENTRY).start(body.clone());
+    assert!(reply.receives(2).await);
+    mesh.node(1).kill();
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    assert_same(&reply.finish().await.unwrap(), &alone.complete(body).await.unwrap());
+
+    // The stages outlive their entry node, and free its pages.
+    stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
+    let mut reply = client(&mesh, ENTRY).start(endless);
+    assert!(reply.receives(2).await);
+    mesh.node(ENTRY).kill();
+    assert_eq!(stages::leaks(&mut mesh).await.unwrap(), [""; 0]);
+}
+
+#[tokio::test]
+async fn kills_with_and_without_a_replica_cost_no_token() {
+    let _turn = turn().await;
+    let report: Value = serde_json::from_str(testnet(["bench", "kills", "6", "--json"]).await.printed()).unwrap();
+    for (mesh, replicated) in report["meshes"].as_array().unwrap().iter().zip([false, true]) {
+        assert_eq!(json!([mesh["replicated"], mesh["kills"], mesh["failures"]]), json!([replicated, 3, []]));
+    }
+}
+
+#[tokio::test]
+async fn a_dense_model_that_fits_no_node_is_split() {
+    let _turn = turn().await;
+    let (folder, like) = (tempfile::tempdir().unwrap(), Copy::new());
+    like.edit("config.json", |config| {
+        *config = json!({
+            "model_type": "qwen2", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 1024,
+            "num_hidden_layers": 4, "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 1024,
+            "use_sliding_window": true, "sliding_window": 8, "max_window_layers": 3, "eos_token_id": 2,
+            "tie_word_embeddings": true,
+        });
+    });
+    let model = folder.path().join("dense");
+    SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
+    let shares = shares(&model);
+    let nodes = ["a", "b"].map(|name| spec(name, shares.stage(2), &shares)).into();
+    let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Auto, nodes, Goal::STAGED.at_once()), alone(&model));
+    assert_own_trunks(&mesh, &shares).await;
+    let mut prompts = Prompts::of(&model).unwrap();
+    for node in 0..2 {
+        let reply = compare(&client(&mesh, node), &client(&alone, 0), request(&prompts.take(70), 12, json!({}))).await;
+        assert_eq!(Route::of_usage(&reply.usage).0.len(), 2, "{}", reply.usage);
+    }
+}
+
+#[tokio::test]
+async fn requests_continue_while_the_split_changes_from_experts_to_layers() {
+    let _turn = turn().await;
+    let (model, shares) = (fixture(), shares(&fixture()));
+    let nodes = ["a", "b"].map(|name| spec(name, shares.percent(70), &shares)).into();
+    let (mut mesh, _) = mesh(&model, Split::Experts, nodes, Goal::SERVING.at_once()).await;
+    let body = request(&Prompts::of(&model).unwrap().take(30), 150, json!({"temperature": 0.9, "seed": 5}));
+    let expected = client(&mesh, 0).complete(body.clone()).await.unwrap();
+    assert_eq!(Route::of_usage(&expected.usage).0.len(), 1);
+    // Each node has a request in flight from before the change until after it.
+    let ask_until_staged = async |client: Client| {
+        loop {
+            let reply = client.start(body.clone()).finish().await.unwrap();
+            assert_same(&reply, &expected);
+            if Route::of_usage(&reply.usage).0.len() > 1 {
+                return;
+            }
+        }
+    };
+    let asking = [0, 1].map(|node| ask_until_staged(client(&mesh, node)));
+    let mut newcomer = spec("c", shares.entry(), &shares);
+    newcomer.flags.extend(["--split".into(), "layers".into()]);
+    let change = async {
+        let invite = mesh.invite(1).await.unwrap();
+        mesh.join(vec![newcomer], &invite).await.unwrap();
+    };
+    guarded(async { tokio::join!(futures::future::join_all(asking), change) }).await;
+    stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
+    assert_own_trunks(&mesh, &shares).await;
+}
+
+#[tokio::test]
+async fn auto_chooses_stages_on_a_slow_link() {
+    let _turn = turn().await;
+    if !has_namespaces("stages::auto_chooses_stages_on_a_slow_link", &["--net", "--mount"]).await {
+        return;
+    }
+    let (mut mesh, shares) = (Mesh::new(launcher().with_split(Split::Auto)).unwrap(), shares(&fixture()));
+    let (links, hosts) = network::hosts(2, 0, mesh.folder()).await.unwrap();
+    for (node, (name, host)) in ["a", "b"].into_iter().zip(hosts).enumerate() {
+        // Either split fits.
+        mesh.add(spec(name, shares.percent(70), &shares)).unwrap().place(host);
+        links.lock().link(node, 1 - node).reshape(Shape { delay: Duration::from_millis(5), ..Shape::default() });
+    }
+    stages::assemble(&mut mesh, &fixture(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
+    let reply = client(&mesh, 0).complete(request(&[10, 20, 30], 8, json!({}))).await.unwrap();
+    assert_eq!(Route::of_usage(&reply.usage).0.len(), 2, "{}", reply.usage);
+}
