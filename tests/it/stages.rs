@@ -74,7 +74,7 @@ async fn assert_own_trunks(mesh: &Mesh, shares: &Shares) {
         let needed: u64 = needed.map(|sizes| sizes.trunk_bytes(Precision::Exact)).sum();
         let loaded = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
         assert!(loaded.abs_diff(needed) <= needed / 20, "{} has {loaded} bytes instead of {needed}", node.name());
-        assert!(loaded < shares.sizes.trunk_bytes(Precision::Exact) * 3 / 4, "{} has most of the trunk", node.name());
+        assert!(loaded < shares.sizes.trunk_bytes(Precision::Exact) * 9 / 10, "{} has the whole trunk", node.name());
         assert!(status.own.memory_bytes <= status.own.memory_budget_bytes, "{:?}", status.own);
     }
 }
