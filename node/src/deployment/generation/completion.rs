@@ -38,6 +38,8 @@ pub(super) struct Completion {
     pub has_emitted: bool,
     pub waits: ExpertWait,
     pub usage: Usage,
+    /// This node's class at exact precision. It is kept because the node has no engine while its layers change.
+    pub own_class: Option<String>,
     /// The stages in use.
     pub hops: Vec<(Slot, Range<u16>)>,
     pub failovers: u32,
@@ -139,8 +141,10 @@ impl Completion {
     /// Counts an advance of the stages.
     pub fn count_staged(&mut self, reply: &StageReply) {
         self.count_rows(reply.cached_tokens, reply.pairs_local, reply.pairs_remote);
-        let own = self.node.loaded.model().map(|model| model.class(&[Precision::Exact].into()));
-        usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), own.as_deref());
+        if self.own_class.is_none() {
+            self.own_class = self.node.loaded.model().map(|model| model.class(&[Precision::Exact].into()));
+        }
+        usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), self.own_class.as_deref());
         self.hops = reply.route.hops.iter().map(|hop| (hop.slot, hop.layers.clone())).collect();
     }
 

@@ -263,6 +263,7 @@ impl Requests {
                 has_emitted: false,
                 waits: ExpertWait::default(),
                 usage: Usage { gate_biased, quality: self.node.view.resolve_wire(quality), ..Usage::default() },
+                own_class: None,
                 hops: Vec::new(),
                 failovers: 0,
             };

@@ -26,6 +26,8 @@ pub(super) fn add_local_classes(
 /// Adds classes that took part. `own` is this node's at exact precision, which is named only if it is not batch-invariant.
 pub(super) fn add_classes(usage: &mut Usage, classes: impl IntoIterator<Item = String>, own: Option<&str>) {
     let unnamed = own.filter(|own| is_batch_invariant(own));
+    // Earlier calls may not have known it.
+    usage.other_classes.retain(|class| Some(class.as_str()) != unnamed);
     for class in classes {
         usage.precisions.extend(class::precisions(&class));
         if Some(class.as_str()) != unnamed && !usage.other_classes.contains(&class) {
@@ -99,14 +101,12 @@ mod tests {
     }
 
     #[test]
-    fn stages_of_this_nodes_class_are_named_only_if_it_has_no_engine() {
-        let named = |own| {
-            let mut usage = Usage::default();
-            add_classes(&mut usage, ["cpu-avx2/exact", "cuda/q4"].map(String::from), own);
-            assert_eq!(usage.precisions, [Precision::Q4, Precision::Exact].into());
-            usage.other_classes
-        };
-        assert_eq!(named(Some("cpu-avx2/exact")), ["cuda/q4"]);
-        assert_eq!(named(None), ["cpu-avx2/exact", "cuda/q4"]);
+    fn stages_of_this_nodes_class_are_named_only_until_that_class_is_known() {
+        let (mut usage, classes) = (Usage::default(), ["cpu-avx2/exact", "cuda/q4"].map(String::from));
+        add_classes(&mut usage, classes.clone(), None);
+        assert_eq!(usage.other_classes, classes);
+        add_classes(&mut usage, classes, Some("cpu-avx2/exact"));
+        assert_eq!(usage.other_classes, ["cuda/q4"]);
+        assert_eq!(usage.precisions, [Precision::Q4, Precision::Exact].into());
     }
 }
