@@ -75,8 +75,7 @@ impl Failover {
                     Ok(response) => {
                         if *node != self.current {
                             let (old, new) = (&self.current.name, &node.name);
-                            let line_break = if partial.deltas > 0 { "\n" } else { "" };
-                            note(format_args!("{line_break}({old} is unavailable; continuing on {new}.)"));
+                            partial.note(&format!("{old} is unavailable; continuing on {new}."));
                             self.current = node.clone();
                         }
                         let before = partial.deltas;
@@ -109,13 +108,13 @@ impl Failover {
             match not_ready {
                 Some(why) if may_wait => {
                     if !std::mem::replace(&mut has_noted_wait, true) {
-                        note(format_args!("\n(Waiting for a node to take over. {why})"));
+                        partial.note(&format!("Waiting for a node to take over. {why}"));
                     }
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
                 other => {
                     if let Some(why) = other.or(refused).filter(|_| lost_at.is_some() && nodes.len() > 1) {
-                        note(format_args!("(No other node took over. {why})"));
+                        partial.note(&format!("No other node took over. {why}"));
                     }
                     return Err(cause.expect("every node has failed"));
                 }
@@ -140,6 +139,11 @@ impl PartialReply {
             Delta::Content(text) => self.content.push_str(text),
             Delta::Reasoning(text) => self.reasoning.push_str(text),
         }
+    }
+
+    /// Writes `text` to stderr, on a line of its own if that is the terminal that shows the reply.
+    fn note(&self, text: &str) {
+        note(format_args!("{}({text})", if self.deltas > 0 { "\n" } else { "" }));
     }
 
     /// The request for the rest of the reply; `None` if it has reached its token limit.
