@@ -15,8 +15,8 @@
 //! | [`system`] | system calls: priority, memory of the machine and of this process |
 //! | [`tools`] | a whole model on one machine: generate, evaluate, measure, survey, synthesise |
 //!
-//! Arrows: `tools` → `generation` → `serve` → `offload` → `nn` → `gpu` → `kernels` → `weights`; `text` needs `weights` alone, and
-//! `budget` also the size of a batch.
+//! Arrows: `tools` → `generation` → `serve` → `offload` → `nn` → `gpu` → `kernels` → `weights`; `text` needs `weights` and, for
+//! its queries, the plain types of `nn` and `serve`; `budget` needs `weights` and the size of a batch.
 //!
 //! Deliberately absent: networking, async runtimes, and any knowledge that an expert may be elsewhere.
 

@@ -20,6 +20,7 @@ HERE = Path(__file__).resolve().parent
 MODEL = str(HERE.parents[1] / "model/fixture")
 EXPERTS = 144
 PROMPT, TOKENS = "Once upon a time", 4
+NETWORK = ["--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false"]
 # Room for the bundled model's trunk and KV cache, and for some of its experts.
 SMALL_CARD = {"MOCK_CUDA_TOTAL_MIB": "8192", "MOCK_CUDA_FREE_MIB": "358"}
 
@@ -72,6 +73,14 @@ def expected_text() -> str:
     return str(generate("cpu").json()["text"])
 
 
+def complete(api: str) -> Any:
+    body = json.dumps({"prompt": PROMPT, "max_tokens": TOKENS, "temperature": 0}).encode()
+    url = api.removesuffix("/v1") + "/v1/completions"
+    request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=600) as response:
+        return json.load(response)
+
+
 class Case(unittest.TestCase):
     def assert_answers(self, run: Run, on_gpu: bool) -> None:
         answer = run.json()
@@ -87,6 +96,31 @@ class Case(unittest.TestCase):
         for text in (explicit.stderr, auto.stderr, doctor.stdout):
             for word in ("cuda:0", *words):
                 self.assertIn(word, " ".join(text.split()))
+
+    def serve(self, card: dict[str, str], *flags: str) -> Run:
+        """Starts a node. The output is its status once it is ready, and a completion."""
+        with tempfile.TemporaryDirectory() as home:
+            data = ["--data", f"{home}/data"]
+            command = [HERE / "with-mock", COEL, "up", "--model", MODEL, *data, *NETWORK, *flags]
+            log, environment = Path(home, "node.log"), on_mock(home, card)
+            with log.open("w") as out, subprocess.Popen(command, env=environment, stdout=out, stderr=out) as node:
+                try:
+                    status = self.wait_until_ready(node, data, log)
+                    answer = complete(status["api"])
+                finally:
+                    node.kill()
+            return Run(0, json.dumps([status, answer]), log.read_text(), events(home))
+
+    def wait_until_ready(self, node: "subprocess.Popen[bytes]", data: list[str], log: Path) -> Any:
+        deadline = time.monotonic() + 240
+        while node.poll() is None and time.monotonic() < deadline:
+            asked = subprocess.run([COEL, "status", "--json", *data], check=False, capture_output=True)
+            status = json.loads(asked.stdout or "{}")
+            # A node is ready before it has loaded all its experts.
+            if status.get("readiness", {}).get("ready") and status["own"]["experts"] == EXPERTS:
+                return status
+            time.sleep(0.2)
+        self.fail(f"the node did not become ready:\n{log.read_text()}")
 
 
 class Installation(Case):
@@ -166,39 +200,26 @@ class Memory(Case):
         self.assertEqual(run.json()[1]["usage"]["completion_tokens"], TOKENS)
         self.assertIn("ran out of memory", run.stderr)
 
-    def serve(self, card: dict[str, str]) -> Run:
-        """Starts a node. The output is its status once it is ready, and a completion."""
-        with tempfile.TemporaryDirectory() as home:
-            data = ["--data", f"{home}/data"]
-            network = ["--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false"]
-            command = [HERE / "with-mock", COEL, "up", "--model", MODEL, *data, *network]
-            log, environment = Path(home, "node.log"), on_mock(home, card)
-            with log.open("w") as out, subprocess.Popen(command, env=environment, stdout=out, stderr=out) as node:
-                try:
-                    status = self.wait_until_ready(node, data, log)
-                    answer = complete(status["api"])
-                finally:
-                    node.kill()
-            return Run(0, json.dumps([status, answer]), log.read_text(), events(home))
 
-    def wait_until_ready(self, node: "subprocess.Popen[bytes]", data: list[str], log: Path) -> Any:
-        deadline = time.monotonic() + 240
-        while node.poll() is None and time.monotonic() < deadline:
-            asked = subprocess.run([COEL, "status", "--json", *data], check=False, capture_output=True)
-            status = json.loads(asked.stdout or "{}")
-            # A node is ready before it has loaded all its experts.
-            if status.get("readiness", {}).get("ready") and status["own"]["experts"] == EXPERTS:
-                return status
-            time.sleep(0.2)
-        self.fail(f"the node did not become ready:\n{log.read_text()}")
+class TwoCards(Case):
+    def test_a_node_runs_a_stage_on_each(self) -> None:
+        # The first NVRTC suits only the first card, and a process can load only one.
+        cards = {"MOCK_CUDA_DEVICES": "2", "MOCK_CUDA_CAPABILITY": "89,70"}
+        cards |= {"MOCK_CUDA_DRIVER": "13.0", "MOCK_NVRTC": "13.0,12.4"}
+        run = self.serve(cards, "--device", "cuda:0,cuda:1", "--split", "layers")
+        answer = run.json()[1]
+        self.assertEqual(answer["choices"][0]["text"], expected_text())
+        self.assertEqual(sorted(hop["device"] for hop in answer["usage"]["coel"]["route"]), [0, 1])
+        self.assertEqual({module.split()[2] for module in run.logged("module")}, {"sm_89", "sm_70"})
 
-
-def complete(api: str) -> Any:
-    body = json.dumps({"prompt": PROMPT, "max_tokens": TOKENS, "temperature": 0}).encode()
-    url = api.removesuffix("/v1") + "/v1/completions"
-    request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=600) as response:
-        return json.load(response)
+    def test_a_missing_card_is_named(self) -> None:
+        doctor = coel("doctor", "--device", "cuda:0,cuda:1")
+        self.assertEqual(doctor.status, 1)
+        for line in ("cuda:0: can run a stage", "cuda:1: cannot be used: the driver sees 1 device"):
+            self.assertIn(line, doctor.stdout)
+        node = coel("up", "--new", "--device", "cuda:0,cuda:1", *NETWORK)
+        self.assertEqual(node.status, 1)
+        self.assertIn("cuda:1 cannot be used: the driver sees 1 device", node.stderr)
 
 
 class Report(Case):
