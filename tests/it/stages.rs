@@ -162,7 +162,7 @@ async fn a_dense_model_that_fits_no_node_is_split() {
     let (folder, like) = (tempfile::tempdir().unwrap(), Copy::new());
     like.edit("config.json", |config| {
         *config = json!({
-            "model_type": "qwen2", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 1024,
+            "model_type": "qwen2", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 4096,
             "num_hidden_layers": 4, "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 1024,
             "use_sliding_window": true, "sliding_window": 8, "max_window_layers": 3, "eos_token_id": 2,
             "tie_word_embeddings": true,
