@@ -11,6 +11,8 @@ use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
+use coel_model::text::query::{Answer, Query};
+use coel_model::text::sampling::{Choice, Logprobs, SamplingParams};
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::tensors::Tensors;
 use coel_node::control::Request;
@@ -24,6 +26,7 @@ use coel_node::mesh::advert::Facts;
 use coel_node::placement::HomeReport;
 use coel_node::weights::tools::parts::Selection;
 use coel_node::weights::wire as weights;
+use coel_pipeline::fuzzing as stages;
 use coel_store::log::fuzzing as log;
 use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeId, PartEntry, Slices, cbor, manifest};
 use data_encoding::BASE64URL_NOPAD;
@@ -65,6 +68,9 @@ pub const DECODERS: &[Decoder] = &[
         samples: expert_calls,
     },
     Decoder { name: "expert-reply", accepts: is_expert_reply, samples: expert_replies },
+    Decoder { name: "stage-message", accepts: stages::accepts, samples: stages::samples },
+    Decoder { name: "stage-query", accepts: |bytes| Query::decode(bytes).is_ok(), samples: stage_queries },
+    Decoder { name: "stage-answer", accepts: |bytes| Answer::decode(bytes).is_ok(), samples: stage_answers },
     Decoder {
         name: "weights-request",
         accepts: |bytes| weights::asked(&frame(bytes)).is_ok(),
@@ -206,6 +212,17 @@ fn expert_replies() -> Vec<Vec<u8>> {
     ]
     .map(|frame| bytes_of(&frame))
     .into()
+}
+
+fn stage_queries() -> Vec<Vec<u8>> {
+    let sample = Query::sample(SamplingParams::default(), 3, None, Some(2));
+    [Query::Nothing, sample, Query::Score { targets: vec![4, 5], top: 2 }].map(|query| query.encode()).into()
+}
+
+fn stage_answers() -> Vec<Vec<u8>> {
+    let logprobs = Logprobs { chosen: -0.5, top: vec![(4, -0.5), (7, -1.0)] };
+    let token = Answer::Token(Choice { token: 4, logprobs: Some(logprobs.clone()) });
+    [Answer::Nothing, token, Answer::Scores(vec![logprobs; 2])].map(|answer| answer.encode()).into()
 }
 
 fn weight_requests() -> Vec<Vec<u8>> {
