@@ -26,6 +26,8 @@ const PER_SESSION: f64 = 0.25;
 const CACHED_PREFIX: f64 = 0.3;
 /// Cached tokens that save another whole step: prefill is about 5 times as fast as decode, and a reply has some 100 tokens.
 const CACHED_TOKENS_PER_STEP: f64 = 500.0;
+/// Load and caches are valued as if a step took at least this long. Otherwise the noise of pings would decide for a small model.
+const STEP_MIN: f64 = 0.004;
 /// Prompts whose routes are remembered.
 const RECENT_MAX: usize = 256;
 
@@ -86,7 +88,8 @@ impl Router {
     fn stage_cost(&self, stage: &Candidate, needs: &Needs<'_>, cached: Option<usize>, now: Instant) -> f64 {
         let Hop { slot, layers } = &stage.hop;
         let saved = cached.map_or(0.0, |tokens| CACHED_PREFIX + tokens as f64 / CACHED_TOKENS_PER_STEP);
-        let mut cost = stage.step.as_secs_f64() * (1.0 + PER_SESSION * self.load(stage) as f64 - saved);
+        let step = stage.step.as_secs_f64();
+        let mut cost = step + step.max(STEP_MIN) * (PER_SESSION * self.load(stage) as f64 - saved);
         if self.topology.prefers_exact {
             let below_exact = Precision::ALL.iter().filter(|&&precision| precision > stage.trunk).count();
             cost += LOWER_PRECISION * (below_exact * layers.len()) as f64;

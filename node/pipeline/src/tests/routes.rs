@@ -52,6 +52,17 @@ fn concurrent_requests_spread_and_a_conversation_returns_to_its_cache() {
 }
 
 #[test]
+fn requests_for_a_small_model_spread_although_pings_differ() {
+    let mut world = World::new(&[(2, 0..4), (3, 0..4)]);
+    world.change(|topology| {
+        topology.stages.iter_mut().for_each(|stage| stage.step = Duration::from_micros(200));
+        let link = |node, us| ((ENTRY, NodeId(node)), Duration::from_micros(us));
+        topology.round_trips = [link(2, 1000), link(3, 2500)].into();
+    });
+    assert_eq!([(); 6].map(|()| take(&mut world, &[1])[0]), [2, 2, 3, 2, 3, 2]);
+}
+
+#[test]
 fn failover_prefers_a_replica_with_the_same_bits() {
     let mut world = World::new(&[(2, 0..2), (3, 2..4), (4, 2..4), (5, 2..4), (6, 2..4)]);
     world.change(|topology| {
