@@ -21,6 +21,8 @@ const POLL: Duration = Duration::from_millis(100);
 const STATUS_LIMIT: Duration = Duration::from_secs(20);
 /// A problem that a node reports for this long will not pass.
 const PROBLEM_LIMIT: Duration = Duration::from_secs(20);
+/// How long a replica may be missing before idle nodes measure their speed again.
+const REMEASURE_AFTER: Duration = Duration::from_secs(8);
 /// Longer than a stage's lease.
 const RELEASE_LIMIT: Duration = Duration::from_secs(45);
 
@@ -121,6 +123,7 @@ pub async fn view(node: &Node) -> Result<(Status, Layout)> {
 /// A node that has ended; a problem that lasts; no progress for several minutes.
 pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
     let (mut last, mut changed, mut healthy) = (None, Instant::now(), Instant::now());
+    let mut remeasured = Instant::now();
     loop {
         let mut views = Vec::new();
         for index in 0..mesh.nodes().len() {
@@ -148,11 +151,32 @@ pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
             Some(_) => {}
             None => healthy = Instant::now(),
         }
+        let layout = &views[0].1;
+        if goal.is_replicated && !layout.is_changing && changed.max(remeasured).elapsed() > REMEASURE_AFTER {
+            restart_idle_nodes(mesh, layout).await?;
+            remeasured = Instant::now();
+        }
         if changed.elapsed() > STEP_LIMIT {
             bail!("no progress for {} s: {missing}\n{}", STEP_LIMIT.as_secs(), mesh.last_words().await);
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Restarts the nodes that have the memory for a stage, but no stage. They share a machine, so a node may have measured its
+/// speed while it had no core, and the planner passes over a slow node.
+async fn restart_idle_nodes(mesh: &mut Mesh, layout: &Layout) -> Result<()> {
+    let has_stage = |node: &Node| layout.stages_of(node.name()).next().is_some();
+    let staged = mesh.nodes().iter().filter(|node| has_stage(node));
+    let Some(enough_bytes) = staged.map(|node| node.spec().memory_bytes).min() else { return Ok(()) };
+    for index in 0..mesh.nodes().len() {
+        let node = mesh.node(index);
+        if !has_stage(node) && node.spec().memory_bytes >= enough_bytes {
+            node.stop().await;
+            node.start(&Start::Again).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until no running node holds a KV page or a stage session. Returns what is still held once every lease has expired.
