@@ -243,6 +243,11 @@ impl Batches {
         answered
     }
 
+    /// See [`Scheduler::poll_until`].
+    pub(super) fn poll_until(&self) -> Option<Instant> {
+        self.scheduler.poll_until()
+    }
+
     /// Whether a batch waits for the disk.
     pub(super) fn wait_for_disk(&self) -> bool {
         self.in_flight.iter().any(InFlightBatch::waits_for_disk)

@@ -18,11 +18,16 @@ impl Wake for Unpark {
 
 /// Runs a future to its end on this thread. For sync callers of an engine; not inside an async task.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    block_until(future, None).expect("there is no deadline")
+    block_until(future, None, None).expect("there is no deadline")
 }
 
-/// Runs a future on this thread until it ends or `deadline` has come.
-pub(crate) fn block_until<F: Future>(future: F, deadline: Option<Instant>) -> Option<F::Output> {
+/// Runs a future on this thread until it ends or `deadline` has come. Before `poll_until`, the thread yields instead of
+/// sleeping.
+pub(crate) fn block_until<F: Future>(
+    future: F,
+    deadline: Option<Instant>,
+    poll_until: Option<Instant>,
+) -> Option<F::Output> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
@@ -31,8 +36,9 @@ pub(crate) fn block_until<F: Future>(future: F, deadline: Option<Instant>) -> Op
             return Some(output);
         }
         match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
-            None => thread::park(),
             Some(left) if left.is_zero() => return None,
+            _ if poll_until.is_some_and(|until| Instant::now() < until) => thread::yield_now(),
+            None => thread::park(),
             Some(left) => thread::park_timeout(left),
         }
     }

@@ -168,6 +168,11 @@ impl Scheduler {
         }
     }
 
+    /// Until when a stage should poll for its next batch instead of sleeping, while decoding sessions are on other stages.
+    pub(crate) fn poll_until(&self) -> Option<Instant> {
+        self.pipeline.as_ref()?.poll_until()
+    }
+
     /// Requests that are in no batch.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
@@ -231,7 +236,7 @@ impl Scheduler {
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let patience = (took / 2).clamp(PATIENCE_MIN, PATIENCE_MAX);
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.completed(chunks, took);
+            pipeline.completed(chunks, now, took);
         }
         let mut done = Vec::new();
         for (chunk, request) in self.take_out(chunks) {

@@ -77,7 +77,9 @@ pub(super) fn start_with(
             lower_priority();
         }
         let _ended = EndedOnDrop(state.clone());
-        if run(open, state.clone(), queue, ready) {
+        // A core that has slept computes more slowly for a while. A node with low priority leaves it to others all the same.
+        let may_poll = device == Device::Cpu && !state.options.low_priority;
+        if run(open, state.clone(), queue, ready, may_poll) {
             retire_this_thread(device);
             // Without a shutdown the process may be exiting, and must not call the driver.
             if let Some(gpu) = device.gpu().filter(|_| state.is_shut_down()) {
@@ -124,6 +126,7 @@ fn run(
     state: Arc<EngineState>,
     mut queue: mpsc::Receiver<Job>,
     ready: sync_mpsc::Sender<Result<String, EngineError>>,
+    may_poll: bool,
 ) -> bool {
     // A device backend may panic where a driver is broken: that is a device that does not start, no more.
     let first = catch_unwind(AssertUnwindSafe(|| {
@@ -146,6 +149,7 @@ fn run(
         let Worker { batches, executor, remote_calls, .. } = &mut worker;
         executor.state().watchdog.rest();
         let stalled = batches.wait_for_disk().then(Instant::now);
+        let poll_until = batches.poll_until().filter(|_| may_poll);
         let awaited = poll_fn(|context| {
             let came = batches.poll_answers(context).is_ready() | executor.poll_disk(context).is_ready();
             match came {
@@ -155,7 +159,7 @@ fn run(
                 false => queue.poll_recv(context),
             }
         });
-        let received = block_until(awaited, until);
+        let received = block_until(awaited, until, poll_until);
         if let Some(since) = stalled {
             executor.state().meter.update(|stats| stats.stall += since.elapsed());
         }

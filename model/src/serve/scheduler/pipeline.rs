@@ -20,6 +20,9 @@ use super::{
 const TURNS_MISSED_MAX: u64 = 2;
 /// Bounds the first stage's wait, in batch durations, whatever depth a peer claims.
 const WAITED_BATCHES_MAX: usize = 16;
+/// A stage may poll for a returning session for this many times the duration of its batch, and at most for [`POLL_MAX`].
+const POLLED_BATCHES: u32 = 3;
+const POLL_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Pipeline {
@@ -34,11 +37,21 @@ pub(super) struct Pipeline {
     took: Duration,
     /// Set while a batch waits for the rest of its group.
     waiting_since: Option<Instant>,
+    /// Until when the sessions of the latest decode batch are worth polling for.
+    poll_until: Option<Instant>,
 }
 
 impl Pipeline {
     pub(super) fn new(depth: usize, is_first: bool) -> Self {
-        Self { depth, is_first, batches: 0, away: BTreeMap::new(), took: PATIENCE_MIN, waiting_since: None }
+        Self {
+            depth,
+            is_first,
+            batches: 0,
+            away: BTreeMap::new(),
+            took: PATIENCE_MIN,
+            waiting_since: None,
+            poll_until: None,
+        }
     }
 
     /// The session has come back, or never will.
@@ -46,10 +59,15 @@ impl Pipeline {
         self.away.remove(&session);
     }
 
-    pub(super) fn completed(&mut self, chunks: &[ScheduledChunk], took: Duration) {
+    pub(super) fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) {
         if chunks.iter().all(|chunk| chunk.rows <= FEW_ROWS) {
             self.took = took.max(PATIENCE_MIN);
+            self.poll_until = Some(now + (took * POLLED_BATCHES).min(POLL_MAX));
         }
+    }
+
+    pub(super) fn poll_until(&self) -> Option<Instant> {
+        self.poll_until.filter(|_| !self.away.is_empty())
     }
 
     /// How long a batch waits for the rest of its group.

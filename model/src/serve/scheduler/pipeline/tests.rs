@@ -193,3 +193,21 @@ fn beside_decoding_sessions_a_chunk_is_computed_in_equal_parts() {
     let parts: Vec<usize> = ring.stages[0].batches.concat().into_iter().filter(|rows| *rows > 1).collect();
     assert_eq!(parts, [50, 50, 50, 50, 44, 43, 43]);
 }
+
+#[test]
+fn a_stage_polls_only_while_a_decoding_session_is_away() {
+    let (now, ms) = (Instant::now(), Duration::from_millis);
+    let polled = |depth, rows, took| {
+        let mut scheduler = Scheduler::new(LIMITS);
+        scheduler.set_pipeline(depth, true);
+        scheduler.submit(RequestId(0), SessionId(0), rows);
+        let Decision::Run(chunks) = scheduler.next(now) else { panic!("a lone session never waits") };
+        scheduler.completed(&chunks, now, took);
+        let until = scheduler.poll_until();
+        scheduler.gone(SessionId(0));
+        assert_eq!(scheduler.poll_until(), None);
+        until.map(|until| until - now)
+    };
+    assert_eq!([polled(2, 1, ms(10)), polled(2, 1, ms(500))], [Some(ms(30)), Some(POLL_MAX)]);
+    assert_eq!([polled(1, 1, ms(10)), polled(2, 100, ms(10))], [None, None]);
+}
