@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{Deployment, NodeId, Placement};
+use coel_store::{Deployment, ExpertId, NodeId, Placement};
 
 /// The leaving node's view of the model.
 pub(super) struct Handover<'a> {
@@ -19,10 +19,14 @@ impl Handover<'_> {
         is_pending || placement.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some()
     }
 
-    /// Whether other nodes that are not `down` have loaded all `layers`. Until then the node may have the only copy of
-    /// a part of the trunk.
+    /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Until then the node may have
+    /// the only copy of a part, because a change of layout drops its replicas at once.
     pub fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
         let is_other = |node: &NodeId| *node != self.node && !down.contains(node);
+        let is_served = |expert: &ExpertId| self.placement.hosts(*expert).any(|(node, _)| is_other(&node));
+        if !self.placement.replicas.keys().all(is_served) {
+            return false;
+        }
         if !self.deployment.is_staged() {
             return self.placement.trunk_ready.iter().any(is_other);
         }
@@ -40,7 +44,7 @@ impl Handover<'_> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{Epoch, ModelId, Precision, RunningStage, Slot, Stage};
+    use coel_store::{Epoch, ModelId, Precision, Replica, RunningStage, Slot, Stage};
 
     use super::*;
 
@@ -56,6 +60,18 @@ mod tests {
         }
         let handover = Handover { node: NodeId(1), placement: &placement, deployment: &deployment };
         (handover.is_assigned(), handover.is_covered(8, &[NodeId(9)].into()))
+    }
+
+    #[test]
+    fn an_expert_that_is_still_being_fetched_keeps_the_node() {
+        let is_covered = |ready| {
+            let hosts = [(NodeId(2), Replica { precision: Precision::Q4, ready })].into();
+            let (replicas, trunk_ready) = ([(ExpertId::new(0, 0), hosts)].into(), [NodeId(2)].into());
+            let placement = Placement { epoch: Epoch(1), model: ModelId([0; 32]), replicas, trunk_ready };
+            let handover = Handover { node: NodeId(1), placement: &placement, deployment: &Deployment::default() };
+            handover.is_covered(8, &BTreeSet::new())
+        };
+        assert_eq!([None, Some(Precision::Q4)].map(is_covered), [false, true]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::base::ids;
 use crate::mesh::{MeshView, now_ms};
-use crate::monitor::status::{PlacementDetails, StatusView};
+use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
 use coel_api::service::Overview;
 use history::{History, Seen};
 use parts::{Facts, Machine, Presence};
@@ -146,12 +146,14 @@ pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
 }
 
 fn machines(view: &MeshView, state: &State, answers: &Answers) -> BTreeMap<NodeId, Machine> {
-    let peers = view.peers();
+    let (peers, devices) = (view.peers(), view.context().stage_offers);
     let each = state.members.iter().map(|(&node, member)| {
         let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+        let offer = view.offer_of(node, peer);
         let machine = Machine {
             presence: if node == view.node() { Presence::Own } else { Presence::of(peer) },
-            offer: view.offer_of(node, peer),
+            memory_bytes: offer.as_ref().map(|offer| budget_bytes(offer, devices.get(&node), |_| true)),
+            offer,
             stats: answers.stats.get(&node).cloned(),
             tokens_s: answers.speeds.of(node, Instant::now()),
         };

@@ -62,6 +62,8 @@ impl Presence {
 pub struct Machine {
     pub presence: Presence,
     pub offer: Option<Arc<Offer>>,
+    /// The budget of all its devices.
+    pub memory_bytes: Option<u64>,
     pub stats: Option<NodeStats>,
     pub tokens_s: Option<f64>,
 }
@@ -137,7 +139,7 @@ fn moves(extensions: &Extensions, names: &BTreeMap<NodeId, String>) -> Vec<serde
 }
 
 fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>) -> serde_json::Value {
-    let Machine { presence, offer, stats, tokens_s } = machine;
+    let Machine { presence, offer, memory_bytes, stats, tokens_s } = machine;
     let stats = stats.as_ref().filter(|_| *presence != Presence::Down);
     let memory = stats.map(|stats| {
         let ledger = stats.ledger.unwrap_or_default();
@@ -156,7 +158,7 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
         "leaving": leaving,
         "load": allowance.and_then(NodeAllowance::describe),
         "stores_only": offer.as_ref().is_some_and(|offer| offer.store_only),
-        "memory_budget": offer.as_ref().map(|offer| offer.memory_bytes),
+        "memory_budget": memory_bytes,
         "memory": memory,
         "tokens_s": stats.and(*tokens_s).map(|speed| (speed * 10.0).round() / 10.0),
         "round_trip_ms": stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms(us))).collect::<BTreeMap<_, _>>()),
@@ -230,8 +232,7 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     fn machine(presence: Presence, stats: Option<NodeStats>) -> Machine {
-        let offer = Offer { memory_bytes: 1000, ..Offer::default() };
-        Machine { presence, offer: Some(Arc::new(offer)), stats, tokens_s: Some(7.04) }
+        Machine { presence, offer: Some(Arc::default()), memory_bytes: Some(1000), stats, tokens_s: Some(7.04) }
     }
 
     /// Two machines, of which one is down, and a model of one layer of two experts.

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use coel_store::{Cause, Extensions, NodeId};
+use coel_store::{Cause, Extensions, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
-use super::MoveStatus;
+use super::{MoveStatus, budget_bytes};
 use crate::base::ids;
 use crate::base::metrics::{LoadMetrics, Metrics};
 use crate::config::Size;
@@ -53,7 +53,7 @@ pub struct NodeAllowance {
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// Its `--memory`.
+    /// Its `--memory`, without the share of devices that are not in use.
     pub memory_budget_bytes: u64,
     /// The part of that budget that it may use now.
     pub memory_bytes: u64,
@@ -89,10 +89,13 @@ impl PlacementDetails {
     pub(crate) fn of(view: &MeshView) -> Self {
         let (state, context, peers, down) = (view.state(), view.context(), view.peers(), view.down());
         let extensions = &context.extensions;
+        let served = model_to_serve(&state).map(|(id, _)| id);
+        let stages = served.map(|model| &extensions.deployment(model).stages);
         let members = state.members.iter().filter(|(node, _)| !down.contains(node));
         let allowances = members.filter_map(|(&node, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let budget = view.offer_of(node, peer)?.memory_bytes;
+            let has_stage = |device| stages.is_some_and(|stages| stages.contains_key(&Slot::new(node, device)));
+            let budget = budget_bytes(&*view.offer_of(node, peer)?, context.stage_offers.get(&node), has_stage);
             let allowance = context.allowances.get(&node).copied().unwrap_or_default();
             let memory_bytes = allowance.memory_bytes.map_or(budget, |bytes| bytes.min(budget));
             Some(NodeAllowance {
@@ -106,7 +109,6 @@ impl PlacementDetails {
             })
         });
         let name_of = |node| state.members.get(&node).map(|member| member.name.as_str());
-        let served = model_to_serve(&state).map(|(id, _)| id);
         Self {
             replicas_wanted: extensions.replicas(),
             precision_frozen: served.is_some_and(|model| extensions.frozen_for(model).is_some()),

@@ -1,8 +1,11 @@
-//! This node's memory, summed over its devices and for each of them.
+//! A node's memory, summed over its devices and for each of them.
+
+use std::sync::Arc;
 
 use coel_model::serve::ledger::Ledger;
 use serde::{Deserialize, Serialize};
 
+use crate::budget::{Offer, StageOffer};
 use crate::deployment::hosting::Loaded;
 
 /// A device of this node that runs layers.
@@ -30,6 +33,13 @@ pub(super) fn devices(loaded: &Loaded) -> Vec<DeviceStatus> {
         ledger: model.engine.memory(),
     });
     each.collect()
+}
+
+/// The memory budget of a member's devices for which `counts` is true. Its [`Offer`] describes only the first one.
+pub(crate) fn budget_bytes(offer: &Offer, devices: Option<&Arc<StageOffer>>, counts: impl Fn(u8) -> bool) -> u64 {
+    let others = (1..=u8::MAX).zip(devices.iter().flat_map(|offer| offer.devices.iter().skip(1)));
+    let others = others.filter(|(device, _)| counts(*device));
+    others.fold(offer.memory_bytes, |sum, (_, device)| sum.saturating_add(device.memory_bytes))
 }
 
 /// The sum of all engines' ledgers; `None` while there is no engine.

@@ -26,7 +26,7 @@ pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, Sta
 pub(crate) use details::update_metrics;
 pub use details::{NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
-pub(crate) use devices::total_ledger;
+pub(crate) use devices::{budget_bytes, total_ledger};
 pub use extended::Extended;
 pub use moves::{Handover, MoveStatus};
 pub use report::StatusView;
@@ -169,7 +169,7 @@ pub struct NodeStatus {
     pub memory_headroom: Option<f64>,
     /// Share of its threads' CPU time that other programs leave it, 0 to 1.
     pub compute_headroom: Option<f64>,
-    /// The most memory that it may use for models.
+    /// The most memory that it may use for models, on all of its devices.
     pub memory_budget_bytes: Option<u64>,
     /// It keeps weights for the others and computes nothing.
     #[serde(default)]

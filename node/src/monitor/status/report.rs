@@ -8,7 +8,7 @@ use std::time::Instant;
 use coel_gossip::{Liveness, Path, PeerView};
 use coel_store::{Blobs, Member, NodeId, Placement, State, cbor};
 
-use super::devices::{devices, total_ledger};
+use super::devices::{budget_bytes, devices, total_ledger};
 use super::paging::StagedNode;
 use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
 use super::{
@@ -188,14 +188,15 @@ impl StatusView {
             let view = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
             let allowed_bytes = context.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
             let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
+            let (offer, devices) = (self.view.offer_of(node_id, view), context.stage_offers.get(&node_id));
+            status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
             if !deployment.stages.is_empty() {
                 status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
-                let known = placement.zip(meta.as_deref()).zip(self.view.offer_of(node_id, view));
-                status.paged_bytes =
-                    known.zip(context.stage_offers.get(&node_id)).and_then(|(((placement, meta), offer), devices)| {
-                        let node = StagedNode { id: node_id, offer: &offer, devices, allowed_bytes };
-                        node.paged_bytes(&meta.sizes, placement, deployment)
-                    });
+                let known = placement.zip(meta.as_deref()).zip(offer);
+                status.paged_bytes = known.zip(devices).and_then(|(((placement, meta), offer), devices)| {
+                    let node = StagedNode { id: node_id, offer: &offer, devices, allowed_bytes };
+                    node.paged_bytes(&meta.sizes, placement, deployment)
+                });
             }
             if let Some(other) = other_releases.get(&node_id) {
                 (status.liveness, status.version) = ("incompatible".into(), Some(other.release.clone()));
