@@ -65,6 +65,8 @@ pub(crate) struct StageLoad {
     pub class: String,
     /// The requests that it holds.
     pub sessions: u16,
+    /// Its KV pool, which may have grown beyond the offer.
+    pub kv_tokens: u64,
 }
 
 /// What a member says for people to read. Nothing is planned by it.

@@ -93,6 +93,8 @@ impl Stages {
             let is_needed = loaded.whole().is_none() || self.switchboard().is_busy();
             if is_needed {
                 self.refresh();
+            } else {
+                self.switchboard().follow_engines();
             }
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,

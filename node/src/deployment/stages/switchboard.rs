@@ -127,24 +127,31 @@ impl Locked<'_> {
         self.deliver_own();
     }
 
-    pub fn update(&mut self, topology: Topology, down: &BTreeSet<NodeId>) {
+    /// Has the hosts serve what the engines run now, and tells other nodes. Returns whether any engine runs layers.
+    pub fn follow_engines(&mut self) -> bool {
         let devices: BTreeSet<_> = self.stages.0.node.loaded.stages().iter().map(|(device, _)| *device).collect();
         let known: BTreeSet<_> = self.board.hosts.keys().copied().collect();
         devices.union(&known).for_each(|&device| self.follow_engine(device));
+        self.deliver_own();
+        self.report_load();
+        !devices.is_empty()
+    }
+
+    pub fn update(&mut self, topology: Topology, down: &BTreeSet<NodeId>) {
+        let has_stages = self.follow_engines();
         down.iter().for_each(|&node| self.hosts(|host, _| host.node_down(node)));
         let mut peers = BTreeSet::new();
         if topology.names.len() <= EAGER_NODES_MAX && !topology.stages.is_empty() {
-            if devices.is_empty() {
-                peers.extend(topology.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node));
-            } else {
+            if has_stages {
                 peers.extend(topology.names.keys());
+            } else {
+                peers.extend(topology.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node));
             }
         }
         self.entry(|entry, now| entry.update(topology, now));
         peers.remove(&self.board.node);
         peers.difference(down).for_each(|&node| _ = self.link(node));
         self.deliver_own();
-        self.report_load();
     }
 
     /// Returns whether another tick is needed.
@@ -271,12 +278,18 @@ impl Locked<'_> {
         metrics.answers_waiting.inc_by(waiting - std::mem::replace(&mut self.board.waiting, waiting));
     }
 
-    /// Gossips the class and load of each stage. Returns whether what was said last is current.
+    /// Gossips the class, load and KV pool of each stage. Returns whether what was said last is current.
     fn report_load(&mut self) -> bool {
         let node = &self.stages.0.node;
         let load = |(&device, hosted): (&u8, &Hosted)| {
-            let class = node.loaded.stage(device)?.engine.class().to_string();
-            Some(StageLoad { device, class, sessions: u16::try_from(hosted.host.load()).unwrap_or(u16::MAX) })
+            let engine = node.loaded.stage(device)?.engine;
+            let sessions = u16::try_from(hosted.host.load()).unwrap_or(u16::MAX);
+            Some(StageLoad {
+                device,
+                class: engine.class().to_string(),
+                sessions,
+                kv_tokens: engine.kv_tokens() as u64,
+            })
         };
         let loads: Vec<_> = self.board.hosts.iter().filter_map(load).collect();
         if loads == node.offer.stage_loads() {

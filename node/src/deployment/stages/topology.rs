@@ -60,7 +60,7 @@ fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topology {
     for stage in &mut stages {
         match stage.hop.slot.node {
             node if node == view.node() => describe_own(stage, loaded, &meta, deployment.is_staged()),
-            node => describe_peer(stage, peer(node), &meta),
+            node => describe_peer(stage, peer(node), &meta, deployment.is_staged()),
         }
     }
     let mut topology = Topology::new(model_tag(model), layers, stages);
@@ -99,7 +99,7 @@ fn describe_own(stage: &mut Candidate, loaded: &Loaded, meta: &ModelMeta, is_sta
     stage.step = step(stage, meta, own.engine.speed().map(SpeedReport::from));
 }
 
-fn describe_peer(stage: &mut Candidate, peer: Option<&PeerView>, meta: &ModelMeta) {
+fn describe_peer(stage: &mut Candidate, peer: Option<&PeerView>, meta: &ModelMeta, is_staged: bool) {
     let Some(peer) = peer.filter(|peer| peer.liveness != Liveness::Down) else {
         stage.is_usable = false;
         return;
@@ -112,6 +112,10 @@ fn describe_peer(stage: &mut Candidate, peer: Option<&PeerView>, meta: &ModelMet
     stage.step = idle_step.div_f64(free) + if peer.liveness == Liveness::Up { Duration::ZERO } else { SUSPECT_DELAY };
     if let Some(load) = facts.stage_loads.into_iter().find(|load| load.device == device) {
         (stage.class, stage.sessions) = (load.class, load.sessions.into());
+        // The log has the pools of stages, but not those of nodes that run all layers.
+        if !is_staged {
+            stage.kv_tokens = load.kv_tokens as usize;
+        }
     }
 }
 

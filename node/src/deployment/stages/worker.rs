@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 
 use coel_model::nn::batch::{DecodeError, Want};
+use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
 use coel_model::serve::expert_source::SourceError;
 use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
@@ -124,14 +125,28 @@ impl Work {
             return Ok(outcome);
         }
         let query = job.query.as_deref().map(Query::decode).transpose().map_err(|error| internal(&error))?;
-        let tokens = &job.tokens[job.compute.clone()];
+        let (mut compute, mut rows) = (job.compute, job.upstream.map(|_| job.rows));
+        let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
+        let computed = &self.stages.0.node.metrics.stage.positions_computed;
+        // After a failover, the chunk may begin with replayed positions. They are not scored.
+        if let Some(Query::Score { targets, .. }) = &query
+            && (1..compute.len()).contains(&targets.len())
+        {
+            let replayed = compute.start..compute.end - targets.len();
+            let input = rows.as_mut().map(|rows| rows.drain(..replayed.len() * self.serving.width).collect());
+            let tokens = &job.tokens[replayed.clone()];
+            let mut ran = session.run(replayed.start, tokens, input, upstream, Want::Nothing).await.map_err(fault)?;
+            computed.inc_by(tokens.len() as u64);
+            count(&mut outcome, model, &mut ran.advanced);
+            compute.start = replayed.end;
+        }
+        let tokens = &job.tokens[compute.clone()];
         if let Some(query) = &query {
             query.check(tokens.len(), model.meta.config.vocab_size).map_err(|error| internal(&error))?;
         }
         let want = query.as_ref().map_or(Want::Nothing, Query::want);
-        let (rows, upstream) = (job.upstream.map(|_| job.rows), job.upstream.map_or(Lineage::TOKENS, Lineage));
-        let ran = session.run(job.compute.start, tokens, rows, upstream, want).await.map_err(fault)?;
-        self.stages.0.node.metrics.stage.positions_computed.inc_by(tokens.len() as u64);
+        let ran = session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?;
+        computed.inc_by(tokens.len() as u64);
         if tokens.len() == 1 && !job.is_standby {
             self.note_traffic(&ran);
         }
@@ -142,8 +157,7 @@ impl Work {
             outcome.rows.extend(rows);
         }
         outcome.lineage = Some(lineage.0);
-        (outcome.pairs_here, outcome.pairs_elsewhere) = (advanced.pairs_here, advanced.pairs_elsewhere);
-        outcome.classes = classes(model, std::mem::take(&mut advanced.classes), &advanced.precisions);
+        count(&mut outcome, model, &mut advanced);
         if let Some(query) = query {
             // The top few of a vocabulary are found in one scan.
             let is_trivial = matches!(want, Want::Top(_)) || advanced.logits.len() <= TRIVIAL_LOGITS_MAX;
@@ -163,6 +177,13 @@ impl Work {
             chosen.map(|(layer, row)| (layer, row.iter().map(|it| it.expert).collect())).collect();
         self.stages.0.node.traffic.note(&chosen);
     }
+}
+
+/// Adds what a run took.
+fn count(outcome: &mut Outcome, model: &LoadedModel, advanced: &mut Advanced) {
+    outcome.pairs_here += advanced.pairs_here;
+    outcome.pairs_elsewhere += advanced.pairs_elsewhere;
+    outcome.classes.extend(classes(model, std::mem::take(&mut advanced.classes), &advanced.precisions));
 }
 
 /// The classes of other machines, and this engine's at the precisions of its own experts.
