@@ -3,7 +3,9 @@
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
-/// In JSON, its median and its samples.
+use crate::laboratory::report::quantile;
+
+/// In JSON, its median, quartiles and samples.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Samples(pub Vec<f64>);
 
@@ -18,6 +20,11 @@ impl Samples {
         Some((sorted.get(sorted.len() / 2)? + sorted[(sorted.len() - 1) / 2]) / 2.0)
     }
 
+    /// The lower and the upper quartile.
+    pub fn quartiles(&self) -> Option<[f64; 2]> {
+        Some([quantile(&self.0, 0.25)?, quantile(&self.0, 0.75)?])
+    }
+
     /// The ratio of the medians.
     pub fn over(&self, other: &Self) -> Option<f64> {
         Some(self.median()? / other.median()?)
@@ -26,8 +33,9 @@ impl Samples {
 
 impl Serialize for Samples {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serializer.serialize_struct("Samples", 2)?;
+        let mut fields = serializer.serialize_struct("Samples", 3)?;
         fields.serialize_field("median", &self.median())?;
+        fields.serialize_field("quartiles", &self.quartiles())?;
         fields.serialize_field("samples", &self.0)?;
         fields.end()
     }

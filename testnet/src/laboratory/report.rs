@@ -278,7 +278,7 @@ impl Summary {
 }
 
 /// The value that this share of the values does not exceed.
-pub(super) fn quantile(values: &[f64], share: f64) -> Option<f64> {
+pub(crate) fn quantile(values: &[f64], share: f64) -> Option<f64> {
     let mut values = values.to_vec();
     values.sort_by(f64::total_cmp);
     let index = (values.len() as f64 * share).ceil() as usize;

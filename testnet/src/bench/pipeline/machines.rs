@@ -38,8 +38,8 @@ pub(super) struct Machines {
 }
 
 impl Machines {
-    /// Imports the model once, and starts both meshes from copies of that data folder.
-    pub async fn start(launcher: Launcher, model: &Path, progress: &mut Progress) -> Result<Self> {
+    /// Imports the model once, and starts both meshes from copies of that data folder. `keep` holds it between runs.
+    pub async fn start(launcher: Launcher, model: &Path, keep: Option<&Path>, progress: &mut Progress) -> Result<Self> {
         let (cores, shares) = (two_cores()?, Shares::of(model, Precision::Q4, KV_TOKENS)?);
         let long_tokens = LONG_PROMPT_TOKENS.min(shares.context_tokens().saturating_sub(OUTPUT_TOKENS));
         ensure!(long_tokens >= SHORT_PROMPT_TOKENS, "the model's context is too short for this benchmark");
@@ -48,16 +48,29 @@ impl Machines {
         let (two, prompts) = (Rig::new(launcher, MACHINES).await?, Prompts::of(model)?);
         let mut machines = Self { one, two, shares, cores, long_tokens, prompts, goal };
 
-        // The import may use every core.
+        let model = std::path::absolute(model)?;
         let whole = NodeSpec { memory_bytes: machines.shares.whole(), cores: Vec::new(), ..machines.spec(0) };
-        machines.one.add(whole)?.start(&Start::New).await?;
-        import(&machines.one.mesh, std::path::absolute(model)?, MODEL, progress).await?;
+        let data = machines.one.add(whole)?.data();
+        // One subfolder for each model.
+        let kept = keep.map(|keep| keep.join(&blake3::hash(model.as_os_str().as_encoded_bytes()).to_hex()[..16]));
+        if let Some(kept) = kept.as_ref().filter(|kept| kept.is_dir()) {
+            clone_data(kept, &data)?;
+        } else {
+            // The import may use every core.
+            let mesh = &mut machines.one.mesh;
+            mesh.node(0).start(&Start::New).await?;
+            import(mesh, model, MODEL, progress).await?;
+            stages::wait_for(mesh, Goal::SERVING.at_once()).await?;
+            mesh.node(0).stop().await;
+            if let Some(kept) = kept {
+                let partial = kept.with_extension(std::process::id().to_string());
+                clone_data(&data, &partial).with_context(|| format!("cannot write {}", partial.display()))?;
+                std::fs::rename(partial, kept)?;
+            }
+        }
         progress.step("starting one machine, and two");
-        stages::wait_for(&mut machines.one.mesh, Goal::SERVING.at_once()).await?;
-        let first = machines.spec(0);
+        clone_data(&data, &machines.two.add(machines.spec(0))?.data())?;
         let alone = machines.one.mesh.node(0);
-        alone.stop().await;
-        clone_data(&alone.data(), &machines.two.add(first)?.data())?;
         alone.pin(vec![cores[0]]);
         alone.start(&Start::Again).await?;
         // One after the other, because nodes measure their speed as they load.
@@ -104,17 +117,16 @@ impl Machines {
     }
 }
 
-/// Copies a stopped node's data folder. Blobs, which are named by their hash and never change, are linked.
+/// Copies a stopped node's data folder. Blobs, which are named by their hash and never change, are linked if possible.
 fn clone_data(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let (kind, from, to) = (entry.file_type()?, entry.path(), to.join(entry.file_name()));
+        let is_blob = entry.file_name().len() == 2 * blake3::OUT_LEN;
         if kind.is_dir() {
             clone_data(&from, &to)?;
-        } else if kind.is_file() && entry.file_name().len() == 2 * blake3::OUT_LEN {
-            std::fs::hard_link(&from, &to).with_context(|| format!("cannot link {}", from.display()))?;
-        } else if kind.is_file() {
+        } else if kind.is_file() && !(is_blob && std::fs::hard_link(&from, &to).is_ok()) {
             std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
         }
     }

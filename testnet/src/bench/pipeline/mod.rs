@@ -21,6 +21,7 @@ use self::machines::Machines;
 use self::results::Results;
 use super::rig::Link;
 use crate::checkpoint::remote;
+use crate::cluster::client::Client;
 use crate::cluster::layout::Route;
 use crate::network::{self, switch};
 use crate::progress::Progress;
@@ -32,6 +33,9 @@ const SETUPS: [Option<Link>; 4] =
 const SHORT_PROMPT_TOKENS: usize = 4;
 const PROMPT_TOKENS: usize = 512;
 const OUTPUT_TOKENS: usize = 64;
+/// Decode is measured in short samples, each next to one of one machine, because a machine's speed drifts within seconds.
+const DECODE_PAIRS: usize = 4;
+const DECODE_TOKENS: usize = 32;
 const BATCH_REQUESTS: usize = 16;
 /// How often the link's round trip is measured while coel runs.
 const PROBE_PERIOD: Duration = Duration::from_millis(50);
@@ -47,6 +51,9 @@ pub(crate) struct Pipeline {
     /// The same model for llama.cpp, at Q4_0.
     #[arg(long, value_name = "FILE", requires = "llama")]
     gguf: Option<PathBuf>,
+    /// Keep the imported model in this folder, and reuse it if it is there already.
+    #[arg(long, value_name = "DIR")]
+    keep: Option<PathBuf>,
     /// What to measure.
     #[arg(long, value_name = "ROW", value_delimiter = ',', default_value = "decode,prefill,long-prefill,batch,pause")]
     rows: Vec<Row>,
@@ -63,7 +70,7 @@ pub(crate) struct Pipeline {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Row {
-    /// 64 tokens after a short prompt, on each link.
+    /// Short replies on each link, each paired with one on one machine.
     Decode,
     /// A prompt of 512 tokens, on each link.
     Prefill,
@@ -95,7 +102,7 @@ impl Pipeline {
         let programs = self.llama.as_deref().zip(self.gguf.as_deref());
         let mut llama = programs.map(|(dir, gguf)| Llama::find(dir, gguf)).transpose()?;
         let model = remote::folder(self.model.as_deref(), progress).await?;
-        let mut machines = Machines::start(launcher, &model, progress).await?;
+        let mut machines = Machines::start(launcher, &model, self.keep.as_deref(), progress).await?;
         let mut results = Results::new(&model, self.split, machines.long_tokens);
         for round in 0..self.rounds {
             let mut order: Vec<_> = (0..SETUPS.len()).collect();
@@ -106,7 +113,7 @@ impl Pipeline {
             for row in [Row::Decode, Row::Prefill, Row::LongPrefill, Row::Batch] {
                 let is_on_every_link = matches!(row, Row::Decode | Row::Prefill);
                 for &setup in order.iter().filter(|setup| self.has(row) && (is_on_every_link || **setup < 2)) {
-                    measure_coel(&mut machines, row, setup, &mut results).await?;
+                    measure_row(&mut machines, row, setup, &mut results).await?;
                 }
                 if let Some(llama) = llama.as_mut().filter(|_| row == Row::Decode) {
                     // Its prefill would take half of the run's time, so it is measured once.
@@ -126,7 +133,7 @@ impl Pipeline {
         drop(llama);
         if has_pause {
             if !self.has(Row::LongPrefill) {
-                measure_coel(&mut machines, Row::LongPrefill, 0, &mut results).await?;
+                measure_row(&mut machines, Row::LongPrefill, 0, &mut results).await?;
             }
             pause::measure(machines, self.rounds, &mut results, progress).await?;
         }
@@ -134,11 +141,30 @@ impl Pipeline {
     }
 }
 
-/// Adds one sample of a row on a setup.
-async fn measure_coel(machines: &mut Machines, row: Row, setup: usize, results: &mut Results) -> Result<()> {
-    let (client, link) = (machines.prepare(SETUPS[setup]).await?, SETUPS[setup]);
+/// Measures a row on a setup for one round.
+async fn measure_row(machines: &mut Machines, row: Row, setup: usize, results: &mut Results) -> Result<()> {
+    if row != Row::Decode {
+        let client = machines.prepare(SETUPS[setup]).await?;
+        return sample(machines, &client, row, setup, results).await;
+    }
+    // One machine is measured beside each link.
+    let Some(link) = SETUPS[setup] else { return Ok(()) };
+    let mut pair = [(0, machines.prepare(None).await?), (setup, machines.prepare(Some(link)).await?)];
+    for _ in 0..DECODE_PAIRS {
+        for (setup, client) in &pair {
+            sample(machines, client, row, *setup, results).await?;
+        }
+        results.pair_last_decodes(setup);
+        pair.reverse();
+    }
+    Ok(())
+}
+
+/// Adds one sample.
+async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize, results: &mut Results) -> Result<()> {
+    let link = SETUPS[setup];
     let (requests, prompt_tokens, output_tokens) = match row {
-        Row::Decode => (1, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),
+        Row::Decode => (1, SHORT_PROMPT_TOKENS, DECODE_TOKENS),
         Row::Prefill => (1, PROMPT_TOKENS.min(machines.long_tokens), 1),
         Row::LongPrefill | Row::Pause => (1, machines.long_tokens, 1),
         Row::Batch => (BATCH_REQUESTS, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),

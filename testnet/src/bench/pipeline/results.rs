@@ -20,6 +20,8 @@ pub(super) struct Setup {
     link: Option<Link>,
     pub route: Route,
     pub decode: Samples,
+    /// A token's time beyond a round trip and that of the adjacent sample on one machine.
+    extra_ms: Samples,
     pub prefill: Samples,
     pub long_prefill: Samples,
     pub batch: Samples,
@@ -76,16 +78,23 @@ impl Results {
         Self { model: model.display().to_string(), split, long_prompt_tokens, setups, ..Self::default() }
     }
 
+    /// Compares the latest decode sample on a link with the latest on one machine.
+    pub fn pair_last_decodes(&mut self, setup: usize) {
+        let [one, two] = [0, setup].map(|setup| self.setups[setup].decode.0.last().map(|tokens_s| 1e3 / tokens_s));
+        if let (Some(one_ms), Some(two_ms), Some(link)) = (one, two, self.setups[setup].link) {
+            self.setups[setup].extra_ms.push(two_ms - one_ms - link.rtt_ms);
+        }
+    }
+
     /// The figures whose rows were measured.
     fn figures(&self) -> Vec<Figure> {
         let [one, gigabit, ..] = &self.setups;
         let linked = || self.setups.iter().filter_map(|setup| Some((setup.link?, setup)));
         let at_most = |name, value: Option<f64>, required, aim| Some(Figure::new(name, value?, required, aim, true));
         let at_least = |name, value: Option<f64>, required, aim| Some(Figure::new(name, value?, required, aim, false));
-        let token_ms = |setup: &Setup| Some(1e3 / setup.decode.median()?);
         let mut figures = Vec::new();
         figures.extend(linked().map(|(link, setup)| {
-            let extra_ms = token_ms(setup).zip(token_ms(one)).map(|(two, one)| two - one - link.rtt_ms);
+            let extra_ms = setup.extra_ms.median();
             at_most(format!("ms per token beyond one machine and a round trip, {link}"), extra_ms, 4.0, 1.0)
         }));
         figures.extend(linked().map(|(link, setup)| {
@@ -132,6 +141,12 @@ impl fmt::Display for Results {
             vec![name, format!("{measured:.2}"), format!("{required:.2}"), format!("{aim:.2}"), meets.into()]
         });
         writeln!(f, "{}", table(["figure", "measured", "required", "aim", "meets"], figures))?;
+        for setup in &self.setups {
+            if let Some((link, [low, high])) = setup.link.zip(setup.extra_ms.quartiles()) {
+                let pairs = setup.extra_ms.0.len();
+                writeln!(f, "Extra time per token at {link}: quartiles {low:.1} and {high:.1} ms, of {pairs} pairs.")?;
+            }
+        }
         let long = format!("Prefill of {} tokens", self.long_prompt_tokens);
         let batch = format!("{BATCH_REQUESTS} requests");
         for (name, one, two) in [(long, &one.long_prefill, &gigabit.long_prefill), (batch, &one.batch, &gigabit.batch)]
@@ -168,9 +183,10 @@ mod tests {
     #[test]
     fn figures_follow_from_the_medians_of_the_measured_rows() {
         let mut results = Results::new(Path::new("model"), Split::Layers, 2048);
-        results.setups[0].decode = Samples(vec![40.0, 400.0, 4.0]);
+        results.setups[0].decode = Samples(vec![400.0, 4.0, 40.0]);
         // 25 ms on one machine, 5 ms on the link, and 2 ms more.
         results.setups[2].decode = Samples(vec![1e3 / 32.0]);
+        results.pair_last_decodes(2);
         results.setups[2].llama_decode = Samples(vec![10.0, 30.0]);
         results.setups[0].batch = Samples(vec![100.0]);
         results.setups[1].batch = Samples(vec![110.0]);
