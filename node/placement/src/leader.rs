@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
+use coel_store::{Assignment, Command, Move, NodeId, Presence, Split, Update};
 
 use self::placing::PlanInputs;
 use self::rollout::Step;
@@ -146,7 +146,12 @@ impl Leader {
             let holds = |node: &NodeId| {
                 placed.is_some_and(|placed| {
                     let mut stages = context.extensions.deployment(placed.model).stages_of(*node);
-                    placed.of(*node).next().is_some() || stages.next().is_some()
+                    // The last node that runs all layers is the only source for stages that would replace it.
+                    let is_last_whole = context.has_stages()
+                        && context.extensions.split != Split::Experts
+                        && placed.trunk_ready.contains(node)
+                        && placed.trunk_ready.is_subset(&facts.down());
+                    placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
                 })
             };
             let mut unavailable = self.down_since.unavailable_if(holds, now);

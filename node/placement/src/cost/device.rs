@@ -60,6 +60,25 @@ impl DeviceSpeed {
         ATTENTION_COST * macs as f64 * self.mac_s[Precision::Exact as usize]
     }
 
+    fn figures(&mut self) -> impl Iterator<Item = &mut f64> {
+        self.byte_s.iter_mut().chain(&mut self.mac_s)
+    }
+
+    /// Makes speeds `at_work` comparable. Real work is slower than the benchmark `at_start`, so a device that has not worked yet
+    /// would look faster than its equals. It is taken to fall behind its benchmark as much as the others do on average.
+    pub fn extrapolate(at_work: &mut [Self], at_start: &[Self]) {
+        let ratios = at_work.iter_mut().zip(at_start).map(|(now, &(mut then))| {
+            now.figures().zip(then.figures()).map(|(now, then)| *now / *then).collect::<Vec<f64>>()
+        });
+        let ratios: Vec<Vec<f64>> = ratios.collect();
+        for (speed, own) in at_work.iter_mut().zip(&ratios) {
+            for (index, figure) in speed.figures().enumerate().filter(|(index, _)| own[*index] == 1.0) {
+                let worked = ratios.iter().map(|other| other[index]).filter(|ratio| *ratio != 1.0);
+                *figure *= (worked.clone().map(f64::ln).sum::<f64>() / worked.count().max(1) as f64).exp();
+            }
+        }
+    }
+
     /// Replaces speeds that differ by no more than measurement noise with their median.
     pub fn level(speeds: &mut [Self]) {
         let mut level_by = |figure: &dyn Fn(&mut Self) -> &mut f64| {

@@ -136,13 +136,17 @@ impl MeshContext {
                 links.round_trip_s.entry((*a, *b)).or_insert(round_trip_s(one.max(other)));
             }
         }
+        let [mut speeds, at_start] = [reports, &BTreeMap::new()].map(|reports| -> Vec<_> {
+            resources.devices.iter().map(|device| self.speed(facts, model, device.slot, reports)).collect()
+        });
+        DeviceSpeed::extrapolate(&mut speeds, &at_start);
         let has_all = |node: &NodeId| facts.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
         StageInput {
             sizes: &model.sizes,
             experts: &resources.experts,
             loss,
             trunk_max: resources.trunk_max.clone(),
-            speeds: resources.devices.iter().map(|device| self.speed(facts, model, device.slot, reports)).collect(),
+            speeds,
             devices: resources.devices.clone(),
             links,
             written: reports.iter().map(|(&node, report)| (node, f64::from(report.written))).collect(),
@@ -175,19 +179,26 @@ impl MeshContext {
         known.into_iter().flatten().find(|speed| speed.is_plausible()).map_or(DeviceSpeed::assumed(None), measured)
     }
 
-    /// The deployed and the pending stages. A placement without stages counts only if it is complete and within the budgets.
-    fn incumbents(&self, facts: &MeshFacts, model: &ModelFacts) -> Vec<Stages> {
-        let deployment = self.extensions.deployment(model.id);
-        let is_sound = facts.placement_of(model.id).is_some_and(|placed| {
+    /// Whether there is a placement that has every expert and fits beside the whole trunks.
+    pub(crate) fn is_whole_sound(&self, facts: &MeshFacts, model: &ModelFacts) -> bool {
+        facts.placement_of(model.id).is_some_and(|placed| {
             let fits = |(&node, offer): (&NodeId, &Offer)| {
                 let room = candidate(&model.sizes, node, offer, offer.has_all_of(model.id), Bounds::AUTO);
                 let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
                 held.sum::<u64>() <= room.expert_bytes_max.max(room.page_bytes_max)
             };
-            placed.replicas.values().all(|hosts| !hosts.is_empty())
-                && facts.members.iter().filter_map(|(node, member)| Some((node, member.offer.as_deref()?))).all(fits)
-        });
-        let deployed = Some(&deployment.stages).filter(|_| deployment.is_staged() || is_sound);
+            let mut offers = facts.members.iter().filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
+            let down = facts.down();
+            placed.replicas.values().all(|hosts| hosts.keys().any(|node| !down.contains(node)))
+                && offers.clone().any(|(node, offer)| offer.trunk.is_some() && !down.contains(node))
+                && offers.all(fits)
+        })
+    }
+
+    /// The deployed and the pending stages. A placement without stages counts only if it is sound.
+    fn incumbents(&self, facts: &MeshFacts, model: &ModelFacts) -> Vec<Stages> {
+        let deployment = self.extensions.deployment(model.id);
+        let deployed = Some(&deployment.stages).filter(|_| deployment.is_staged() || self.is_whole_sound(facts, model));
         deployed.into_iter().chain(deployment.pending.iter().map(|pending| &pending.layout.stages)).cloned().collect()
     }
 
@@ -203,7 +214,7 @@ impl MeshContext {
 }
 
 /// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that is the
-/// best that a member runs it at. A layer that nobody runs is not limited: its source has to come back anyway.
+/// best that a member runs it at. If nobody runs it now, it is what its absent or restarting node can bring back.
 fn trunk_max(
     facts: &MeshFacts,
     model: &ModelFacts,
@@ -221,8 +232,11 @@ fn trunk_max(
     };
     let whole = present().filter(is_whole).filter_map(|node| facts.offer(*node)?.trunk).max();
     let best = |layer: u16| {
-        let stages = present().flat_map(|node| deployment.stages_of(*node));
-        stages.filter(|(_, stage)| stage.layers.contains(&layer)).map(|(_, stage)| stage.trunk).max().or(whole)
+        let running = deployment.running.iter().filter(|(_, running)| running.stage.layers.contains(&layer));
+        let loaded =
+            running.filter(|(slot, _)| !gone.contains(&slot.node)).map(|(_, running)| running.stage.trunk).max();
+        let assigned = deployment.stages.values().filter(|stage| stage.layers.contains(&layer));
+        loaded.or_else(|| assigned.map(|stage| stage.trunk).min()).or(whole)
     };
     let layers = 0..model.sizes.spec().layers().len() as u16;
     layers.map(|layer| best(layer).filter(|_| !has_source).unwrap_or(Precision::Exact)).collect()

@@ -73,10 +73,10 @@ impl Rollout {
         let deployment = context.extensions.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
         self.failed.take_if(|(stages, at, _)| {
-            now >= *at + RETRY_AFTER || !matches!(aim, Aim::Layout(plan) if plan.stages == *stages)
+            now >= *at + RETRY_AFTER || !matches!(aim, Aim::Layout { plan, .. } if plan.stages == *stages)
         });
-        let plan = match aim {
-            Aim::Layout(plan) => plan,
+        let (plan, can_wait) = match aim {
+            Aim::Layout { plan, can_wait } => (plan, *can_wait),
             Aim::Experts if withdrawal.is_none() => return Step::Experts,
             Aim::Experts => return Action { update: withdrawal, ..Action::default() }.into(),
             Aim::Problem(why) => {
@@ -84,9 +84,9 @@ impl Rollout {
             }
         };
         let placed = facts.placement_of(model.id);
-        let mut action = match placed
-            .filter(|placed| plan.stages == deployment.stages || is_serving(facts, model, deployment, placed))
-        {
+        let mut action = match placed.filter(|placed| {
+            plan.stages == deployment.stages || can_wait || is_serving(facts, model, deployment, placed)
+        }) {
             None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
             Some(placed) if interrupts(facts, deployment, placed, &plan.stages) => {
                 match self.prepare(facts, model, deployment, plan, now) {

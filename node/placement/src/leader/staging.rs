@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Cause, ModelId, NodeId, Split, Stages, State};
+use coel_store::{Cause, Layout, ModelId, NodeId, Split, Stages, State};
 
 use super::HOUR;
 use super::causes::Reason;
+use super::placing::as_plan;
 use super::rollout::{Rollout, Step};
 use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
@@ -33,6 +34,9 @@ const PING_WAIT: Duration = Duration::from_secs(2);
 const NO_TRUNK: &str = "the stages stay, because --split experts needs a node that holds the whole trunk; raise --memory on a \
                         node, or use --split auto";
 
+const NO_SOURCE: &str = "the stages stay, because no member has the whole trunk at the precision that a node would hold it at; \
+                         import the model again, or limit that node's --trunk";
+
 /// What a layout is made from, besides measurements.
 #[derive(Debug, Clone, PartialEq)]
 struct Goal {
@@ -50,7 +54,11 @@ pub(super) enum Aim {
     /// There are no stages and none are wanted, so the expert planner is in charge.
     Experts,
     /// This layout, which has no stages if the mesh returns to the whole mode.
-    Layout(StagedPlan),
+    Layout {
+        plan: StagedPlan,
+        /// The deployed layout is complete and fits its nodes, so it serves again once a restarted node has loaded it.
+        can_wait: bool,
+    },
     /// Nothing fits, for this reason.
     Problem(String),
 }
@@ -77,6 +85,8 @@ pub(super) struct Staging {
     unpinged_since: Option<Instant>,
     /// `--split experts` was in force when there last was no target.
     was_forbidden: bool,
+    /// Layers have moved under outside load that still lasts.
+    is_displaced: bool,
 }
 
 impl Staging {
@@ -126,12 +136,21 @@ impl Staging {
         // Measurements change all the time, so a layout is carried out before they are looked at again.
         let holds = |target: &Target| {
             let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
-            let is_under_way = matches!(&target.aim, Aim::Layout(plan) if pending == Some(&plan.stages));
+            let is_under_way = matches!(&target.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
             target.goal == goal && (target.seen == seen || is_under_way)
         };
         if !self.target.as_ref().is_some_and(holds) {
+            // A node that has only just vanished is back or counted as absent within seconds.
+            if !goal.nodes().is_disjoint(&facts.down()) {
+                return Step::Wait;
+            }
             let mut input = context.stage_input(facts, model, &goal.resources, &loss, reports).levelled();
-            input.gain_min = if change.is_some() { GAIN_MIN } else { seen.1 };
+            // Outside load moves layers where it binds, and its end moves them back. Any other change of it is no reason to.
+            let is_by_load = self.target.as_ref().is_some_and(|target| {
+                let unloaded = Goal { pressure: goal.pressure.clone(), ..target.goal.clone() };
+                change.is_some() && unloaded.change_to(&goal, &facts.state).is_none()
+            });
+            input.gain_min = if change.is_some() && (!is_by_load || self.is_displaced) { GAIN_MIN } else { seen.1 };
             // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
             input.is_held = input.gain_min.is_infinite() && self.target.is_some();
             let is_pinged = |node: NodeId| node == facts.node || context.round_trips_us.contains_key(&node);
@@ -143,14 +162,22 @@ impl Staging {
             }
             let decision = input.decide_under(&goal.pressure);
             let is_by_speed = self.target.is_some() && change.is_none();
-            if is_by_speed && decision.as_ref().is_ok_and(|decision| !decision.is_incumbent) {
+            let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
+            if is_by_speed && moves_layers {
                 self.moved.push(now);
             }
+            self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
             let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
+            let can_wait = match deployment.is_staged() {
+                true => input
+                    .serves(&Layout::new(deployment.stages.clone(), as_plan(facts.placement_of(model.id)).replicas)),
+                false => context.is_whole_sound(facts, model),
+            };
             let aim = match decision.map(|decision| decision.mode) {
-                Ok(Mode::Staged(plan)) => Aim::Layout(plan),
+                Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
+                Ok(Mode::Whole) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
                 Ok(Mode::Whole) if deployment.is_staged() => {
-                    without_stages(facts, context, model, &goal, &absent, reports)
+                    without_stages(facts, context, model, &goal, &absent, reports, can_wait)
                 }
                 Ok(Mode::Whole) => Aim::Experts,
                 // The expert planner says what is missing, and keeps a partial placement true.
@@ -191,6 +218,7 @@ fn without_stages(
     goal: &Goal,
     absent: &BTreeSet<NodeId>,
     reports: &BTreeMap<NodeId, HomeReport>,
+    can_wait: bool,
 ) -> Aim {
     let candidates = context.candidates(facts, model, absent, facts.state.precisions).unwrap_or_default();
     let Some(registered) = facts.state.models.get(&model.id).filter(|_| !candidates.is_empty()) else {
@@ -211,7 +239,7 @@ fn without_stages(
     match input.plan() {
         Ok(full) => {
             let experts = context.loads(facts, model, &candidates).shed(&full, &input);
-            Aim::Layout(StagedPlan { stages: Stages::new(), experts, candidates })
+            Aim::Layout { plan: StagedPlan { stages: Stages::new(), experts, candidates }, can_wait }
         }
         Err(shortfall) => {
             let why = why_unobtainable(model, experts, &candidates).unwrap_or_else(|| shortfall.to_string());

@@ -41,7 +41,11 @@ impl PlannerInput<'_> {
         let is_repaid = HORIZON_S * saved > REPAID * (input.fetch_s(&layered, &nodes) - input.fetch_s(&spread, &nodes));
         // Where nothing has to move for it, a tie goes to the plan with fewer calls.
         let is_free = self.current.values().all(BTreeMap::is_empty) || layered.replicas == self.placed();
-        let is_worth_it = if is_free { saved > -GAIN_MIN } else { saved > GAIN_MIN && is_repaid };
+        let is_worth_it = if is_free && whole_layers(&layered) > whole_layers(&spread) {
+            saved > -GAIN_MIN
+        } else {
+            saved > GAIN_MIN && is_repaid
+        };
         let is_better = is_worth_it && is_reachable(&layered, self.current, candidates, self.experts);
         if is_better { layered } else { spread }
     }
@@ -87,4 +91,14 @@ impl PlannerInput<'_> {
         }
         dealt
     }
+}
+
+/// The layers of which some node holds every expert.
+fn whole_layers(plan: &Plan) -> usize {
+    let mut holders = BTreeMap::<u16, Vec<NodeId>>::new();
+    for (expert, hosts) in &plan.replicas {
+        let all = holders.entry(expert.layer).or_insert_with(|| hosts.keys().copied().collect());
+        all.retain(|node| hosts.contains_key(node));
+    }
+    holders.values().filter(|nodes| !nodes.is_empty()).count()
 }

@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use coel_store::{Bounds, ExpertId, NodeId, Precision};
 
+use super::timing::entry_shares;
 use super::{Device, StageInput};
 use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
 use crate::budget::{ExpertSizes, SizeByPrecision};
 use crate::cost::device::{DECODE_CONTEXT, PREFILL_CONTEXT, attention_macs};
 use crate::experts::loss::{ASSUMED, TRUNK_SENSITIVITY};
 use crate::experts::planner::exchange_bytes;
-use crate::usage::written::weights;
 
 /// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
 pub(super) const FILL_MAX: f64 = 2.0;
@@ -183,12 +183,12 @@ impl<'a> Planner<'a> {
             |context| LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(layer, context)));
         let first: BTreeMap<NodeId, usize> =
             devices.iter().enumerate().rev().map(|(index, device)| (device.slot.node, index)).collect();
-        let shares = weights(&first.keys().copied().collect::<Vec<_>>(), &input.written);
+        let shares = entry_shares(input, &first.keys().copied().collect::<Vec<_>>());
         let mut planner = Self {
             input,
             prefill_attention: attention(PREFILL_CONTEXT),
             decode_attention: attention(DECODE_CONTEXT),
-            entries: first.values().zip(shares).map(|(&device, share)| (device, share / first.len() as f64)).collect(),
+            entries: first.into_values().zip(shares).collect(),
             accepts,
             exchange_bytes: exchange_bytes(input.experts),
             pools: devices.iter().map(|device| layers.pool(sizes.kv_tokens(device.kv_tokens), device.kv)).collect(),

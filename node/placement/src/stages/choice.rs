@@ -98,6 +98,12 @@ pub(crate) struct NoChain {
 }
 
 impl StageInput<'_> {
+    /// Whether nodes could obtain their whole trunks. That is in doubt only once there are stages and no complete copy.
+    pub fn can_be_whole(&self) -> bool {
+        let wanted = self.devices.iter().filter_map(|device| device.whole_trunk).max();
+        self.incumbents.first().is_none_or(Stages::is_empty) || self.trunk_max.iter().all(|max| wanted <= Some(*max))
+    }
+
     /// Whether the model stays whole whatever the speeds are.
     pub fn is_plainly_whole(&self) -> bool {
         match self.devices.as_slice() {
@@ -106,7 +112,9 @@ impl StageInput<'_> {
             [only] => only.whole_trunk.is_some() && self.incumbents.iter().all(Stages::is_empty),
             _ => {
                 let planner = Planner::new(self, Precision::Exact);
-                self.split == Split::Auto && planner.devices().all(|device| planner.holds_everything(device))
+                self.split == Split::Auto
+                    && self.can_be_whole()
+                    && planner.devices().all(|device| planner.holds_everything(device))
             }
         }
     }
@@ -147,7 +155,11 @@ impl StageInput<'_> {
             (self.split == Split::Layers && design.chain_len > 1)
                 || design.stages.iter().any(|stage| self.devices[stage.device].slot.device > 0)
         });
-        let whole = planners.iter().filter(|_| !needs_stages).filter_map(Planner::whole_contender).collect();
+        let whole = planners
+            .iter()
+            .filter(|_| !needs_stages && self.can_be_whole())
+            .filter_map(Planner::whole_contender)
+            .collect();
         let Some(mut whole) = self.pick(whole, &planners[0]) else { return staged };
         let Some(staged) = staged else { return Some(whole).filter(|whole| whole.planner.is_whole_feasible()) };
         // Nodes that hold everything survive one another's loss, so only a smaller node that helps much is a reason to split.
@@ -181,15 +193,21 @@ impl StageInput<'_> {
 
     /// The best contender; the first of equals. `reference` has no ceiling on precision.
     fn pick<'a>(&self, mut all: Vec<Contender<'a>>, reference: &Planner<'_>) -> Option<Contender<'a>> {
+        let is_exacting = self.preference == Preference::Exact;
+        let tier = |merit: &Merit| (merit.pages, is_exacting && !reference.is_best(merit.loss));
+        let best_tier = |all: &[Contender<'_>]| all.iter().map(|one| tier(&one.merit)).min();
+        let top = best_tier(&all)?;
+        let least = |must_be_independent: bool| {
+            let standard =
+                all.iter().filter(|one| tier(&one.merit) == top && (one.is_independent || !must_be_independent));
+            standard.map(|one| one.merit.loss).reduce(f64::min)
+        };
+        let least_loss = least(true).or_else(|| least(false))?;
         if self.is_held && all.iter().any(|one| one.is_incumbent) {
             all.retain(|one| one.is_incumbent);
         }
-        let is_exacting = self.preference == Preference::Exact;
-        let tier = |merit: &Merit| (merit.pages, is_exacting && !reference.is_best(merit.loss));
-        let best_tier = all.iter().map(|one| tier(&one.merit)).min()?;
-        all.retain(|one| tier(&one.merit) == best_tier);
-        let is_standard = |one: &&Contender<'_>| one.is_independent || all.iter().all(|other| !other.is_independent);
-        let least_loss = all.iter().filter(is_standard).map(|one| one.merit.loss).fold(f64::MAX, f64::min);
+        let top = best_tier(&all)?;
+        all.retain(|one| tier(&one.merit) == top);
         let is_lossy =
             |one: &Contender<'_>| one.merit.loss > least_loss * LOSS_ALIKE && !reference.is_best(one.merit.loss);
         let cost_s = |one: &Contender<'_>| {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{FILL_MAX, Fitted, Planner, Room};
+use super::capacity::{EPSILON, FILL_MAX, Fitted, Planner, Room};
 use super::choice::Design;
-use super::timing::Timing;
+use super::timing::{Timing, Work};
 use crate::budget::ExpertSizes;
 use crate::experts::planner::plan_replicated;
 use crate::plan::{Candidate, Current, Plan};
@@ -117,6 +117,18 @@ impl StageInput<'_> {
             Some((planner.node(entry), forecast))
         };
         planner.entries.iter().filter_map(forecast).collect()
+    }
+
+    /// Whether `layout` has a route whose stages fit their devices.
+    pub fn serves(&self, layout: &Layout) -> bool {
+        let planner = Planner::new(self, Precision::Exact);
+        let fits = |(stage, peers): &(Fitted, Vec<(usize, f64)>)| {
+            self.devices[stage.device].pages
+                || stage.excess <= peers.iter().map(|(_, share)| share).sum::<f64>() + EPSILON
+        };
+        let observed = planner.devices().filter_map(|device| planner.observe(device, layout)).filter(fits);
+        let stages: Vec<Fitted> = observed.map(|(stage, _)| stage).collect();
+        !stages.is_empty() && planner.route(&stages, &vec![Work::default(); stages.len()], 0).is_some()
     }
 
     /// A layout in which idle devices also run the stages of absent nodes, as far as layers have no other stage.

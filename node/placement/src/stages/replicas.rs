@@ -8,17 +8,15 @@ use std::ops::Range;
 use coel_store::{ExpertId, Precision, Split, Stages};
 
 use super::capacity::{FILL_MAX, Fitted, Level, Overflow, Planner, nearest};
-use super::timing::Timing;
+use super::timing::{LAN_S, OWN_TRAFFIC, Timing};
 
 /// A replica is not worth its download if requests through it would take this many times as long.
 const SLOWER_MAX: f64 = 3.0;
 /// Nor if it is far away: its links add this share to a token's time, and more than a LAN's links ever do.
 const FARTHER_MAX: f64 = 0.5;
-const LAN_S: f64 = 5e-3;
+
 /// A deployed replica stays until it is this many times beyond those limits.
 const STAYS: f64 = 2.0;
-/// A node that has generated this many tokens lately gains from a replica however far it is from the others.
-const OWN_TRAFFIC: f64 = 1000.0;
 
 /// The experts that nodes without a stage hold.
 #[derive(Debug, Clone, Default, PartialEq)]

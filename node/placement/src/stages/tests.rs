@@ -27,7 +27,7 @@ const MIB: u64 = 1 << 20;
 const GB: u64 = 1_000_000_000;
 const KV_TOKENS: usize = 1024;
 
-/// One core of the machine on which the benchmarks run, with Granite's experts.
+/// A plausible CPU core, measured on Granite's experts.
 const CORE: SpeedReport =
     SpeedReport { bytes_s: 11_000_000_000, sliced_bytes_s: Some([10_000_000_000, 10_500_000_000]), rows_s: 22_000 };
 

@@ -6,11 +6,13 @@
 use std::ops::Range;
 
 use coel_common::CHUNK_ROWS;
-use coel_store::Precision;
+use coel_store::{NodeId, Precision};
 
+use super::StageInput;
 use super::capacity::{Fitted, Planner};
 use crate::cost::device::{OUTPUT_TOKENS, PROMPT_TOKENS};
 use crate::cost::speed::DISK_BYTES_S;
+use crate::usage::written::weights;
 
 /// Rows in a pipelined chunk of the typical prompt.
 const PIPELINED_ROWS: usize = 128;
@@ -19,6 +21,32 @@ const LOCAL_HOP_S: f64 = 10e-6;
 /// The share of decode steps that are assumed to wait for another request's step at the busiest stage. It balances the cut
 /// for throughput.
 const CONTENTION: f64 = 0.25;
+
+/// Delays up to this occur within one LAN.
+pub(super) const LAN_S: f64 = 5e-3;
+/// A node that has generated this many tokens lately has users of its own, however far it is from the others.
+pub(super) const OWN_TRAFFIC: f64 = 1000.0;
+
+/// The share of requests that arrive at each of `nodes`. A node without traffic counts less the farther it is from the rest.
+/// Otherwise requests that an idle, distant server might get would outweigh those of everyone else.
+pub(super) fn entry_shares(input: &StageInput<'_>, nodes: &[NodeId]) -> Vec<f64> {
+    let median_s = |&node: &NodeId| {
+        let others = nodes.iter().filter(|other| **other != node);
+        let mut round_trips_s: Vec<f64> = others.map(|&other| input.links.round_trip_s(node, other)).collect();
+        round_trips_s.sort_by(f64::total_cmp);
+        round_trips_s.get(round_trips_s.len().saturating_sub(1) / 2).map_or(LAN_S, |seconds| seconds.max(LAN_S))
+    };
+    let distances_s: Vec<f64> = nodes.iter().map(median_s).collect();
+    let nearest_s = distances_s.iter().copied().fold(f64::MAX, f64::min);
+    let mut shares = weights(nodes, &input.written);
+    for ((share, node), distance_s) in shares.iter_mut().zip(nodes).zip(distances_s) {
+        if input.written.get(node) < Some(&OWN_TRAFFIC) {
+            *share *= (nearest_s / distance_s).powi(2);
+        }
+    }
+    let total: f64 = shares.iter().sum();
+    shares.into_iter().map(|share| share / total).collect()
+}
 
 /// What a stage or a link takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -60,8 +60,9 @@ fn prefill_is_predicted_at_the_rate_of_the_precision_that_is_held() {
         let mesh = Mesh::settled(GRANITE, [Node { accepts: Bounds::only(precision), ..node(8 * GB) }]);
         mesh.plan(None).0.homes[0].planned.prompt_tokens_s.unwrap()
     };
-    // The core that `CORE` describes prefills 512 tokens at 169 tokens/s with Q4 weights.
-    assert!((0.85..1.15).contains(&(predicted(Q4) / 169.0)), "{}", predicted(Q4));
+    // A row takes 378 M multiply-adds at 2.2 times the exact rate of 34.6 G/s, and attention over 256 tokens 12.6 M at half of it.
+    let expected = 1.0 / (378.3e6 / (2.2 * 34.6e9) + 12.6e6 / (0.5 * 34.6e9));
+    assert!((predicted(Q4) / expected - 1.0).abs() < 0.01, "{} {expected}", predicted(Q4));
     assert!((1.9..2.15).contains(&(predicted(Q4) / predicted(Exact))), "attention does not get faster");
 }
 
@@ -149,6 +150,14 @@ fn the_cut_follows_speed_and_memory() {
     assert!(layers([Node { speed: 3.0, ..node(8 * GB) }, node(8 * GB)]) >= 18);
     assert!((11..=13).contains(&layers([Node { speed: 1.5, ..node(8 * GB) }, node(8 * GB)])), "that may be noise");
     assert!((5..=7).contains(&layers([holding(GRANITE, 0.3), node(8 * GB)])));
+}
+
+#[test]
+fn a_node_that_has_worked_is_not_taken_for_slower_than_an_idle_one() {
+    let mut mesh = Mesh::new(GRANITE, vec![node(8 * GB); 2]);
+    let at_work = SpeedReport { bytes_s: CORE.bytes_s / 3, rows_s: CORE.rows_s / 3, ..CORE };
+    mesh.report_of(1).speed = Some(at_work);
+    assert!((12..=13).contains(&mesh.with(Split::Layers, 2).stages()[0].1.end));
 }
 
 #[test]

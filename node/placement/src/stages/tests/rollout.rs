@@ -214,4 +214,27 @@ fn without_a_complete_copy_trunks_are_planned_at_what_members_hold() {
     mesh.start(3, holding(DENSE, 1.1));
     mesh.settle();
     assert_eq!((mesh.stages().is_empty(), mesh.precisions()), (false, [Precision::Q8].into()));
+    mesh.set(2, Liveness::Down);
+    mesh.settle();
+    mesh.after(30);
+    assert_eq!((mesh.staged_nodes().contains(&2), mesh.precisions()), (false, [Precision::Q8].into()));
+    assert!(!mesh.stages().is_empty(), "node 3 could not obtain an exact trunk");
+}
+
+#[test]
+fn a_restarted_node_gets_its_old_layers_back_while_new_ones_download() {
+    let mut mesh = Mesh::settled(SMALL, vec![holding(SMALL, 0.3); 2]);
+    mesh.update(&Update::Running { model: MODEL, node: NodeId(2), stages: BTreeMap::new() });
+    mesh.start(2, holding(SMALL, 0.9));
+    assert_eq!(mesh.settle()[..2], ["prepare", "deploy"]);
+}
+
+#[test]
+fn the_only_node_with_the_whole_model_is_waited_for() {
+    let small = Node { speed: 0.2, ..holding(DENSE, 0.25) };
+    let mut mesh = Mesh::settled(DENSE, [small.clone(), holding(DENSE, 1.1), small]);
+    assert_eq!(mesh.stages(), []);
+    mesh.set(2, Liveness::Down);
+    assert!([mesh.settle(), mesh.after(29)].concat().is_empty());
+    assert_eq!((mesh.after(1), mesh.staged_nodes()), (vec!["deploy"], [1, 3].into()), "{:?}", mesh.report);
 }
