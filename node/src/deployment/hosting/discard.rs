@@ -135,6 +135,10 @@ impl DiskView<'_> {
         if others().any(|(node, replica)| serves(node, replica.ready)) {
             return Some(Reason::Elsewhere);
         }
+        // After a change of layers, nodes need room for their trunks before any of them takes over an expert.
+        if self.complete && self.held.is_empty() {
+            return Some(Reason::Elsewhere);
+        }
         if others().any(|(_, replica)| slice.is_part_of(replica.precision)) {
             return None;
         }
@@ -289,6 +293,15 @@ mod tests {
             deployment.pending = pending(Layout::new(next, BTreeMap::new()));
             assert_eq!(head(&deployment, |_| ()), "head refine");
         }
+    }
+
+    #[test]
+    fn a_restarting_node_leaves_awaited_experts_to_one_that_has_everything() {
+        static NOTHING: HeldExperts = HeldExperts::new();
+        let goes = |complete| {
+            check(|view| (view.held, view.complete) = (&NOTHING, complete), u64::MAX).contains(&"0.2 base".into())
+        };
+        assert_eq!([false, true].map(goes), [false, true]);
     }
 
     #[test]

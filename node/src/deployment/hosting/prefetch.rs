@@ -109,6 +109,13 @@ impl HostingHandles {
         let all: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
         self.make_disk_room(meta, all + reserved).await;
         let room = self.blobs.usage().room_bytes().map_or(u64::MAX, |room| room.saturating_sub(reserved));
+        // After the change, last copies could keep that room taken for good: experts move only once the trunks are loaded.
+        let trunk_bytes: u64 = missing.iter().filter(|(part, _)| part.expert.is_none()).map(|(_, bytes)| bytes).sum();
+        let (_, is_elsewhere) = self.view.others(meta.id);
+        if trunk_bytes > room && !is_elsewhere {
+            let why = format!("it needs {} beside the present layout; raise --disk", Size(trunk_bytes));
+            return Err(HostingError::load("the next trunk", why));
+        }
         let (parts, bytes) = within(missing, room);
         debug!(size = %Size(bytes), of = %Size(all), "fetching the weights of the next layout");
         let state = self.view.state();

@@ -208,6 +208,8 @@ impl Hosting {
     pub(super) async fn load_trunks(&self, state: &State) -> Result<(), Setback> {
         let mut start = self.start.lock().await;
         while let Some(model) = start.waiting.first().cloned() {
+            // The leader lowers a precision that cannot be fetched.
+            let model = Hosted { trunk: self.wanted_trunk(&model).min(model.trunk), ..model };
             if model.role != Role::NoLayers {
                 self.try_load_trunk(state, &model).await?.map_err(|error| {
                     let (budget, engine) = (self.budget(model.device), &model.engine);
