@@ -2,17 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use coel_node::control::weights::SliceRow;
 use coel_store::{Precision, Split};
-use coel_testnet::layout::Layout;
+use coel_testnet::client::Client;
+use coel_testnet::layout::{Layout, Route};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::progress::Progress;
 use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, spec};
+use coel_testnet::stages::{self, Goal, MODEL, spec};
+use serde_json::json;
 
 use crate::browser::Browser;
-use crate::support::{coel_at, fixture, launcher, turn};
+use crate::support::{coel_at, fixture, guarded, launcher, turn};
 use crate::weights::ls;
 
 /// The layers whose trunk has a slice in the listing of `data` that is as `wanted`.
@@ -66,12 +69,31 @@ async fn stages_are_shown_kept_by_gc_and_handed_over() {
     coel_at(&b, ["weights", "gc"]).await.printed();
     assert_eq!(layers(&b, |row| row.here).await, assigned(layout, "b"));
 
+    let client = Client::of(&mesh.nodes()[0]).unwrap();
+    let body = json!({"model": MODEL, "prompt": [10, 20, 30], "max_tokens": 8, "temperature": 0, "ignore_eos": true, "logprobs": 2});
+    let before = client.complete(body.clone()).await.unwrap();
+
     // `leave` returns only once the other nodes have every layer.
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("c", shares.stage(2), &shares)], &invite).await.unwrap();
     coel_at(&a, ["leave"]).await.printed();
     let (on_b, on_c) = (layers(&b, |row| row.here).await, layers(&mesh.nodes()[3].data(), |row| row.here).await);
     assert_eq!(&on_b | &on_c, (0..shares.layers()).collect());
+
+    // They give the same reply, once the entry node has heard of their stages.
+    guarded(async {
+        loop {
+            let (status, layout) = stages::view(&mesh.nodes()[0]).await.unwrap();
+            if status.readiness.ready && layout.route.tiles(shares.layers()) && !layout.route.uses("a") {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    let after = client.complete(body).await.unwrap();
+    assert!(!before.tokens.is_empty() && after.first_difference(&before).is_none(), "\n{before:?}\n{after:?}");
+    assert!(Route::of_usage(&after.usage).uses("c"), "{}", after.usage);
 
     // A stopped node finds its stage in its log.
     mesh.node(2).stop().await;

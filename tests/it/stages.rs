@@ -21,6 +21,8 @@ use serde_json::{Value, json};
 use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher, testnet, turn};
 
 const KV_TOKENS: usize = 2048;
+/// How often a step is tried that needs a request to be still running. On a busy machine, it may have ended.
+const ATTEMPTS: usize = 5;
 
 fn shares(model: &Path) -> Shares {
     Shares::of(model, Precision::Exact, KV_TOKENS).unwrap()
@@ -124,27 +126,86 @@ async fn two_stages_and_an_entry_node_reply_like_one_node() {
 
     // A stage holds pages for a client, and frees them when it disconnects.
     let endless = request(&prompts.take(40), 2000, json!({}));
-    let mut reply = client(&mesh, ENTRY).start(endless.clone());
-    assert!(reply.receives(2).await);
-    let metrics = client(&mesh, 1).metrics().await.unwrap();
-    assert!(metrics.get("coel_stage_sessions").unwrap() > 0.0 || reply.has_ended());
-    drop(reply);
+    assert_eq!(stages::leaks(&mut mesh).await.unwrap(), [""; 0]);
+    for attempt in 1.. {
+        let mut reply = client(&mesh, ENTRY).start(endless.clone());
+        assert!(reply.receives(2).await);
+        if client(&mesh, 1).metrics().await.unwrap().get("coel_stage_sessions").unwrap() > 0.0 {
+            break;
+        }
+        assert!(attempt < ATTEMPTS, "the stage has no session for a running request");
+    }
     assert_eq!(stages::leaks(&mut mesh).await.unwrap(), [""; 0]);
 
     // Without a replica, a request waits for its stage.
     let body = request(&prompts.take(40), 300, json!({"temperature": 0.9, "seed": 3}));
-    let mut reply = client(&mesh, ENTRY).start(body.clone());
-    assert!(reply.receives(2).await);
-    mesh.node(1).kill();
-    mesh.node(1).start(&Start::Again).await.unwrap();
-    assert_same(&reply.finish().await.unwrap(), &alone.complete(body).await.unwrap());
+    let expected = alone.complete(body.clone()).await.unwrap();
+    for attempt in 1.. {
+        let mut reply = client(&mesh, ENTRY).start(body.clone());
+        assert!(reply.receives(2).await);
+        mesh.node(1).kill();
+        mesh.node(1).start(&Start::Again).await.unwrap();
+        let reply = reply.finish().await.unwrap();
+        assert_same(&reply, &expected);
+        stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
+        if reply.failovers() > 0 {
+            break;
+        }
+        assert!(attempt < ATTEMPTS, "no kill interrupted the request: {}", reply.usage);
+    }
 
     // The stages outlive their entry node, and free its pages.
-    stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
     let mut reply = client(&mesh, ENTRY).start(endless);
     assert!(reply.receives(2).await);
     mesh.node(ENTRY).kill();
     assert_eq!(stages::leaks(&mut mesh).await.unwrap(), [""; 0]);
+}
+
+/// Splits the bundled model over `nodes`, and checks a reply from its two stages against one node.
+async fn compare_two_stages(nodes: Vec<NodeSpec>) -> Mesh {
+    let model = fixture();
+    let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Layers, nodes, Goal::STAGED.at_once()), alone(&model));
+    // With `echo`, every position needs the experts of the last layer too.
+    let body = request(&Prompts::of(&model).unwrap().take(300), 12, json!({"echo": true}));
+    let reply = compare(&client(&mesh, 0), &client(&alone, 0), body).await;
+    let route = Route::of_usage(&reply.usage);
+    assert!(route.0.len() == 2 && route.uses("a") && route.uses("b"), "{}", reply.usage);
+    mesh
+}
+
+#[tokio::test]
+async fn stages_page_the_experts_that_their_memory_does_not_hold() {
+    let _turn = turn().await;
+    let shares = shares(&fixture());
+    // Each has memory for about half of its stage's experts.
+    let bytes = shares.stage(2) - shares.sizes.experts_bytes(Precision::Exact) / 4;
+    let nodes = ["a", "b"].map(|name| {
+        let mut node = spec(name, bytes, &shares);
+        node.flags.extend(["--disk".into(), "200MiB".into()]);
+        node
+    });
+    let mesh = compare_two_stages(nodes.into()).await;
+    let mut paged = 0;
+    for node in mesh.nodes() {
+        let own = stages::view(node).await.unwrap().0.own;
+        assert!(own.memory_bytes <= own.memory_budget_bytes, "{own:?}");
+        paged += own.paged;
+    }
+    assert!(paged > 0, "no expert is paged");
+}
+
+#[tokio::test]
+async fn stages_call_experts_on_a_peer_without_a_stage() {
+    let _turn = turn().await;
+    let shares = shares(&fixture());
+    // The shares include four spare experts. So a stage lacks room for up to three, and the peer has room for seven.
+    let expert = shares.sizes.largest_expert_bytes(Precision::Exact);
+    let (stage, peer) = (shares.stage(2) - 7 * expert, shares.entry() + 3 * expert);
+    let nodes = [("a", stage), ("b", stage), ("peer", peer)].map(|(name, bytes)| spec(name, bytes, &shares));
+    let mesh = compare_two_stages(nodes.into()).await;
+    let (status, layout) = stages::view(&mesh.nodes()[2]).await.unwrap();
+    assert_eq!(layout.stages_of("peer").count(), 0);
+    assert!(status.own.rows_served > 0, "{:?}", status.own);
 }
 
 #[tokio::test]
@@ -190,7 +251,7 @@ async fn requests_continue_while_the_split_changes_from_experts_to_layers() {
     let body = request(&Prompts::of(&model).unwrap().take(30), 150, json!({"temperature": 0.9, "seed": 5}));
     let expected = client(&mesh, 0).complete(body.clone()).await.unwrap();
     assert_eq!(Route::of_usage(&expected.usage).0.len(), 1);
-    // Each node has a request in flight from before the change until after it.
+    // Each node gets one request after another until the change is done. It may fall between two of them.
     let ask_until_staged = async |client: Client| {
         loop {
             let reply = client.start(body.clone()).finish().await.unwrap();

@@ -159,6 +159,7 @@ impl Arena {
                 note(format_args!("{} of {kills} kills {mesh} a replica", self.tally.kills));
             }
         }
+        ensure!(self.tally.kills > self.tally.of_entry, "no kill interrupted a stage other than the entry node");
         Ok(())
     }
 
@@ -169,7 +170,9 @@ impl Arena {
         let hops = layouts[entry].route.0.iter().map(|hop| self.mesh.index_of(&hop.node));
         let others: Vec<_> = hops.filter(|node| !matches!(node, Ok(node) if *node == entry)).collect::<Result<_>>()?;
         let stage = *others.choose(&mut self.rng).context("the route has no remote stage")?;
-        let victim = if self.rng.random_bool(ENTRY_SHARE) { entry } else { stage };
+        // The entry is spared until a stage has been hit, so that even a short run tests failover.
+        let has_hit_stage = self.tally.kills > self.tally.of_entry;
+        let victim = if self.rng.random_bool(ENTRY_SHARE) && has_hit_stage { entry } else { stage };
         let (in_prefill, share) = (self.rng.random::<bool>(), self.rng.random::<f64>());
 
         let client = Client::of(&self.mesh.nodes()[entry])?;

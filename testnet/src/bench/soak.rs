@@ -1,7 +1,7 @@
 //! Four nodes serve concurrent clients through one fault after another: `coel-testnet bench soak`.
 //!
-//! Every reply must equal that of one node, and only a node that is itself hit by a fault may fail a request. The first
-//! node and a node on its route are never killed, so that a leak has time to show in their memory.
+//! Every reply must equal that of one node, and only a node that is itself killed, suspended or cut off may fail a request.
+//! The first node and a node on its route are never killed, so that a leak has time to show in their memory.
 
 use std::io::Write;
 use std::path::Path;
@@ -43,6 +43,8 @@ const THINKING: Duration = Duration::from_millis(1500);
 const ABANDONED_SHARE: f64 = 0.05;
 /// A fault lasts for up to this share of the period.
 const FAULT_SHARE: f64 = 0.4;
+/// With this many faults, a run in which no request failed over has not tested failover.
+const FAULTS_FOR_FAILOVER: usize = 6;
 /// How much a node's memory may grow from the second quarter of the run to the last. The first fills caches.
 const GROWTH_BYTES_MAX: f64 = (8 << 20) as f64;
 
@@ -77,7 +79,8 @@ enum Fault {
 struct Workload {
     cases: Vec<Case>,
     clients: Vec<Client>,
-    /// For each node, a count that is odd from the start of a fault on it until the mesh has recovered.
+    /// For each node, a count that is odd from the start of a fault on it until the mesh has recovered. A slow link does
+    /// not count, because it excuses no error.
     disturbances: [AtomicU64; NODES],
     /// Ends the clients' pauses, so that a fault finds requests in flight.
     before_fault: Notify,
@@ -161,6 +164,9 @@ impl Soak {
             for client in clients.join_all().await {
                 tally.add(client?);
             }
+            if is_staged && tally.faults >= FAULTS_FOR_FAILOVER && tally.failed_over == 0 {
+                tally.failures.push(format!("no request failed over in {} faults", tally.faults));
+            }
             tally.failures.extend(stages::leaks(&mut rig.mesh).await?);
         }
         let text = if self.json { serde_json::to_string(&tally)? } else { tally.text() };
@@ -194,10 +200,11 @@ impl Soak {
             let lasts = period.mul_f64(FAULT_SHARE * rng.random::<f64>());
             workload.before_fault.notify_waiters();
             tokio::time::sleep(Duration::from_millis(rng.random_range(10..100))).await;
-            workload.disturbances[node].fetch_add(1, Ordering::SeqCst);
+            let step = u64::from(fault != Fault::SlowLink);
+            workload.disturbances[node].fetch_add(step, Ordering::SeqCst);
             inject(rig, fault, node, lasts).await?;
             stages::wait_for(&mut rig.mesh, goal).await?;
-            workload.disturbances[node].fetch_add(1, Ordering::SeqCst);
+            workload.disturbances[node].fetch_add(step, Ordering::SeqCst);
             tally.faults += 1;
             let (name, recovered) = (rig.mesh.nodes()[node].name(), begun.elapsed());
             note(format_args!(

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use coel_node::cli::console::note;
 use coel_node::control::Request;
 use coel_node::status::{FullStatus, Status};
 
@@ -21,7 +22,7 @@ const POLL: Duration = Duration::from_millis(100);
 const STATUS_LIMIT: Duration = Duration::from_secs(20);
 /// A problem that a node reports for this long will not pass.
 const PROBLEM_LIMIT: Duration = Duration::from_secs(20);
-/// How long a replica may be missing before idle nodes measure their speed again.
+/// How long a replica may be missing from a new mesh before idle nodes measure their speed again.
 const REMEASURE_AFTER: Duration = Duration::from_secs(8);
 /// Longer than a stage's lease.
 const RELEASE_LIMIT: Duration = Duration::from_secs(45);
@@ -104,7 +105,7 @@ pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut 
         mesh.join_from(1, &invite).await?;
     }
     import(mesh, std::path::absolute(model)?, MODEL, progress).await?;
-    wait_for(mesh, goal).await
+    wait_for_new(mesh, goal).await
 }
 
 /// A node's status, and the deployment as it sees it.
@@ -122,6 +123,16 @@ pub async fn view(node: &Node) -> Result<(Status, Layout)> {
 /// # Errors
 /// A node that has ended; a problem that lasts; no progress for several minutes.
 pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
+    wait(mesh, goal, false).await
+}
+
+/// Like [`wait_for`], for nodes that have just joined: idle ones are restarted while a replica is missing. After a fault, that
+/// would hide a planner that does not restore replicas.
+pub(crate) async fn wait_for_new(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
+    wait(mesh, goal, goal.is_replicated).await
+}
+
+async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layout>> {
     let (mut last, mut changed, mut healthy) = (None, Instant::now(), Instant::now());
     let mut remeasured = Instant::now();
     loop {
@@ -152,7 +163,7 @@ pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
             None => healthy = Instant::now(),
         }
         let layout = &views[0].1;
-        if goal.is_replicated && !layout.is_changing && changed.max(remeasured).elapsed() > REMEASURE_AFTER {
+        if may_restart && !layout.is_changing && changed.max(remeasured).elapsed() > REMEASURE_AFTER {
             restart_idle_nodes(mesh, layout).await?;
             remeasured = Instant::now();
         }
@@ -172,6 +183,7 @@ async fn restart_idle_nodes(mesh: &mut Mesh, layout: &Layout) -> Result<()> {
     for index in 0..mesh.nodes().len() {
         let node = mesh.node(index);
         if !has_stage(node) && node.spec().memory_bytes >= enough_bytes {
+            note(format_args!("a replica is missing; restarting idle {} to measure its speed again", node.name()));
             node.stop().await;
             node.start(&Start::Again).await?;
         }

@@ -76,6 +76,9 @@ impl Staging {
         }
         for node in self.nodes.iter().filter(|_| self.is_staged()) {
             let NodeShare { name, trunk_bytes, trunk_bytes_max, .. } = node;
+            if !node.stages.is_empty() && *trunk_bytes == 0 {
+                failures.push(format!("{name} has a stage, but has loaded no trunk"));
+            }
             if trunk_bytes > trunk_bytes_max {
                 let (loaded, needed) = (Size(*trunk_bytes), Size(*trunk_bytes_max));
                 failures.push(format!("{name} has loaded {loaded} of the trunk, but its layers need at most {needed}"));
@@ -129,11 +132,12 @@ mod tests {
         };
         assert_eq!(good().failures(), [""; 0]);
         type Case = (fn(&mut Staging), &'static str);
-        let cases: [Case; 6] = [
+        let cases: [Case; 7] = [
             (|run| run.route.0.truncate(1), "all 6 layers"),
             (|run| run.route = Route(hops(&[("a", 0, 6)])), "two stages"),
             (|run| run.split = Split::Experts, "despite"),
             (|run| run.nodes[1].trunk_bytes = 100, "b has loaded"),
+            (|run| run.nodes[1].trunk_bytes = 0, "no trunk"),
             (|run| run.nodes[0].stages = hops(&[("a", 0, 6)]), "a holds the whole trunk"),
             (|run| run.nodes[0].experts = 10, "a holds every expert"),
         ];

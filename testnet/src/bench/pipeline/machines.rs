@@ -35,18 +35,25 @@ pub(super) struct Machines {
     pub long_tokens: usize,
     prompts: Prompts,
     goal: Goal,
+    priority: String,
 }
 
 impl Machines {
     /// Imports the model once, and starts both meshes from copies of that data folder. `keep` holds it between runs.
-    pub async fn start(launcher: Launcher, model: &Path, keep: Option<&Path>, progress: &mut Progress) -> Result<Self> {
+    pub async fn start(
+        launcher: Launcher,
+        model: &Path,
+        keep: Option<&Path>,
+        priority: &str,
+        progress: &mut Progress,
+    ) -> Result<Self> {
         let (cores, shares) = (two_cores()?, Shares::of(model, Precision::Q4, KV_TOKENS)?);
         let long_tokens = LONG_PROMPT_TOKENS.min(shares.context_tokens().saturating_sub(OUTPUT_TOKENS));
         ensure!(long_tokens >= SHORT_PROMPT_TOKENS, "the model's context is too short for this benchmark");
         let goal = if launcher.split() == Split::Layers { Goal::STAGED } else { Goal::SERVING };
         let one = Rig::new(launcher.clone().with_split(Split::Auto), 1).await?;
         let (two, prompts) = (Rig::new(launcher, MACHINES).await?, Prompts::of(model)?);
-        let mut machines = Self { one, two, shares, cores, long_tokens, prompts, goal };
+        let mut machines = Self { one, two, shares, cores, long_tokens, prompts, goal, priority: priority.into() };
 
         let model = std::path::absolute(model)?;
         let whole = NodeSpec { memory_bytes: machines.shares.whole(), cores: Vec::new(), ..machines.spec(0) };
@@ -85,6 +92,9 @@ impl Machines {
     /// The first machine has the first core. The others share the second, and only one of them is on a route.
     fn spec(&self, machine: usize) -> NodeSpec {
         let mut spec = stages::spec(&format!("m{machine}"), self.shares.percent(PERCENT), &self.shares);
+        if let Some(flag) = spec.flags.iter().position(|flag| flag == "--priority") {
+            spec.flags[flag + 1] = self.priority.as_str().into();
+        }
         spec.flags.extend(["--listen".into(), format!("/ip4/{}/tcp/4600", switch::address(machine)).into()]);
         NodeSpec { cores: vec![self.cores[machine.min(1)]], ..spec }
     }

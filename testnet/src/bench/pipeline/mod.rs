@@ -63,6 +63,9 @@ pub(crate) struct Pipeline {
     /// How two machines divide the model: `layers`, `experts` or `auto`. The row `pause` is measured only with `layers`.
     #[arg(long, value_name = "SPLIT", default_value_t = Split::Layers)]
     split: Split,
+    /// The nodes' `--priority`. At `normal` a stage polls for its next step; at `low`, coel's default, it sleeps.
+    #[arg(long, value_name = "PRIORITY", default_value = "normal", value_parser = ["normal", "low"])]
+    priority: String,
     /// Print one JSON document on stdout.
     #[arg(long)]
     json: bool,
@@ -102,30 +105,26 @@ impl Pipeline {
         let programs = self.llama.as_deref().zip(self.gguf.as_deref());
         let mut llama = programs.map(|(dir, gguf)| Llama::find(dir, gguf)).transpose()?;
         let model = remote::folder(self.model.as_deref(), progress).await?;
-        let mut machines = Machines::start(launcher, &model, self.keep.as_deref(), progress).await?;
-        let mut results = Results::new(&model, self.split, machines.long_tokens);
+        let mut machines = Machines::start(launcher, &model, self.keep.as_deref(), &self.priority, progress).await?;
+        let mut results = Results::new(&model, self.split, &self.priority, machines.long_tokens);
         for round in 0..self.rounds {
             let mut order: Vec<_> = (0..SETUPS.len()).collect();
             if round % 2 == 1 {
                 order.reverse();
             }
             progress.step(format!("round {} of {}", round + 1, self.rounds));
+            // llama.cpp decodes before coel in rounds 1, 3 and so on, and after it in the others.
+            let is_llama_first = round % 2 == 0;
+            if let Some(llama) = llama.as_mut().filter(|_| is_llama_first) {
+                self.measure_llama(llama, &machines, round, &order, &mut results).await?;
+            }
             for row in [Row::Decode, Row::Prefill, Row::LongPrefill, Row::Batch] {
                 let is_on_every_link = matches!(row, Row::Decode | Row::Prefill);
                 for &setup in order.iter().filter(|setup| self.has(row) && (is_on_every_link || **setup < 2)) {
                     measure_row(&mut machines, row, setup, &mut results).await?;
                 }
-                if let Some(llama) = llama.as_mut().filter(|_| row == Row::Decode) {
-                    // Its prefill would take half of the run's time, so it is measured once.
-                    let rows = [(Row::Prefill, round == 0), (Row::Decode, true)];
-                    let rows: Vec<_> = rows.iter().filter(|(row, is_due)| *is_due && self.has(*row)).collect();
-                    let tests = rows.iter().flat_map(|(row, _)| {
-                        order.iter().map(|&setup| Test { setup, is_prefill: *row == Row::Prefill })
-                    });
-                    for (test, tokens_s) in llama.measure(&machines, tests.collect()).await? {
-                        let setup = &mut results.setups[test.setup];
-                        if test.is_prefill { &mut setup.llama_prefill } else { &mut setup.llama_decode }.push(tokens_s);
-                    }
+                if let Some(llama) = llama.as_mut().filter(|_| row == Row::Decode && !is_llama_first) {
+                    self.measure_llama(llama, &machines, round, &order, &mut results).await?;
                 }
             }
             progress.done(&format!("round {} is measured", round + 1));
@@ -138,6 +137,27 @@ impl Pipeline {
             pause::measure(machines, self.rounds, &mut results, progress).await?;
         }
         Ok(results)
+    }
+
+    /// Measures llama.cpp for one round, on the setups in this order.
+    async fn measure_llama(
+        &self,
+        llama: &mut Llama,
+        machines: &Machines,
+        round: u8,
+        order: &[usize],
+        results: &mut Results,
+    ) -> Result<()> {
+        // Its prefill would take half of the run's time, so it is measured once.
+        let rows = [(Row::Prefill, round == 0), (Row::Decode, true)];
+        let rows = rows.into_iter().filter(|(row, is_due)| *is_due && self.has(*row));
+        let tests =
+            rows.flat_map(|(row, _)| order.iter().map(move |&setup| Test { setup, is_prefill: row == Row::Prefill }));
+        for (test, tokens_s) in llama.measure(machines, tests.collect()).await? {
+            let setup = &mut results.setups[test.setup];
+            if test.is_prefill { &mut setup.llama_prefill } else { &mut setup.llama_decode }.push(tokens_s);
+        }
+        Ok(())
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn measure(
     progress.step("two more machines replicate the stages");
     machines.two.connect(Link::LOADING);
     machines.grow(4).await?;
-    stages::wait_for(&mut machines.two.mesh, Goal::REPLICATED).await?;
+    stages::wait_for_new(&mut machines.two.mesh, Goal::REPLICATED).await?;
     progress.done("every stage has a replica");
     let whole_prefill_s = results.setups[0].long_prefill.median().map(|rate| machines.long_tokens as f64 / rate);
     machines.two.connect(Link::GIGABIT);

@@ -43,6 +43,7 @@ fn median<S: serde::Serializer>(samples: &Samples, serializer: S) -> Result<S::O
 pub(super) struct Results {
     model: String,
     split: Split,
+    priority: String,
     long_prompt_tokens: usize,
     pub setups: [Setup; SETUPS.len()],
     pub pause_s: Samples,
@@ -73,9 +74,16 @@ impl Figure {
 }
 
 impl Results {
-    pub fn new(model: &Path, split: Split, long_prompt_tokens: usize) -> Self {
+    pub fn new(model: &Path, split: Split, priority: &str, long_prompt_tokens: usize) -> Self {
         let setups = SETUPS.map(|link| Setup { link, ..Setup::default() });
-        Self { model: model.display().to_string(), split, long_prompt_tokens, setups, ..Self::default() }
+        Self {
+            model: model.display().to_string(),
+            split,
+            priority: priority.into(),
+            long_prompt_tokens,
+            setups,
+            ..Self::default()
+        }
     }
 
     /// Compares the latest decode sample on a link with the latest on one machine.
@@ -169,9 +177,9 @@ impl fmt::Display for Results {
         }
         write!(
             f,
-            "Medians; Q4, one core per machine, room for {PERCENT} % of the experts on each of two, --split {}. Round trips were \
-             measured during coel's decode / prefill.",
-            self.split
+            "Medians; Q4, one core per machine, room for {PERCENT} % of the experts on each of two, --split {}, \
+             --priority {}. Round trips were measured during coel's decode / prefill.",
+            self.split, self.priority
         )
     }
 }
@@ -182,7 +190,7 @@ mod tests {
 
     #[test]
     fn figures_follow_from_the_medians_of_the_measured_rows() {
-        let mut results = Results::new(Path::new("model"), Split::Layers, 2048);
+        let mut results = Results::new(Path::new("model"), Split::Layers, "normal", 2048);
         results.setups[0].decode = Samples(vec![400.0, 4.0, 40.0]);
         // 25 ms on one machine, 5 ms on the link, and 2 ms more.
         results.setups[2].decode = Samples(vec![1e3 / 32.0]);
