@@ -19,6 +19,7 @@ use crate::config::Size;
 use crate::mesh::now_ms;
 use crate::monitor::status::{FullStatus, NodeStatus, PlacementDetails, StatusDetails};
 pub use plan::proposal;
+pub(crate) use plan::staged_proposal;
 
 /// Moves listed in text output. The JSON documents have all that the log keeps.
 const MOVES_SHOWN: usize = 8;
