@@ -56,7 +56,7 @@ def counts(usage):
     same(usage.total_tokens, usage.prompt_tokens + usage.completion_tokens, "total_tokens")
     holds(usage.prompt_tokens > 0 and usage.completion_tokens > 0, "tokens were counted")
     counted = usage.model_dump()
-    fields = ["batch_invariant", "other_classes", "precisions", "rows_local", "rows_remote"]
+    fields = ["batch_invariant", "failovers", "other_classes", "precisions", "route", "rows_local", "rows_remote"]
     same(sorted(counted["coel"]), fields, "usage.coel")
     return counted
 

@@ -24,8 +24,8 @@ use coel_store::Split;
 use serde::Deserialize;
 use toml::de::DeTable;
 
-use coel_base::system;
 use coel_api::http::{self, Auth, Cors};
+use coel_base::system;
 
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};

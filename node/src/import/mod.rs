@@ -154,7 +154,8 @@ async fn register(
     details.files.clone_from(&extra_files);
     let name = model.name.clone();
     // Otherwise the trunk can be split among nodes, some of which may join later.
-    if importer.view.extensions().split == Split::Experts {
+    let is_useless = importer.view.state().members.len() == 1 && !meta.sizes.fits_a_layer(&importer.limits);
+    if importer.view.extensions().split == Split::Experts || is_useless {
         meta.sizes.check_memory(&name, &importer.limits).map_err(|short| meta.sizes.explain(&short))?;
     }
     // Another one may have been registered meanwhile.

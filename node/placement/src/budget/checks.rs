@@ -67,6 +67,12 @@ impl ModelSizes {
         Err(TooSmall::Memory { model, flag, budget_bytes, needed_bytes, trunk_bytes, kv_tokens, kv_bytes })
     }
 
+    /// Whether `limits` hold the smallest stage: the trunk and KV cache of one layer in the middle of the model.
+    pub fn fits_a_layer(&self, limits: &Limits) -> bool {
+        let layer = self.spec().layers().len() / 2;
+        self.of_range(layer..layer + 1).check_memory("", limits).is_ok()
+    }
+
     /// Checks that machine memory below a GPU has room for experts read from disk, where both were asked for.
     ///
     /// # Errors

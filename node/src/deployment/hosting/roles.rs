@@ -75,6 +75,8 @@ pub(super) struct Situation<'a> {
     pub devices: usize,
     /// The first device and the disk hold the whole trunk.
     pub fits_whole: bool,
+    /// The first device holds at least one layer of it.
+    pub fits_a_layer: bool,
     /// The first device has the whole role now.
     pub is_whole: bool,
     /// The time since the node published its offer; `None` before that.
@@ -98,15 +100,19 @@ impl Situation<'_> {
         roles
     }
 
-    /// Whether the node has to end, because it must run all layers and cannot. Only a starting node does: a change of the
-    /// split must not end running nodes, whose votes may be needed to change it back.
+    /// Whether the node has to end, because it must run all layers and cannot, or is alone and can run none. Only a starting
+    /// node does: a change of the split must not end running nodes, whose votes may be needed to change it back.
     pub fn is_hopeless(&self) -> bool {
-        self.offered_for.is_none() && !self.fits_whole && self.split == Split::Experts && !self.deployment.is_staged()
+        let must_run_all = self.split == Split::Experts && !self.deployment.is_staged();
+        self.offered_for.is_none() && !self.fits_whole && (must_run_all || (self.is_alone() && !self.fits_a_layer))
+    }
+
+    fn is_alone(&self) -> bool {
+        self.state.members.keys().eq([&self.node])
     }
 
     fn is_meant_to_run_all(&self) -> bool {
-        let is_alone = self.state.members.keys().eq([&self.node]);
-        if self.is_whole || self.split == Split::Experts || (is_alone && self.devices == 1) {
+        if self.is_whole || self.split == Split::Experts || (self.is_alone() && self.devices == 1) {
             return true;
         }
         let Some(placement) = self.state.placement.as_ref().filter(|placement| placement.model == self.model) else {
@@ -169,6 +175,7 @@ pub(super) mod tests {
             split: Split::Auto,
             devices: 1,
             fits_whole: true,
+            fits_a_layer: true,
             is_whole: false,
             offered_for: None,
         })
@@ -216,6 +223,15 @@ pub(super) mod tests {
             Situation { devices: 4, is_whole: true, split: Split::Experts, ..it }.roles(|_, stage| stage.trunk == Q4)
         });
         assert_eq!(roles, [Role::NoLayers, Role::Stage(1..2), Role::NoLayers, Role::NoLayers]);
+    }
+
+    #[test]
+    fn a_node_without_memory_for_one_layer_ends_only_if_it_is_alone() {
+        let ends = |members: &[u64]| {
+            let tiny = |it: Situation<'_>| Situation { fits_whole: false, fits_a_layer: false, ..it }.is_hopeless();
+            with(&mesh(members, None), &Deployment::default(), tiny)
+        };
+        assert!(ends(&[2]) && !ends(&[1, 2]));
     }
 
     #[test]

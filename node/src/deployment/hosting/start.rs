@@ -79,6 +79,7 @@ impl Hosting {
             split: self.split(),
             devices: survey.devices.len(),
             fits_whole: survey.whole.is_ok(),
+            fits_a_layer: survey.whole.is_ok() || meta.sizes.fits_a_layer(&self.budget(0).net()),
             is_whole: self.roles.borrow().first() == Some(&Role::Whole),
             offered_for: survey.offered.as_ref().map(|(_, at)| at.elapsed()),
         };
