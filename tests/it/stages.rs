@@ -198,9 +198,10 @@ async fn stages_page_the_experts_that_their_memory_does_not_hold() {
 async fn stages_call_experts_on_a_peer_without_a_stage() {
     let _turn = turn().await;
     let shares = shares(&fixture());
-    // The shares include four spare experts. So a stage lacks room for up to three, and the peer has room for seven.
+    // The shares include four spare experts. So two stages lack room for up to three each, and the peer has room for eight.
     let expert = shares.sizes.largest_expert_bytes(Precision::Exact);
-    let (stage, peer) = (shares.stage(2) - 7 * expert, shares.entry() + 3 * expert);
+    let peer = shares.sizes.of_host(0..0).fixed_bytes(KV_TOKENS, Precision::Exact) + 8 * expert;
+    let stage = shares.stage(2) - 7 * expert;
     let nodes = [("a", stage), ("b", stage), ("peer", peer)].map(|(name, bytes)| spec(name, bytes, &shares));
     let mesh = compare_two_stages(nodes.into()).await;
     let (status, layout) = stages::view(&mesh.nodes()[2]).await.unwrap();

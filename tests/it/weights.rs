@@ -255,7 +255,11 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let only = ["weights", "gc", "--json"];
     let would = coel_at(&second, only.iter().chain(&["--dry-run"])).await;
     would.printed();
-    assert_eq!(ls(&second, &[]).await.slices, listing.slices);
+    // Replicas may have arrived meanwhile.
+    let after = ls(&second, &[]).await.slices;
+    assert!(
+        after.len() == listing.slices.len() && listing.slices.iter().zip(&after).all(|(was, is)| is.here || !was.here)
+    );
     let (one, other) = tokio::join!(coel_at(&first, only), coel_at(&second, only));
     let dropped = |ended: &Ended| -> BTreeSet<String> {
         let steps = events(ended).0.into_iter().filter(|step| step["did"] == "dropped");
