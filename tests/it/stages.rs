@@ -195,18 +195,24 @@ async fn stages_page_the_experts_that_their_memory_does_not_hold() {
 }
 
 #[tokio::test]
-async fn stages_call_experts_on_a_peer_without_a_stage() {
+async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
     let _turn = turn().await;
-    let shares = shares(&fixture());
-    // The shares include four spare experts. So two stages lack room for up to three each, and the peer has room for eight.
-    let expert = shares.sizes.largest_expert_bytes(Precision::Exact);
-    let peer = shares.sizes.of_host(0..0).fixed_bytes(KV_TOKENS, Precision::Exact) + 8 * expert;
-    let stage = shares.stage(2) - 7 * expert;
-    let nodes = [("a", stage), ("b", stage), ("peer", peer)].map(|(name, bytes)| spec(name, bytes, &shares));
-    let mesh = compare_two_stages(nodes.into()).await;
-    let (status, layout) = stages::view(&mesh.nodes()[2]).await.unwrap();
-    assert_eq!(layout.stages_of("peer").count(), 0);
-    assert!(status.own.rows_served > 0, "{:?}", status.own);
+    let (model, shares) = (fixture(), shares(&fixture()));
+    // Two stages do not fit, because the first also saves its output rows. One stage and a host of experts do.
+    let bytes = shares.stage(2) - 7 * shares.sizes.largest_expert_bytes(Precision::Exact);
+    let nodes = ["a", "b"].map(|name| spec(name, bytes, &shares)).into();
+    let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Layers, nodes, Goal::SERVING.at_once()), alone(&model));
+    let body = request(&Prompts::of(&model).unwrap().take(100), 12, json!({"echo": true}));
+    let mut served_without_a_stage = 0;
+    for (index, node) in mesh.nodes().iter().enumerate() {
+        compare(&client(&mesh, index), &client(&alone, 0), body.clone()).await;
+        let (status, layout) = stages::view(node).await.unwrap();
+        assert!(!layout.stages.is_empty());
+        if layout.stages_of(node.name()).next().is_none() {
+            served_without_a_stage += status.own.rows_served;
+        }
+    }
+    assert!(served_without_a_stage > 0);
 }
 
 #[tokio::test]
