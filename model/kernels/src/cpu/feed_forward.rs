@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use super::{
     activations::{Quantized, Slots},
     isa::Isa,
-    low_rank::{self, Input, Job},
+    low_rank::{self, Input, Job, Piece},
     primitives,
     product::{Batch, ROWS_HELD, ROWS_HELD_FEW, block, blocks, columns, is_sliced},
     threads::{Pool, Shares},
@@ -206,7 +206,8 @@ fn gate_up_terms(
                 .filter_map(move |((weight, pair), terms)| Some((job(weight, pair.as_ref()?, batch, work.rows), terms)))
         });
     let pieces = low_rank::pieces(jobs);
-    pool.each(pieces.len(), 1, |_, piece| pieces[piece].compute(isa));
+    let groups: Vec<_> = pieces.chunk_by(Piece::shares_a).collect();
+    pool.each(groups.len(), 1, |_, group| Piece::compute_together(groups[group], isa));
     terms
 }
 

@@ -7,7 +7,7 @@
 // Loops over tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use coel_weights::{
     matrix::{DType, Matrix},
@@ -62,8 +62,23 @@ pub(super) fn pieces<'a, 'j: 'a>(jobs: impl Iterator<Item = (Job<'j>, &'a mut Ve
 
 impl Piece<'_> {
     pub(super) fn compute(&self, isa: Isa) {
-        let Job { pair, narrow, input, rows } = self.0;
-        let [a, b] = pair.factors().map(|factor| factor.matrix(narrow));
+        Self::compute_together(std::slice::from_ref(self), isa);
+    }
+
+    /// Whether two pieces over the same batch have the same `A x`, as the halves of a fused gate and up projection do.
+    pub(super) fn shares_a(&self, other: &Self) -> bool {
+        let (own, other) = (self.0, other.0);
+        Arc::ptr_eq(own.pair.factors()[0], other.pair.factors()[0])
+            && own.narrow == other.narrow
+            && own.rows == other.rows
+    }
+
+    /// Computes at least one piece. All of them [share `A`](Self::shares_a).
+    pub(super) fn compute_together(pieces: &[Self], isa: Isa) {
+        let Job { pair, narrow, input, rows } = pieces[0].0;
+        let a = pair.factors()[0].matrix(narrow);
+        prefetch(a);
+        pieces.iter().for_each(|piece| prefetch(piece.0.pair.factors()[1].matrix(narrow)));
         let mut widened = Vec::new();
         let (x, rows) = match input {
             Input::Floats(x) => (x, rows),
@@ -82,8 +97,18 @@ impl Piece<'_> {
                 row[block * BLOCK_ROWS..][..BLOCK_ROWS].copy_from_slice(sums);
             }
         }
-        expand(isa, b, &shrunk, stride, &mut self.1.lock().unwrap_or_else(PoisonError::into_inner));
+        for Piece(job, terms) in pieces {
+            let b = job.pair.factors()[1].matrix(narrow);
+            expand(isa, b, &shrunk, stride, &mut terms.lock().unwrap_or_else(PoisonError::into_inner));
+        }
     }
+}
+
+/// Requests the start of a factor at once. A factor ends before the hardware prefetcher reaches its full rate.
+fn prefetch(factor: &Matrix) {
+    const CACHE_LINE: usize = 64;
+    const LINES_MAX: usize = 512;
+    factor.bytes().chunks(CACHE_LINE).take(LINES_MAX).for_each(|line| fetch(line.as_ptr()));
 }
 
 /// `y += terms`, elementwise.
