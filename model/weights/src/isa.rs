@@ -79,6 +79,17 @@ impl Isa {
         self.0
     }
 
+    /// Whether this is the best set of a machine that also has AVX-512 F and BW, as Skylake servers do. Kernels may then
+    /// use 512-bit vectors without VNNI.
+    #[cfg(target_arch = "x86_64")]
+    #[inline]
+    pub fn has_avx512_without_vnni(self) -> bool {
+        self.0 == Level::Avx2
+            && is_x86_feature_detected!("avx512f")
+            && is_x86_feature_detected!("avx512bw")
+            && self == Self::best()
+    }
+
     pub const fn name(self) -> &'static str {
         match self.0 {
             Level::Portable => "portable",

@@ -165,7 +165,8 @@ pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Slic
         let first = block * BLOCK_ROWS;
         let range: Range<usize> = first..rows.min(first + BLOCK_ROWS);
         let into = spare.as_deref_mut().expect("one per block, or one for all");
-        let bytes = matrix.rows_bytes(range);
+        let decoded = matrix.encoding().and_then(|_| matrix.row_range(range.clone())).map(|rows| rows.widened());
+        let bytes = decoded.as_ref().map_or_else(|| matrix.rows_bytes(range), Matrix::bytes);
         if let Err(error) = Encoder::best().block(matrix.dtype(), bytes, cols, base, into) {
             return Some(Err(EncodeError { row: first + error.row, ..error }));
         }
@@ -174,7 +175,9 @@ pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Slic
         }
     }
     let refine = refined.then(|| refine.into());
-    Some(Ok(Sliced::new(rows, cols, base.into(), refine).expect("sized by its shape")))
+    let mut sliced = Sliced::new(rows, cols, base.into(), refine).expect("sized by its shape");
+    sliced.epilogue = matrix.epilogue.clone();
+    Some(Ok(sliced))
 }
 
 /// Index of the first weight in `bytes` (a whole number of elements) that is not a finite number.

@@ -9,7 +9,11 @@ use super::{
     cell::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, cells},
     constants::Constants,
 };
-use crate::{matrix::Matrix, memory::WeightBytes};
+use crate::{
+    matrix::{Activation, Epilogue, Matrix},
+    memory::WeightBytes,
+    packed::Encoding,
+};
 
 /// A matrix `[rows (out), cols (in)]` held as slices.
 #[derive(Clone, Debug)]
@@ -18,6 +22,7 @@ pub struct Sliced {
     cols: usize,
     base: WeightBytes,
     refine: Option<WeightBytes>,
+    pub(crate) epilogue: Epilogue,
 }
 
 impl Sliced {
@@ -26,7 +31,7 @@ impl Sliced {
         let cells = cells(rows, cols)?;
         let fits = Some(base.len()) == cells.checked_mul(BASE_CELL)
             && refine.as_ref().is_none_or(|refine| refine.len() == cells * REFINE_CELL);
-        fits.then_some(Self { rows, cols, base, refine })
+        fits.then(|| Self { rows, cols, base, refine, epilogue: Epilogue::default() })
     }
 
     #[inline]
@@ -126,10 +131,62 @@ impl Weight {
         }
     }
 
-    /// Bytes of the matrix, mapped or owned.
+    /// How a packed matrix is stored; `None` for floats and slices.
+    #[inline]
+    pub fn encoding(&self) -> Option<Encoding> {
+        match self {
+            Weight::Exact(matrix) => matrix.encoding(),
+            Weight::Sliced(_) => None,
+        }
+    }
+
+    /// What is added to the outputs when this is one of an expert's matrices: one value for each row.
+    #[inline]
+    pub fn bias(&self) -> Option<&[f32]> {
+        self.epilogue().bias.as_deref()
+    }
+
+    /// The activation of the expert whose gate this is.
+    #[inline]
+    pub fn activation(&self) -> Activation {
+        self.epilogue().activation
+    }
+
+    /// The same weight with a [bias](Self::bias). `None` unless there is one value for each row.
+    pub fn with_bias(mut self, bias: Vec<f32>) -> Option<Self> {
+        let fits = bias.len() == self.rows();
+        self.epilogue_mut().bias = Some(bias.into());
+        fits.then_some(self)
+    }
+
+    /// The same weight with an [activation](Self::activation).
+    #[must_use]
+    pub fn with_activation(mut self, activation: Activation) -> Self {
+        self.epilogue_mut().activation = activation;
+        self
+    }
+
+    #[inline]
+    fn epilogue(&self) -> &Epilogue {
+        match self {
+            Weight::Exact(matrix) => &matrix.epilogue,
+            Weight::Sliced(sliced) => &sliced.epilogue,
+        }
+    }
+
+    fn epilogue_mut(&mut self) -> &mut Epilogue {
+        match self {
+            Weight::Exact(matrix) => &mut matrix.epilogue,
+            Weight::Sliced(sliced) => &mut sliced.epilogue,
+        }
+    }
+
+    /// Bytes of the matrix, mapped or owned, with FP8's scales but without a bias.
     pub fn bytes(&self) -> usize {
         match self {
-            Weight::Exact(matrix) => matrix.bytes().len(),
+            Weight::Exact(matrix) => {
+                matrix.bytes().len() + matrix.scales().map_or(0, |scales| scales.bytes(matrix.rows()))
+            }
             Weight::Sliced(sliced) => sliced.base().len() + sliced.refine().map_or(0, <[u8]>::len),
         }
     }

@@ -1,0 +1,114 @@
+//! The layouts of ggml's block types.
+//!
+//! Every type is read through one form, [`Levels`]: small integers with a scale and a minimum for each 16 columns.
+//! Products of a type's scales and levels fit in 24 bits, so the subtraction of the minimum is the only rounding.
+
+use std::array::from_fn;
+
+use half::f16;
+
+use super::Encoding;
+
+/// The levels that the nibbles of IQ4_NL and IQ4_XS stand for.
+pub const IQ4_LEVELS: [i8; 16] = [-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113];
+/// Twice the E2M1 value of each nibble of MXFP4.
+pub const FP4_LEVELS: [i8; 16] = [0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12];
+
+/// 32 consecutive elements. Element `j` is `scales[j / 16] * levels[j] - minimums[j / 16]`.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Levels {
+    pub levels: [i8; 32],
+    pub scales: [f32; 2],
+    pub minimums: [f32; 2],
+}
+
+impl Encoding {
+    /// Columns `32 * group..` of `row`.
+    ///
+    /// # Panics
+    /// For FP8, and if `row` is too short.
+    #[inline(always)]
+    pub fn levels(self, row: &[u8], group: usize) -> Levels {
+        let groups = (self.block_cols() / 32).max(1);
+        let (block, g) = (&row[group / groups * self.block_bytes()..][..self.block_bytes()], group % groups);
+        let half = |at: usize| f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const();
+        let run = |at: usize| -> [u8; 32] { block[at..at + 32].try_into().expect("32 bytes") };
+        // Sixteen bytes with the first 16 columns in their low nibbles.
+        let nibbles = |at: usize| -> [u8; 32] {
+            let bytes = &block[at..at + 16];
+            from_fn(|j| if j < 16 { bytes[j] & 15 } else { bytes[j - 16] >> 4 })
+        };
+        let five_bits = |at: usize| -> [u8; 32] {
+            let high = u32::from_le_bytes(block[at..at + 4].try_into().expect("4 bytes"));
+            let low = nibbles(at + 4);
+            from_fn(|j| low[j] | ((high >> j & 1) as u8) << 4)
+        };
+        let less = |levels: [u8; 32], zero: i8| levels.map(|level| level as i8 - zero);
+        let table = |levels: [u8; 32], table: &[i8; 16]| levels.map(|level| table[usize::from(level & 15)]);
+        let (levels, scales, minimums) = match self {
+            Self::Q4_0 => (less(nibbles(2), 8), [half(0); 2], [0.0; 2]),
+            Self::Q4_1 => (less(nibbles(4), 0), [half(0); 2], [-half(2); 2]),
+            Self::Q5_0 => (less(five_bits(2), 16), [half(0); 2], [0.0; 2]),
+            Self::Q5_1 => (less(five_bits(4), 0), [half(0); 2], [-half(2); 2]),
+            Self::Q8_0 => (less(run(2), 0), [half(0); 2], [0.0; 2]),
+            Self::IQ4_NL => (table(nibbles(2), &IQ4_LEVELS), [half(0); 2], [0.0; 2]),
+            Self::MXFP4 => (table(nibbles(1), &FP4_LEVELS), [half_of_e8m0(block[0]); 2], [0.0; 2]),
+            Self::Q2_K => {
+                let levels = run(16 + 32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3);
+                let pair = [block[2 * g], block[2 * g + 1]];
+                let (scale, minimum) = (half(80), half(82));
+                (less(levels, 0), pair.map(|c| scale * f32::from(c & 15)), pair.map(|c| minimum * f32::from(c >> 4)))
+            }
+            Self::Q3_K => {
+                let (high, low) = (run(0), run(32 + 32 * (g / 4)));
+                let levels = from_fn(|j| low[j] >> (2 * (g % 4)) & 3 | (high[j] >> g & 1) << 2);
+                let code =
+                    |i: usize| block[96 + i % 8] >> (4 * (i / 8)) & 15 | (block[104 + i % 4] >> (2 * (i / 4)) & 3) << 4;
+                let scale = half(108);
+                (less(levels, 4), from_fn(|h| scale * (f32::from(code(2 * g + h)) - 32.0)), [0.0; 2])
+            }
+            Self::Q4_K | Self::Q5_K => {
+                let nibble = |byte: u8| byte >> (4 * (g % 2)) & 15;
+                let levels = match self {
+                    Self::Q4_K => run(16 + 32 * (g / 2)).map(nibble),
+                    _ => {
+                        let (high, low) = (run(16), run(48 + 32 * (g / 2)));
+                        from_fn(|j| nibble(low[j]) | (high[j] >> g & 1) << 4)
+                    }
+                };
+                let codes = &block[4..16];
+                let (scale, minimum) = match g {
+                    ..4 => (codes[g] & 63, codes[g + 4] & 63),
+                    _ => (codes[g + 4] & 15 | (codes[g - 4] >> 6) << 4, codes[g + 4] >> 4 | (codes[g] >> 6) << 4),
+                };
+                (less(levels, 0), [half(0) * f32::from(scale); 2], [half(2) * f32::from(minimum); 2])
+            }
+            Self::Q6_K => {
+                let (low, high) = (run(64 * (g / 4) + 32 * (g % 2)), run(128 + 32 * (g / 4)));
+                let levels = from_fn(|j| low[j] >> (4 * (g % 4 / 2)) & 15 | (high[j] >> (2 * (g % 4)) & 3) << 4);
+                let scale = half(208);
+                (less(levels, 32), from_fn(|h| scale * f32::from(block[192 + 2 * g + h] as i8)), [0.0; 2])
+            }
+            Self::IQ4_XS => {
+                let code = block[4 + g / 2] >> (4 * (g % 2)) & 15 | (block[2 + g / 4] >> (2 * (g % 4)) & 3) << 4;
+                (table(nibbles(8 + 16 * g), &IQ4_LEVELS), [half(0) * (f32::from(code) - 32.0); 2], [0.0; 2])
+            }
+            Self::FP8 => panic!("FP8 has no integer levels"),
+        };
+        Levels { levels, scales, minimums }
+    }
+}
+
+/// `2^(code - 128)`: half of an E8M0 scale, to go with [`FP4_LEVELS`].
+#[inline(always)]
+fn half_of_e8m0(code: u8) -> f32 {
+    f32::from_bits(if code < 2 { 1 << (21 + code) } else { u32::from(code - 1) << 23 })
+}
+
+pub(super) fn decode(encoding: Encoding, bytes: &[u8], out: &mut [f32]) {
+    for (group, out) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
+        let Levels { levels, scales, minimums } = encoding.levels(bytes, group);
+        *out = from_fn(|j| scales[j / 16] * f32::from(levels[j]) - minimums[j / 16]);
+    }
+}

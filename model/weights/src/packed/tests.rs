@@ -1,0 +1,1 @@
+//! The decoders against values from other implementations.
