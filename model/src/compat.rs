@@ -414,10 +414,6 @@ pub(crate) mod in_kernels {
     pub use coel_kernels::compat::{download, works};
 
     #[doc(hidden)]
-    #[deprecated(note = "it never had public items")]
-    pub mod attention {}
-
-    #[doc(hidden)]
     #[deprecated(note = "moved to `gpu::kernels`")]
     pub mod cube {
         pub use coel_gpu::kernels::compat::{Backend, Cube, CubeCache, CubeMatrix, CubeVector, CudaCube, VulkanCube};

@@ -1,11 +1,17 @@
 //! From router logits to routes.
 //!
-//! Pure: softmax over all experts, the best `num_experts_per_tok`, optionally normalised to sum 1. The invariant: ties
+//! Pure. A [`Selector`] scores the experts, chooses the best `top_k` and weights them. The invariant: ties
 //! go to the lower index and a row's routes come in ascending expert index, so that equal choices are equal values.
 
 use serde::{Deserialize, Serialize};
 
 use coel_kernels::math;
+use coel_weights::{
+    config::{ModelSpec, Scoring},
+    error::LoadError,
+    layout::{Role, layer_tensors},
+    tensors::Tensors,
+};
 
 /// One expert chosen for a row, and the weight of its output.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,39 +40,161 @@ impl GateBias {
     }
 }
 
-/// Routes of one row from its logits `[num_experts]`, overwriting them. Exactly `top_k` routes, ascending.
+/// Routes of one row from the logits `[num_experts]` of a softmax router, overwriting them. Exactly `top_k` routes, ascending.
 pub fn route(logits: &mut [f32], top_k: usize, norm_topk_prob: bool) -> Vec<Route> {
-    math::softmax(logits);
-    choose(logits, logits, top_k, norm_topk_prob)
+    Selector::softmax(top_k, norm_topk_prob).route(logits)
 }
 
 /// The same, but the `near` experts are preferred by `strength` standard deviations.
 pub fn route_near(logits: &mut [f32], top_k: usize, norm_topk_prob: bool, strength: f32, near: &[bool]) -> Vec<Route> {
-    let count = logits.len() as f32;
-    let mean = logits.iter().sum::<f32>() / count;
-    let deviation = (logits.iter().map(|logit| (logit - mean).powi(2)).sum::<f32>() / count).sqrt();
-    let mut scores: Vec<f32> =
-        logits.iter().zip(near).map(|(logit, near)| logit + if *near { strength * deviation } else { 0.0 }).collect();
-    if let Some(likeliest) = (0..logits.len()).rev().max_by(|a, b| logits[*a].total_cmp(&logits[*b])) {
-        scores[likeliest] = f32::INFINITY;
-    }
-    math::softmax(logits);
-    choose(&scores, logits, top_k, norm_topk_prob)
+    Selector::softmax(top_k, norm_topk_prob).route_near(logits, strength, near)
 }
 
-/// The experts with the best `scores`, and their `probabilities`.
-fn choose(scores: &[f32], probabilities: &[f32], top_k: usize, norm_topk_prob: bool) -> Vec<Route> {
-    let mut order: Vec<u16> = (0..scores.len() as u16).collect();
+/// What a layer's [router](coel_weights::config::Router) does after its matrix and that matrix's bias.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Selector {
+    top_k: usize,
+    normalize: bool,
+    sigmoid: bool,
+    selection_bias: Option<Vec<f32>>,
+    /// How many groups there are, and how many are kept.
+    groups: Option<(usize, usize)>,
+    scale: f32,
+    expert_scales: Option<Vec<f32>>,
+}
+
+impl Selector {
+    /// A softmax router without biases, groups or scales.
+    pub fn softmax(top_k: usize, normalize: bool) -> Self {
+        Self { top_k, normalize, sigmoid: false, selection_bias: None, groups: None, scale: 1.0, expert_scales: None }
+    }
+
+    /// The selector of `layer`, whose tensors are among `tensors`. `None` for a dense layer.
+    ///
+    /// # Errors
+    /// [`LoadError`] names a vector of the router that is missing or has the wrong shape.
+    pub fn read(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Option<Self>, LoadError> {
+        let Some(experts) = spec.layers()[layer].experts() else { return Ok(None) };
+        let (router, listed) = (&experts.router, layer_tensors(spec, layer));
+        let vector = |role| {
+            let Some((_, tensor)) = listed.iter().find(|(listed, _)| *listed == role) else { return Ok(None) };
+            let mut values = vec![0.0; experts.count];
+            tensors.matrix(&tensor.name, &[experts.count])?.widen_row(0, &mut values);
+            Ok::<_, LoadError>(Some(values))
+        };
+        Ok(Some(Self {
+            top_k: router.top_k,
+            normalize: router.normalize,
+            sigmoid: router.scoring == Scoring::Sigmoid,
+            selection_bias: vector(Role::SelectionBias)?,
+            groups: router.groups.map(|groups| (groups.count, groups.kept)),
+            scale: router.scale,
+            expert_scales: vector(Role::ExpertScales)?,
+        }))
+    }
+
+    /// The routes of one row, ascending. Replaces its `logits` by scores.
+    pub fn route(&self, logits: &mut [f32]) -> Vec<Route> {
+        self.score(logits);
+        let mut ranks = self.biased(logits);
+        self.demote_other_groups(&mut ranks);
+        self.weighted(best(&ranks, 0..ranks.len(), self.top_k), logits)
+    }
+
+    /// The same, but the `near` experts are preferred by `strength` standard deviations of the row's
+    /// [preferences](Self::preferences). The router's first choice stays.
+    pub fn route_near(&self, logits: &mut [f32], strength: f32, near: &[bool]) -> Vec<Route> {
+        let (mut ranks, count) = (logits.to_vec(), logits.len() as f32);
+        self.preferences(&mut ranks);
+        let mean = ranks.iter().sum::<f32>() / count;
+        let deviation = (ranks.iter().map(|rank| (rank - mean).powi(2)).sum::<f32>() / count).sqrt();
+        let first = best(&ranks, 0..ranks.len(), 1);
+        ranks.iter_mut().zip(near).for_each(|(rank, near)| *rank += if *near { strength * deviation } else { 0.0 });
+        first.into_iter().for_each(|first| ranks[first] = f32::INFINITY);
+        self.score(logits);
+        self.weighted(best(&ranks, 0..ranks.len(), self.top_k), logits)
+    }
+
+    /// The routes of a row if only the `allowed` experts can be chosen. `scores` are what [`route`](Self::route) left. Experts of the
+    /// groups that the router keeps come first.
+    pub fn route_among(&self, scores: &[f32], allowed: impl Fn(usize) -> bool) -> Vec<Route> {
+        let ranks = self.biased(scores);
+        let (kept, allowed) = (self.kept(&ranks), (0..ranks.len()).filter(|expert| allowed(*expert)));
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            allowed.partition(|expert| kept.as_ref().is_none_or(|of| of[*expert]));
+        let mut chosen = best(&ranks, inside, self.top_k);
+        chosen.extend(best(&ranks, outside, self.top_k - chosen.len()));
+        // The order in which weights are summed.
+        chosen.sort_unstable();
+        self.weighted(chosen, scores)
+    }
+
+    /// Replaces a row's logits by values whose top k are the router's choice, for predictors. A softmax router's logits are that already.
+    pub fn preferences(&self, logits: &mut [f32]) {
+        if self.sigmoid || self.selection_bias.is_some() || self.groups.is_some() {
+            self.score(logits);
+            logits.iter_mut().zip(self.selection_bias.iter().flatten()).for_each(|(score, bias)| *score += bias);
+            self.demote_other_groups(logits);
+        }
+    }
+
+    fn score(&self, logits: &mut [f32]) {
+        match self.sigmoid {
+            true => logits.iter_mut().for_each(|logit| *logit = math::sigmoid(*logit)),
+            false => math::softmax(logits),
+        }
+    }
+
+    fn biased(&self, scores: &[f32]) -> Vec<f32> {
+        match &self.selection_bias {
+            Some(bias) => scores.iter().zip(bias).map(|(score, bias)| score + bias).collect(),
+            None => scores.to_vec(),
+        }
+    }
+
+    /// For each expert, whether its group is kept. `None` without groups.
+    fn kept(&self, ranks: &[f32]) -> Option<Vec<bool>> {
+        let (count, kept) = self.groups?;
+        let size = ranks.len() / count;
+        let top_two = |group: &[f32]| best(group, 0..size, 2).into_iter().map(|expert| group[expert]).sum();
+        let kept = best(&ranks.chunks_exact(size).map(top_two).collect::<Vec<f32>>(), 0..count, kept);
+        Some((0..ranks.len()).map(|expert| kept.contains(&(expert / size))).collect())
+    }
+
+    /// Lowers the ranks in the groups that are not kept to below the top k of the others. They stay finite and near the rest, so that a
+    /// predictor can learn them.
+    fn demote_other_groups(&self, ranks: &mut [f32]) {
+        let Some(kept) = self.kept(ranks) else { return };
+        let order = best(ranks, (0..ranks.len()).filter(|expert| kept[*expert]), self.top_k + 1);
+        let limit = order.last().map_or(f32::INFINITY, |last| ranks[*last].next_down());
+        ranks.iter_mut().zip(kept).filter(|(_, kept)| !kept).for_each(|(rank, _)| *rank = rank.min(limit));
+    }
+
+    fn weighted(&self, mut chosen: Vec<usize>, scores: &[f32]) -> Vec<Route> {
+        let sum: f32 = chosen.iter().map(|expert| scores[*expert]).sum();
+        // Sigmoids can all be zero.
+        let total = if self.sigmoid { sum + 1e-20 } else { sum };
+        chosen.sort_unstable();
+        let route = |expert: usize| {
+            let share = if self.normalize { scores[expert] / total } else { scores[expert] };
+            let own = self.expert_scales.as_ref().map_or(1.0, |scales| scales[expert]);
+            Route { expert: expert as u16, weight: share * self.scale * own }
+        };
+        chosen.into_iter().map(route).collect()
+    }
+}
+
+/// The `count` of `candidates` with the highest `ranks`, the best first.
+fn best(ranks: &[f32], candidates: impl IntoIterator<Item = usize>, count: usize) -> Vec<usize> {
     // total_cmp: a NaN (a broken weight) still gives some routes, and the NaN shows in the logits.
-    order.sort_by(|a, b| scores[usize::from(*b)].total_cmp(&scores[usize::from(*a)]).then(a.cmp(b)));
-    order.truncate(top_k);
-    let total: f32 = order.iter().map(|expert| probabilities[usize::from(*expert)]).sum();
-    order.sort_unstable();
-    let route = |expert: u16| {
-        let weight = probabilities[usize::from(expert)];
-        Route { expert, weight: if norm_topk_prob { weight / total } else { weight } }
-    };
-    order.into_iter().map(route).collect()
+    let by_rank = |a: &usize, b: &usize| ranks[*b].total_cmp(&ranks[*a]).then(a.cmp(b));
+    let mut order = Vec::from_iter(candidates);
+    if count < order.len() {
+        order.select_nth_unstable_by(count, by_rank);
+        order.truncate(count);
+    }
+    order.sort_unstable_by(by_rank);
+    order
 }
 
 #[cfg(test)]
@@ -112,5 +240,60 @@ mod tests {
     #[test]
     fn a_broken_router_does_not_panic() {
         assert_eq!(route(&mut [f32::NAN; 4], 2, true).len(), 2);
+        assert_eq!(grouped().route(&mut [f32::NAN; 6]).len(), 2);
+        assert_eq!(grouped().route_near(&mut [f32::NAN; 6], 1.0, &[true; 6]).len(), 2);
+    }
+
+    /// Three groups of two experts, of which one is kept.
+    fn grouped() -> Selector {
+        let selection_bias = Some(vec![0.0, 0.0, 0.0, 0.3, 0.0, 0.0]);
+        Selector { sigmoid: true, selection_bias, groups: Some((3, 1)), scale: 2.5, ..Selector::softmax(2, true) }
+    }
+
+    /// The best expert is 0. The best group is the last one without the bias, and the second one with it.
+    fn grouped_logits() -> [f32; 6] {
+        [0.9f32, 0.1, 0.6, 0.2, 0.55, 0.5].map(|score| (score / (1.0 - score)).ln())
+    }
+
+    #[track_caller]
+    fn check(found: &[Route], expected: [(u16, f32); 2]) {
+        let is_close = |(route, (expert, weight)): (&Route, (u16, f32))| {
+            route.expert == expert && (route.weight - weight).abs() < 1e-6
+        };
+        assert!(found.len() == 2 && found.iter().zip(expected).all(is_close), "{found:?}");
+    }
+
+    #[test]
+    fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
+        check(&grouped().route(&mut grouped_logits()), [(2, 1.875), (3, 0.625)]);
+        let unbiased = Selector { selection_bias: None, normalize: false, ..grouped() };
+        check(&unbiased.route(&mut grouped_logits()), [(4, 1.375), (5, 1.25)]);
+        assert!(grouped().route(&mut [-200.0; 6]).iter().all(|route| route.weight == 0.0));
+    }
+
+    #[test]
+    fn expert_scales_apply_after_normalization() {
+        let scaled = Selector { expert_scales: Some(vec![9.0, 2.0, 3.0]), ..Selector::softmax(2, true) };
+        check(&scaled.route(&mut [0.0, 1.0, 1.0]), [(1, 1.0), (2, 1.5)]);
+    }
+
+    #[test]
+    fn the_top_preferences_are_the_routers_choice() {
+        let mut preferences = grouped_logits();
+        grouped().preferences(&mut preferences);
+        assert_eq!(best(&preferences, 0..6, 2), [2, 3]);
+        assert!(preferences.iter().all(|value| (0.0..1.0).contains(value)), "{preferences:?}");
+    }
+
+    #[test]
+    fn substitutes_in_a_grouped_router_have_its_weights() {
+        let near = |strength| {
+            grouped().route_near(&mut grouped_logits(), strength, &[false, false, false, false, true, false])
+        };
+        assert_eq!(near(0.0), grouped().route(&mut grouped_logits()));
+        check(&near(1.0), [(2, 2.5 * 0.6 / 1.15), (4, 2.5 * 0.55 / 1.15)]);
+        let mut scores = grouped_logits();
+        grouped().route(&mut scores);
+        check(&grouped().route_among(&scores, |expert| expert != 3), [(0, 1.5), (2, 1.0)]);
     }
 }

@@ -12,6 +12,8 @@ use super::codec::vectorized;
 
 /// How much finer the step is than the row's values, in bits.
 pub const FINER_BITS: i32 = 22;
+/// How many bits a normed sum may be smaller than the mean square of the experts' input, and keep its precision.
+const NORMED_MARGIN_BITS: i32 = 6;
 /// The exponent's bias in an f32.
 const BIAS: i32 = 127;
 
@@ -33,6 +35,15 @@ impl SumStep {
         let mean = sum.checked_div(count).map_or(BIAS, |mean| mean as i32);
         // Within f32's range, and its inverse too.
         Self((mean - BIAS - FINER_BITS).clamp(-120, 120) as i8)
+    }
+
+    /// The step for a sum that is normed with `eps` before it is added to the residual, whose size then says nothing about it.
+    ///
+    /// An expert multiplies two projections of its `input`, so its output grows with the input's mean square. The step follows that,
+    /// with a margin for small weights. A sum below `sqrt(eps)` is not scaled up further and needs no finer step.
+    pub fn below_normed(input: &[f32], eps: f32) -> Self {
+        let mean_square = input.iter().map(|value| value * value).sum::<f32>() / input.len() as f32;
+        Self::below(&[(mean_square / (1 << NORMED_MARGIN_BITS) as f32).max(eps.sqrt())])
     }
 
     /// So many bits coarser.
@@ -173,6 +184,47 @@ mod tests {
         let total = sums.total();
         assert!(total[0].is_nan() && total[1].is_nan());
         assert_eq!(sums.multiples()[2], f64::from(WHOLE_MAX) + 2f64.powi(22));
+    }
+
+    /// The largest error of a sum of eight outputs of about `size`, relative to what a norm divides it by.
+    fn normed_error(step: SumStep, weight: f32, size: f32) -> f64 {
+        let output = |expert: usize| (0..64).map(move |at| size * ((expert * 64 + at) as f32).powi(2).sin());
+        let (mut sums, mut exact) = (ExpertSums::new(vec![step], 64), [0.0; 64]);
+        for expert in 0..8 {
+            sums.add(0, weight, &Vec::from_iter(output(expert)));
+            exact.iter_mut().zip(output(expert)).for_each(|(sum, value)| *sum += f64::from(weight * value));
+        }
+        let rms = (exact.iter().map(|sum| sum * sum).sum::<f64>() / 64.0 + 1e-6).sqrt();
+        sums.total().into_iter().zip(exact).map(|(sum, exact)| (f64::from(sum) - exact).abs() / rms).fold(0.0, f64::max)
+    }
+
+    #[test]
+    fn a_normed_sum_is_neither_clamped_nor_coarse() {
+        for input in [0.01f32, 1.0, 300.0] {
+            let step = SumStep::below_normed(&[input; 64], 1e-6);
+            for gain in [1e-2, 1.0, 1e5] {
+                let error = normed_error(step, 0.125, gain * input * input);
+                assert!(error < 5e-6, "input {input}, gain {gain}: {error:e}");
+            }
+        }
+        // A step that follows the residual fails both ways.
+        assert!(normed_error(SumStep::below(&[500.0]), 0.125, 1e-2) > 1e-3);
+        assert!(normed_error(SumStep::below(&[1e-3]), 0.125, 1e6) > 1e-3);
+        for odd in [0.0, f32::NAN, f32::INFINITY, f32::MAX] {
+            let step = SumStep::below_normed(&[odd], 0.0);
+            assert_eq!(SumStep::from_exponent(step.exponent()), Some(step));
+        }
+    }
+
+    #[test]
+    fn weights_above_one_keep_sums_exact() {
+        let step = SumStep::below(&[1.0]);
+        assert!(normed_error(step, 2.5, 1e6) < 2e-7);
+        // A term is clamped after it is weighted, so no weight takes a sum beyond what f64 adds exactly.
+        let mut sums = ExpertSums::new(vec![step], 1);
+        (0..127).for_each(|_| sums.add(0, 2.5, &[1e30]));
+        sums.add(0, 2.5, &[step.value() * 0.4]);
+        assert_eq!(sums.multiples()[0] - 127.0 * f64::from(WHOLE_MAX), 1.0);
     }
 
     proptest! {

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use coel_weights::{config::ModelSpec, error::LoadError, tensors::Tensors};
 
-use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows};
+use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows, recurrent::StateSpan};
 
 /// Builds decoders on one device.
 pub trait Interpreter {
@@ -23,7 +23,7 @@ pub trait Decoder: Send {
     fn embed(&self, rows: DeviceRows) -> DeviceRows;
 
     /// Runs the layer's mixer on the rows of `spans`, whose state is in layer `slot` of `cache`. Returns the new residual stream
-    /// and its norm, which is the input of the feed-forward block.
+    /// and its norm, which is the input of the routed experts, or of the feed-forward block in a dense layer.
     fn mix(
         &self,
         layer: usize,
@@ -33,8 +33,26 @@ pub trait Decoder: Send {
         spans: &[Span<'_>],
     ) -> [DeviceRows; 2];
 
+    /// Like [`mix`](Self::mix), for a recurrent layer, whose state is in layer `slot` of a
+    /// [`state_cache`](crate::Kernels::state_cache). `None` where the decoder has no recurrent layers.
+    fn recurrent_mix(
+        &self,
+        _layer: usize,
+        _residual: &DeviceRows,
+        _cache: &mut DeviceCache,
+        _slot: usize,
+        _spans: &[StateSpan],
+    ) -> Option<[DeviceRows; 2]> {
+        None
+    }
+
     /// The router's logits, `[n, experts]`, for a layer with experts.
     fn scores(&self, layer: usize, normed: &DeviceRows) -> DeviceRows;
+
+    /// Like [`scores`](Self::scores), given both results of the mixer. Some routers norm the residual stream themselves.
+    fn stream_scores(&self, layer: usize, _residual: &DeviceRows, normed: &DeviceRows) -> DeviceRows {
+        self.scores(layer, normed)
+    }
 
     /// The experts that `scores` select for each row, in any order, with the weights of their outputs.
     fn choose(&self, layer: usize, scores: DeviceRows) -> Vec<Vec<(u16, f32)>>;

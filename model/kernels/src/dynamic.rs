@@ -16,12 +16,15 @@ use self::convert::{Argument, Output};
 pub use self::tag::{DeviceTag, Handles};
 use crate::{
     Gated, Kernels, Rows,
-    angles::Rotary,
+    angles::{Angles, Rotary},
+    attention::Attend,
     cpu::low_rank::experts_on_host,
     decoder::Interpreter,
+    elementwise::Elementwise,
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     operations::{erased_handle as handle, erased_methods, forwarding_methods, method, operations},
+    recurrent::{DeltaNet, StateShape, StateSpan},
     routing::Routing,
 };
 

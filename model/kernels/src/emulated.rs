@@ -13,10 +13,12 @@ use coel_weights::slices::Weight;
 
 use crate::{
     ExpertWork, Kernels, Rows,
-    angles::Rotary,
+    angles::{Angles, Rotary},
+    attention::Attend,
     cpu::CpuKernels,
     kv::{CacheShape, Span},
     low_rank::GatedPairs,
+    recurrent::{DeltaNet, StateShape, StateSpan},
 };
 
 /// So small a matrix takes less time than a wait can keep to, so it is computed. (The check of a new device has such matrices.)
@@ -183,6 +185,62 @@ impl Kernels for EmulatedKernels {
         spans: &[Span<'_>],
     ) -> Rows<Self> {
         self.cpu.attention(q, cache, layer, window, spans)
+    }
+
+    fn has_extended_operations(&self) -> bool {
+        true
+    }
+
+    fn head_linear(&mut self, x: &Rows<Self>, matrix: &Weight, heads: usize) -> Rows<Self> {
+        if matrix.bytes() <= COMPUTED_BYTES {
+            return self.cpu.head_linear(x, matrix, heads);
+        }
+        // An emulated product takes its cost and its output's width from the matrix alone.
+        self.linear(x, matrix, None)
+    }
+
+    fn attend(
+        &mut self,
+        q: Rows<Self>,
+        cache: &Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, Vec<f32>>,
+    ) -> Rows<Self> {
+        self.cpu.attend(q, cache, layer, spans, how)
+    }
+
+    fn latent_cache(&self, shape: CacheShape) -> Self::Cache {
+        self.cpu.latent_cache(shape)
+    }
+
+    fn append_latent(
+        &mut self,
+        cache: &mut Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        rows: [Rows<Self>; 3],
+        norm: &Vec<f32>,
+        eps: f32,
+        angles: &Angles,
+    ) -> Rows<Self> {
+        self.cpu.append_latent(cache, layer, spans, rows, norm, eps, angles)
+    }
+
+    fn state_cache(&self, shape: StateShape) -> Self::Cache {
+        self.cpu.state_cache(shape)
+    }
+
+    /// Computed, like attention, so that a wrong state changes the answer.
+    fn delta_net(
+        &mut self,
+        cache: &mut Self::Cache,
+        layer: usize,
+        spans: &[StateSpan],
+        rows: [Rows<Self>; 4],
+        weights: DeltaNet<'_, Vec<f32>>,
+    ) -> Rows<Self> {
+        self.cpu.delta_net(cache, layer, spans, rows, weights)
     }
 
     fn experts(&mut self, x: &Rows<Self>, work: &[ExpertWork<'_, Weight>]) -> Rows<Self> {

@@ -16,26 +16,32 @@ pub use self::dynamic::{
     DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceTag, DeviceVector, DeviceWork, DynKernels, Handles,
 };
 use self::{
-    angles::Rotary,
+    angles::{Angles, Rotary},
+    attention::Attend,
     decoder::Interpreter,
+    elementwise::Elementwise,
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     operations::{method, operations, typed_handle as handle, typed_methods},
+    recurrent::{DeltaNet, StateShape, StateSpan},
     routing::Routing,
 };
 
 pub mod angles;
+pub mod attention;
 #[doc(hidden)]
 pub mod compat;
 pub mod cpu;
 pub mod decoder;
 mod dynamic;
+pub mod elementwise;
 pub mod emulated;
 pub mod fault;
 pub mod kv;
 pub mod low_rank;
 pub mod math;
 mod operations;
+pub mod recurrent;
 pub mod routing;
 pub mod speed;
 
@@ -87,7 +93,7 @@ pub trait Kernels: Send + 'static {
     type Matrix: Send + 'static;
     /// A small f32 vector (norm weight, bias).
     type Vector: Send + 'static;
-    /// Keys and values of all sessions, all layers, on pages.
+    /// What layers keep of all sessions: pages of keys and values, pages of latent rows, or slots of recurrent state.
     type Cache: Send + 'static;
 
     /// The kernel class as a usage record names it: replicas of one class give equal bits.

@@ -47,6 +47,28 @@ pub fn silu(x: f32) -> f32 {
     x / (1.0 + exp(-x))
 }
 
+/// The hyperbolic tangent, within a few units in the last place.
+#[inline(always)]
+pub fn tanh(x: f32) -> f32 {
+    // Near zero the quotient cancels, so the Taylor series takes over.
+    let s = x * x;
+    let series = x + x * s * (-1.0 / 3.0 + s * (2.0 / 15.0 + s * (-17.0 / 315.0 + s * (62.0 / 2835.0))));
+    let e = exp(-2.0 * x.abs());
+    if s < 0.0625 { series } else { ((1.0 - e) / (1.0 + e)).copysign(x) }
+}
+
+/// ln(1 + e^x), within a few units in the last place.
+#[inline(always)]
+pub fn softplus(x: f32) -> f32 {
+    // ln(1 + e) = 2 atanh(t) with t = e / (2 + e), which is at most 1/3.
+    let e = exp(-x.abs());
+    let t = e / (2.0 + e);
+    let s = t * t;
+    let tail = 1.0 / 9.0 + s * (1.0 / 11.0 + s * (1.0 / 13.0 + s * (1.0 / 15.0)));
+    let log = 2.0 * t * (1.0 + s * (1.0 / 3.0 + s * (1.0 / 5.0 + s * (1.0 / 7.0 + s * tail))));
+    if x > 0.0 { x + log } else { log }
+}
+
 /// Softmax over a short slice in place, adding in order. For an all-`-inf` or NaN input the result is NaN.
 pub fn softmax(values: &mut [f32]) {
     let max = values.iter().copied().fold(f32::NEG_INFINITY, f32::max);
@@ -75,6 +97,19 @@ mod tests {
         assert!(worst < 1.5e-7, "worst relative error {worst:e}");
         assert_eq!((exp(0.0), exp(-1000.0), exp(1000.0)), (1.0, 0.0, f32::INFINITY));
         assert!(exp(f32::NAN).is_nan());
+    }
+
+    #[test]
+    fn tanh_and_softplus_are_close_everywhere() {
+        for step in 0..=40_000 {
+            let x = -40.0 + step as f32 * 0.002;
+            let wide = f64::from(x);
+            for (got, want) in [(tanh(x), wide.tanh()), (softplus(x), wide.exp().ln_1p())] {
+                assert!((f64::from(got) - want).abs() <= 5e-7 * want.abs(), "at {x}: {got}, not {want}");
+            }
+        }
+        assert_eq!((tanh(1e30), tanh(-1e30), softplus(1e30), softplus(-1e30)), (1.0, -1.0, 1e30, 0.0));
+        assert!(tanh(f32::NAN).is_nan() && softplus(f32::NAN).is_nan());
     }
 
     #[test]

@@ -4,7 +4,13 @@
 //! from the second to the first. `handle![Rows]` is the device's own tensor type in `Kernels` and the erased one in `DynKernels`.
 //!
 //! To add an operation, declare it here and implement it for each device. Give it a body that uses other operations: both traits
-//! are public, so a method without a default would break their implementations elsewhere.
+//! are public, so a method without a default would break their implementations elsewhere. Where that is impossible, the default
+//! is [`unsupported`], and the loader checks `has_extended_operations`.
+
+/// The default of an operation that other operations cannot express.
+pub(crate) fn unsupported(operation: &str) -> ! {
+    panic!("these kernels do not implement `{operation}`")
+}
 
 /// Passes the list of operations to the macro `$generate`.
 macro_rules! operations {
@@ -54,7 +60,7 @@ macro_rules! operations {
                 outputs.into_iter().enumerate().map(adapt).collect()
             };
 
-            /// Norm of each row: `x [n, d] -> [n, d]`.
+            /// Norm of each run of `weight`'s width, which is a row or a head: `x [n, d] -> [n, d]`.
             fn rms_norm(self: &mut Self, x: &handle![Rows], weight: &handle![Vector], eps: f32) -> handle![Rows];
 
             /// `a + b`, and its norm.
@@ -67,7 +73,8 @@ macro_rules! operations {
             ) -> [handle![Rows]; 2];
 
             /// Takes the queries `[n, heads * head_dim]`, keys and values `[n, kv_heads * head_dim]` of the rows of `spans`
-            /// through `rotary`. Stores the keys and values, and returns the queries.
+            /// through `rotary`. Stores the keys and values, and returns the queries. If there are fewer angles than pairs
+            /// in a head, only its first `2 * half` values are rotated.
             fn append(
                 self: &mut Self,
                 cache: &mut handle![Cache],
@@ -91,6 +98,93 @@ macro_rules! operations {
             /// Each expert over its rows of `x [n, d]`: `[sum of rows, d]`, in order of work, then rows. There is at least one
             /// row in all, and each is one of `x`.
             fn experts(self: &mut Self, x: &handle![Rows], work: &[handle![Work]]) -> handle![Rows];
+
+            /// Whether the device has the operations below that have no default, rotates part of a head in `append`, and norms
+            /// runs in `rms_norm`. Layers that need any of this are refused at load otherwise.
+            fn has_extended_operations(self: &Self) -> bool {
+                false
+            };
+
+            /// The values `first..first + count` of every `run` values: `x [n, runs * run] -> [n, runs * count]`.
+            fn columns(self: &mut Self, x: &handle![Rows], run: usize, first: usize, count: usize) -> handle![Rows] {
+                let values = self.download(x.clone());
+                let kept: Vec<_> = values.chunks_exact(run).map(|run| &run[first..first + count]).collect();
+                self.upload(kept.concat(), x.dims()[1] / run * count)
+            };
+
+            /// `function` of each value.
+            fn elementwise(self: &mut Self, x: handle![Rows], function: Elementwise) -> handle![Rows] {
+                let (width, mut values) = (x.dims()[1], self.download(x));
+                function.apply(&mut values);
+                self.upload(values, width)
+            };
+
+            /// `x * sigmoid(gate)`, for tensors of one shape.
+            fn sigmoid_gate(self: &mut Self, x: handle![Rows], gate: &handle![Rows]) -> handle![Rows] {
+                let (width, mut values) = (x.dims()[1], self.download(x));
+                values.iter_mut().zip(self.download(gate.clone())).for_each(|(x, gate)| *x *= $crate::math::sigmoid(gate));
+                self.upload(values, width)
+            };
+
+            /// One product per head: `x [n, heads * in] -> [n, heads * out]`. `matrix [heads * out, in]` has the heads' matrices
+            /// one below the other, and is not sliced.
+            fn head_linear(self: &mut Self, _x: &handle![Rows], _matrix: &handle![Matrix], _heads: usize) -> handle![Rows] {
+                $crate::operations::unsupported("head_linear")
+            };
+
+            /// Like `attention`, with the options in `Attend`. Over a latent cache the result is `[n, heads * latent]`.
+            fn attend(
+                self: &mut Self,
+                _q: handle![Rows],
+                _cache: &handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _how: Attend<'_, handle![Vector]>
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("attend")
+            };
+
+            /// An empty cache that stores keys only, and so takes half the memory of `cache`. It has one key head, whose
+            /// `head_dim` values are the latent vector followed by the rotary key.
+            fn latent_cache(self: &Self, _shape: CacheShape) -> handle![Cache] {
+                $crate::operations::unsupported("latent_cache")
+            };
+
+            /// Takes the absorbed queries `[n, heads * rank]`, the rotary queries `[n, heads * rope]` and the compressed rows
+            /// `[n, rank + rope]` of `spans`. Stores each row with its first `rank` values normed and the rest rotated. Returns
+            /// `[n, heads * (rank + rope)]`: for each head the absorbed query, then the rotated one.
+            #[allow(clippy::too_many_arguments)]
+            fn append_latent(
+                self: &mut Self,
+                _cache: &mut handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _rows: [handle![Rows]; 3],
+                _norm: &handle![Vector],
+                _eps: f32,
+                _angles: &Angles
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("append_latent")
+            };
+
+            /// A pool of recurrent state, all of its memory reserved. A slot is undefined until it is written.
+            fn state_cache(self: &Self, _shape: StateShape) -> handle![Cache] {
+                $crate::operations::unsupported("state_cache")
+            };
+
+            /// Gated DeltaNet between its input and output projections: convolution, delta rule and gated norm. Takes the
+            /// projections `qkv [n, channels]`, `z [n, value_heads * value_dim]`, `b` and `a [n, value_heads]` of the rows of
+            /// `spans`, and returns the shape of `z`. Splitting a span in two changes no bit.
+            fn delta_net(
+                self: &mut Self,
+                _cache: &mut handle![Cache],
+                _layer: usize,
+                _spans: &[StateSpan],
+                _rows: [handle![Rows]; 4],
+                _weights: DeltaNet<'_, handle![Vector]>
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("delta_net")
+            };
         }
     };
 }

@@ -25,6 +25,40 @@ pub struct Router<'a> {
     pub finer_bits: i32,
 }
 
+/// How a router differs from a softmax over its matrix's outputs. The default does not differ.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct Scoring<'a> {
+    /// Added to the logits, `[num_experts]`.
+    pub logit_bias: Option<&'a DeviceVector>,
+    /// Whether a score is the sigmoid of its logit, instead of the softmax over all logits.
+    pub sigmoid: bool,
+    /// Added to the scores to choose experts, but not to weight them, `[num_experts]`.
+    pub selection_bias: Option<&'a DeviceVector>,
+    /// Equal groups of consecutive experts. A group ranks by the sum of its two best biased scores.
+    pub groups: usize,
+    /// Experts are chosen from this many of the best groups.
+    pub top_groups: usize,
+    /// Multiplies the weights after normalization.
+    pub scale: f32,
+    /// Whether there is a shared expert without a gate. Its weight is 1.
+    pub ungated_shared: bool,
+}
+
+impl Default for Scoring<'_> {
+    fn default() -> Self {
+        Self {
+            logit_bias: None,
+            sigmoid: false,
+            selection_bias: None,
+            groups: 1,
+            top_groups: 1,
+            scale: 1.0,
+            ungated_shared: false,
+        }
+    }
+}
+
 /// The routes of rows, on the device.
 #[derive(Clone)]
 pub struct Routes {
@@ -98,6 +132,17 @@ impl Sub for QueueCounts {
 pub trait Routing {
     /// Routes the rows `x [n, d]`, the norm of `residual`. `None` where the router is too large for the device's kernel.
     fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes>;
+
+    /// Like [`route`](Self::route), with another `scoring`. `None` where the device lacks it; the host then routes the rows.
+    fn scored_route(
+        &mut self,
+        _x: &DeviceRows,
+        _residual: &DeviceRows,
+        _router: Router<'_>,
+        _scoring: Scoring<'_>,
+    ) -> Option<Routes> {
+        None
+    }
 
     /// Computes the pairs of `routes` whose expert is given. `experts` are all of `layer` by index, and then the shared one.
     fn routed_experts(

@@ -5,6 +5,8 @@
 
 use std::ops::AddAssign;
 
+use coel_weights::config::ModelSpec;
+
 use super::setting::Reduction;
 use crate::nn::{
     expert_call::ExpertCall,
@@ -64,6 +66,28 @@ pub(crate) struct Span {
     pub(crate) prompt: Option<ReducedPrompt>,
 }
 
+/// What the rules need to know of a model.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Model {
+    layers: usize,
+    /// A factor in all routing weights. Pruning ignores it, so that a threshold is the same share of a row's weight in every family.
+    router_scale: f32,
+}
+
+impl From<&ModelSpec> for Model {
+    fn from(spec: &ModelSpec) -> Self {
+        let router_scale = spec.layers().iter().find_map(|layer| layer.experts()).map_or(1.0, |of| of.router.scale);
+        Self { layers: spec.layers().len(), router_scale }
+    }
+}
+
+impl From<usize> for Model {
+    /// With this many layers and no router scale.
+    fn from(layers: usize) -> Self {
+        Self { layers, router_scale: 1.0 }
+    }
+}
+
 /// A row that takes the output of an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Merged {
@@ -83,8 +107,9 @@ pub(crate) struct ReducedCall {
 
 impl ReducedCall {
     /// Clears the routes of the rows of `call` that need not be sent, and removes their pairs from `slots`, which has an entry for each
-    /// pair. `layers` is the depth of the model.
-    pub(crate) fn new(call: &mut ExpertCall, slots: &mut Vec<u32>, spans: &[Span], layers: usize) -> Self {
+    /// pair.
+    pub(crate) fn new(call: &mut ExpertCall, slots: &mut Vec<u32>, spans: &[Span], model: impl Into<Model>) -> Self {
+        let model = model.into();
         let mut reduced = Self::default();
         if spans.iter().all(|span| span.prompt.is_none()) {
             return reduced;
@@ -92,7 +117,7 @@ impl ReducedCall {
         let pairs: Vec<usize> = call.routes.iter().map(Vec::len).collect();
         let mut first = 0;
         for span in spans {
-            let rows = span.prompt.map(|prompt| reduced.reduce(call, first, span, prompt, layers)).unwrap_or_default();
+            let rows = span.prompt.map(|prompt| reduced.reduce(call, first, span, prompt, model)).unwrap_or_default();
             let cleared = (first..first + span.rows).filter(|row| call.routes[*row].is_empty());
             reduced.spans.push((rows, cleared.map(|row| pairs[row]).sum()));
             first += span.rows;
@@ -109,7 +134,7 @@ impl ReducedCall {
         first: usize,
         span: &Span,
         ReducedPrompt { reduction, end }: ReducedPrompt,
-        layers: usize,
+        Model { layers, router_scale }: Model,
     ) -> ReducedRows {
         // The first token is the attention sink, on which every later one depends.
         let positions = span.position.max(1)..end.min(span.position + span.rows);
@@ -126,7 +151,7 @@ impl ReducedCall {
             }
             let weight = route_product(routes, routes).sqrt();
             // Later tokens see a prompt row only through the keys and values of the layers that remain.
-            if reduction.prunes_below().is_some_and(|least| weight * remaining < least) {
+            if reduction.prunes_below().is_some_and(|least| weight / router_scale * remaining < least) {
                 call.routes[row].clear();
                 counts.pruned += 1;
             } else if let Some(least) = reduction.merges_from() {
@@ -272,6 +297,18 @@ mod tests {
         let (early, late): (Vec<_>, Vec<_>) = (is_pruned(0), is_pruned(2));
         assert_eq!(early, [false, true, false, false, false]);
         assert_eq!(late, [false, true, true, false, false]);
+    }
+
+    #[test]
+    fn pruning_ignores_the_routers_scale() {
+        let pruned = |router_scale| {
+            let (values, routes) = row([4.0, 2.0], 0, 0.25);
+            let steps = vec![SumStep::below(&values)];
+            let mut call = ExpertCall { layer: 0, hidden: 2, rows: values.into(), routes: vec![routes], steps };
+            let model = Model { layers: LAYERS, router_scale };
+            ReducedCall::new(&mut call, &mut vec![0], &[span(1, 1, 100)], model).spans[0].0.pruned
+        };
+        assert_eq!([1.0, 2.5].map(pruned), [0, 1]);
     }
 
     #[test]

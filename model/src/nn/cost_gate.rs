@@ -5,7 +5,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use super::router::{Route, route};
+use super::router::{Route, Selector};
 
 /// The seconds that a row waits for each expert, `[layers][experts]`. Local experts cost 0, and a dense layer has no entries.
 pub type ExpertCosts = Vec<Vec<f32>>;
@@ -33,16 +33,10 @@ impl CostGate {
     }
 
     /// The routes of one row, ascending. The likeliest expert is always kept, and weights are the router's. Overwrites `logits`.
-    pub(crate) fn route(&self, layer: usize, logits: &mut [f32], top_k: usize, normalize: bool) -> Vec<Route> {
-        let routes = route(logits, top_k, normalize);
+    pub(crate) fn route(&self, layer: usize, logits: &mut [f32], selector: &Selector) -> Vec<Route> {
+        let routes = selector.route(logits);
         let Some(Shortcut { limit, .. }) = self.shortcut(layer, &routes) else { return routes };
-        let (probabilities, costs) = (&*logits, &self.costs[layer]);
-        let mut allowed: Vec<usize> = (0..probabilities.len()).filter(|&expert| costs[expert] <= limit).collect();
-        allowed.sort_by(|&a, &b| probabilities[b].total_cmp(&probabilities[a]));
-        allowed.truncate(top_k);
-        allowed.sort_unstable();
-        let total = if normalize { allowed.iter().map(|&expert| probabilities[expert]).sum() } else { 1.0 };
-        allowed.into_iter().map(|at| Route { expert: at as u16, weight: probabilities[at] / total }).collect()
+        selector.route_among(logits, |expert| self.costs[layer][expert] <= limit)
     }
 
     /// The best shortcut for a row with the router's own `routes`, if any is worth its price.
@@ -83,7 +77,11 @@ mod tests {
     const PROBABILITIES: [f32; 6] = [0.4, 0.25, 0.15, 0.1, 0.06, 0.04];
 
     fn routes(costs: [f32; 6], price: f32, normalize: bool) -> Vec<Route> {
-        CostGate::new(vec![costs.into()], vec![price]).route(0, &mut PROBABILITIES.map(f32::ln), 3, normalize)
+        CostGate::new(vec![costs.into()], vec![price]).route(
+            0,
+            &mut PROBABILITIES.map(f32::ln),
+            &Selector::softmax(3, normalize),
+        )
     }
 
     fn experts(costs: [f32; 6], price: f32) -> Vec<u16> {
@@ -119,6 +117,6 @@ mod tests {
     #[test]
     fn a_broken_router_does_not_panic() {
         let gate = CostGate::new(vec![vec![0.0, 1.0, 0.0, 0.0]], vec![0.0]);
-        assert_eq!(gate.route(0, &mut [f32::NAN; 4], 2, true).len(), 2);
+        assert_eq!(gate.route(0, &mut [f32::NAN; 4], &Selector::softmax(2, true)).len(), 2);
     }
 }

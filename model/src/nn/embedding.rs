@@ -7,8 +7,9 @@
 use std::{fs::File, path::PathBuf};
 
 use coel_weights::{
-    matrix::Matrix,
+    matrix::{DType, Matrix},
     memory::{FileRange, ReadError, WeightBytes},
+    packed::{BlockScales, Encoding},
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
 };
 
@@ -28,8 +29,15 @@ pub struct Stored {
 
 #[derive(Debug)]
 enum Form {
-    Exact { dtype: coel_weights::matrix::DType, at: Region },
+    Exact { elements: Elements, row_bytes: usize, at: Region },
     Sliced { base: Region, refine: Option<Region> },
+}
+
+#[derive(Debug)]
+enum Elements {
+    Floats(DType),
+    Blocks(Encoding),
+    Fp8(BlockScales),
 }
 
 /// A part of an open file.
@@ -46,7 +54,14 @@ impl Embedding {
         let lost = || ReadError::NotInAFile { tensor: coel_weights::layout::EMBED.to_owned() };
         let region = |place: Option<FileRange<'_>>| Region::open(&place.ok_or_else(lost)?);
         let form = match weight {
-            Weight::Exact(matrix) => Form::Exact { dtype: matrix.dtype(), at: region(matrix.place())? },
+            Weight::Exact(matrix) => {
+                let elements = match (matrix.scales(), matrix.encoding()) {
+                    (Some(scales), _) => Elements::Fp8(scales.clone()),
+                    (None, Some(encoding)) => Elements::Blocks(encoding),
+                    (None, None) => Elements::Floats(matrix.dtype()),
+                };
+                Form::Exact { elements, row_bytes: matrix.row_bytes(), at: region(matrix.place())? }
+            }
             Weight::Sliced(sliced) => {
                 let (base, refine) = sliced.clone().into_slices();
                 let refine = refine.map(|refine| region(refine.place())).transpose()?;
@@ -69,10 +84,14 @@ impl Embedding {
 impl Stored {
     fn widen_row(&self, row: usize, out: &mut [f32]) -> Result<(), ReadError> {
         match &self.form {
-            Form::Exact { dtype, at } => {
-                let bytes = self.cols * dtype.size();
-                let row = at.read(row as u64 * bytes as u64, bytes)?;
-                Matrix::new(row, *dtype, 1, self.cols).expect("one row of them").widen_row(0, out);
+            Form::Exact { elements, row_bytes, at } => {
+                let (bytes, cols) = (at.read(row as u64 * *row_bytes as u64, *row_bytes)?, self.cols);
+                let matrix = match elements {
+                    Elements::Floats(dtype) => Matrix::new(bytes, *dtype, 1, cols),
+                    Elements::Blocks(encoding) => Matrix::packed(bytes, *encoding, 1, cols),
+                    Elements::Fp8(scales) => Matrix::fp8(bytes, 1, cols, scales.of_row(row).to_vec(), scales.block()),
+                };
+                matrix.expect("one row of them").widen_row(0, out);
             }
             Form::Sliced { base, refine } => {
                 let (block, groups) = (row / BLOCK_ROWS, self.cols / GROUP);
@@ -142,7 +161,11 @@ mod tests {
         };
         let (base, refine) = (write("base", &base), write("refine", &refine.unwrap()));
         let slices = |refine| Weight::Sliced(Sliced::new(sides[0], sides[1], base.clone(), refine).unwrap());
-        for weight in [exact, slices(None), slices(Some(refine))] {
+        let packed = [Encoding::Q5_0, Encoding::FP8].map(|encoding| {
+            let matrix = Matrix::random(encoding, sides[0], sides[1], 1).unwrap();
+            Weight::Exact(matrix.with_memory(write(encoding.name(), matrix.memory())).unwrap())
+        });
+        for weight in [exact, slices(None), slices(Some(refine))].into_iter().chain(packed) {
             let stored = Embedding::on_disk(&weight).unwrap();
             for row in [0, 15, 16, 1000, sides[0] - 1] {
                 let (mut here, mut there) = (vec![0.0; sides[1]], vec![1.0; sides[1]]);

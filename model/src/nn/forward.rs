@@ -8,13 +8,17 @@
 //! values, so latency, loss and replicas are tested without a network.
 //!
 //! Exactness lives here: a row's expert outputs are weighted and added without an order ([`sums`](super::sums)), then the
-//! gated shared expert, then the residual. No row's bits depend on the others of its batch. Misuse is an error
+//! shared expert, then the residual. No row's bits depend on the others of its batch. Misuse is an error
 //! that leaves everything as it was.
 
 use std::iter::repeat_n;
 
-use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, routing::Router};
-use coel_weights::{config::Experts, layout, memory::ReadError};
+use coel_kernels::{DeviceExpert, DeviceRows, DeviceWork, DynKernels};
+use coel_weights::{
+    config::{Experts, Shared},
+    layout,
+    memory::ReadError,
+};
 
 pub use super::kv_cache::KvCache;
 use super::{
@@ -23,9 +27,9 @@ use super::{
     blocks::{ExpertResults, Sequences, Stream, gated},
     cost_gate::CostGate,
     expert_call::{ExpertCall, Pair},
-    outputs::{LayerOutputs, PendingOutputs, Weighted},
-    router::{GateBias, Route, route, route_near},
-    sums::{ExpertSums, FINER_BITS, SumStep},
+    outputs::{LayerOutputs, PendingOutputs, PendingShared, Weighted},
+    router::{GateBias, Route},
+    sums::{ExpertSums, SumStep},
     trunk::Trunk,
 };
 
@@ -36,6 +40,11 @@ pub struct ForwardContext<'a> {
     pub cache: &'a mut KvCache,
     /// `None` leaves every choice to the router.
     pub gate_bias: Option<&'a GateBias>,
+}
+
+/// The batch's residual stream and the input of its next block.
+pub(super) fn stream(batch: &Batch) -> [&DeviceRows; 2] {
+    [&batch.residual, &batch.normed]
 }
 
 impl ForwardContext<'_> {
@@ -112,22 +121,28 @@ impl ForwardContext<'_> {
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
         shared: bool,
     ) -> PendingOutputs {
-        let shared = self.trunk.shared(batch.layer).filter(|_| shared).map(|shared| &shared.expert);
+        let shared = self.trunk.shared(batch.layer).filter(|_| shared);
         let groups = batch.adapters.groups(batch.layer(), &batch.routes);
         let held: Vec<_> = groups.iter().filter_map(|group| Some((held(group.expert)?, group))).collect();
         let mut calls: Vec<_> =
             held.iter().map(|(expert, group)| (*expert, group.rows(), group.terms.as_deref())).collect();
-        if let Some(expert) = shared {
-            let parts = block_rows(batch.routes.len(), &batch.adapters.of_layer(batch.layer));
-            calls.extend(parts.into_iter().map(|(rows, terms)| (expert, rows, terms)));
-        }
+        let adapted = batch.adapters.of_layer(batch.layer);
+        let shared = match shared {
+            None => PendingShared::None,
+            Some(shared) if shared.shares_input() => {
+                let parts = block_rows(batch.routes.len(), &adapted);
+                calls.extend(parts.into_iter().map(|(rows, terms)| (&shared.expert, rows, terms)));
+                PendingShared::AfterPairs
+            }
+            Some(shared) => PendingShared::Apart(shared.apply(self.kernels, stream(batch), &adapted)),
+        };
         let (work, terms): (Vec<_>, Vec<_>) =
             calls.iter().map(|(expert, rows, terms)| (DeviceWork { expert, rows }, *terms)).unzip();
         let weighted = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
         let weighted = held.iter().flat_map(|(_, group)| &group.pairs).map(weighted).collect();
         let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.normed, &work, &terms));
         let sums = ExpertSums::new(batch.steps.clone(), self.trunk.config.hidden_size);
-        PendingOutputs { values, pairs: weighted, shared: shared.is_some(), sums }
+        PendingOutputs { values, pairs: weighted, shared, sums }
     }
 
     /// Takes the outputs of all awaited experts and computes on.
@@ -181,51 +196,47 @@ impl ForwardContext<'_> {
     }
 
     fn feed_forward(&mut self, batch: &Batch, experts: Option<ExpertResults<'_>>) -> Stream {
-        let (stream, adapted) = ([&batch.residual, &batch.normed], batch.adapters.of_layer(batch.layer));
-        self.trunk.blocks.feed_forward(self.kernels, batch.layer, stream, experts, &adapted)
+        let adapted = batch.adapters.of_layer(batch.layer);
+        self.trunk.blocks.feed_forward(self.kernels, batch.layer, stream(batch), experts, &adapted)
     }
 
     fn mix_sequences(&mut self, batch: &Batch) -> Stream {
         let (cache, slot, spans) = self.cache.layer(batch.layer, &batch.chunks, &batch.windows);
         let adapted = batch.adapters.of_layer(batch.layer);
         let sequences = Sequences { cache, slot, spans: &spans, angles: &batch.angles, adapted: &adapted };
-        self.trunk.blocks.mix(self.kernels, batch.layer, [&batch.residual, &batch.normed], sequences)
+        self.trunk.blocks.mix(self.kernels, batch.layer, stream(batch), sequences)
     }
 
     /// Chooses the experts of the rows: on the device where it can, and no gate bias applies.
     fn route(&mut self, batch: &mut Batch, experts: &Experts) {
-        let (blocks, top_k, normalize) = (&self.trunk.blocks, experts.router.top_k, experts.router.normalize);
+        let (blocks, selector) = (&self.trunk.blocks, self.trunk.selector(batch.layer));
         let near = self.gate_bias.and_then(|bias| bias.of(batch.layer));
         let is_plain = near.is_none() && batch.gates.iter().all(Option::is_none);
-        let sparse = blocks.fused().and_then(|fused| fused.sparse(batch.layer)).filter(|_| is_plain);
-        batch.on_device = sparse.zip(self.kernels.routing()).and_then(|(sparse, routing)| {
-            let shared_gate = sparse.shared.as_ref().map(|shared| &shared.gate);
-            let router = Router {
-                matrix: &sparse.router,
-                shared_gate,
-                top_k,
-                norm_topk_prob: normalize,
-                finer_bits: FINER_BITS,
-            };
-            routing.route(&batch.normed, &batch.residual, router)
-        });
+        let device = blocks.fused().filter(|_| is_plain).zip(self.kernels.routing());
+        batch.on_device = device.and_then(|(fused, device)| fused.route_on(device, batch.layer, stream(batch)));
         if batch.on_device.is_some() {
             return;
         }
-        let scores = blocks.scores(self.kernels, batch.layer, &batch.normed);
+        let scores = blocks.scores(self.kernels, batch.layer, stream(batch));
         batch.routes = if is_plain {
-            blocks.choose(self.kernels, batch.layer, scores)
+            blocks.choose(self.kernels, batch.layer, scores, selector)
         } else {
             let gate = |chunk: usize| batch.gates.get(chunk).and_then(Option::as_deref);
             let gates = batch.chunks.iter().enumerate().flat_map(|(at, chunk)| repeat_n(gate(at), chunk.tokens.len()));
             let choose = |(row, gate): (&mut [f32], Option<&CostGate>)| match (gate, near) {
-                (Some(gate), _) => gate.route(batch.layer, row, top_k, normalize),
-                (None, Some((strength, near))) => route_near(row, top_k, normalize, strength, near),
-                (None, None) => route(row, top_k, normalize),
+                (Some(gate), _) => gate.route(batch.layer, row, selector),
+                (None, Some((strength, near))) => selector.route_near(row, strength, near),
+                (None, None) => selector.route(row),
             };
             self.kernels.download(scores).chunks_exact_mut(experts.count).zip(gates).map(choose).collect()
         };
-        batch.steps = self.residual(batch).chunks_exact(self.trunk.config.hidden_size).map(SumStep::below).collect();
+        let (d, eps) = (self.trunk.config.hidden_size, self.trunk.spec.layers()[batch.layer].norm.eps);
+        batch.steps = if experts.shared == Shared::Normed {
+            let rows = self.rows(batch);
+            batch.normed_values.insert(rows).chunks_exact(d).map(|row| SumStep::below_normed(row, eps)).collect()
+        } else {
+            self.residual(batch).chunks_exact(d).map(SumStep::below).collect()
+        };
     }
 
     /// `residual + (sum of weighted expert outputs) + shared expert`, `[n, d]`, and its norm for what follows. A missing output

@@ -1,19 +1,19 @@
 //! What the routers of later layers say about rows whose current layer is not finished.
 //!
-//! Nothing here changes a result. Rows that go through the next layer's attention leave keys and values where the real rows will
-//! write their own before anything reads them.
+//! Nothing here changes a result. Rows that go through the next layer's attention leave keys, values or recurrent state where the
+//! real rows will write their own before anything reads them.
 
 use coel_kernels::DeviceRows;
 
 use super::{
     batch::{Batch, SequenceChunk},
     blocks::Stream,
-    forward::ForwardContext,
+    forward::{ForwardContext, stream},
     outputs::LayerOutputs,
     router::Route,
 };
 
-/// Router logits, each `[n, experts]`.
+/// Router logits as [preferences](super::router::Selector::preferences), each `[n, experts]`.
 pub(crate) struct LogitsAhead {
     /// Of the batch's own layer.
     pub own: Vec<f32>,
@@ -40,21 +40,28 @@ impl ForwardContext<'_> {
         with_attention: bool,
     ) -> LogitsAhead {
         let blocks = &self.trunk.blocks;
-        let mut logits = vec![blocks.scores(self.kernels, batch.layer, &batch.normed)];
+        let mut logits = vec![(batch.layer, blocks.scores(self.kernels, batch.layer, stream(batch)))];
         if !layers.is_empty() {
-            let stream = self.finish_layer(batch, known);
-            for layer in layers {
-                // An interpreter does not expose its norms, so its routers get this layer's input.
-                let norm = blocks.fused().map(|fused| fused.router_norm(*layer));
-                let normed = norm.map(|norm| self.kernels.rms_norm(&stream[0], &norm.weight, norm.eps));
-                logits.push(blocks.scores(self.kernels, *layer, normed.as_ref().unwrap_or(&batch.normed)));
+            let known = self.finish_layer(batch, known);
+            for &layer in layers {
+                let scores = match blocks.fused() {
+                    Some(fused) => fused.scores_ahead(self.kernels, layer, &known[0]),
+                    // An interpreter does not expose its norms, so its routers get this layer's input.
+                    None => blocks.scores(self.kernels, layer, [&known[0], &batch.normed]),
+                };
+                logits.push((layer, scores));
             }
             if with_attention {
-                let ahead = self.go_ahead(batch, stream);
-                logits.push(blocks.scores(self.kernels, ahead.layer, &ahead.normed));
+                let ahead = self.go_ahead(batch, known);
+                logits.push((ahead.layer, blocks.scores(self.kernels, ahead.layer, stream(&ahead))));
             }
         }
+        let (layers, logits): (Vec<_>, Vec<_>) = logits.into_iter().unzip();
         let mut later = self.download_all(logits);
+        for (layer, logits) in layers.into_iter().zip(&mut later) {
+            let (selector, experts) = (self.trunk.selector(layer), logits.len() / batch.rows());
+            logits.chunks_exact_mut(experts).for_each(|row| selector.preferences(row));
+        }
         LogitsAhead { own: later.remove(0), later }
     }
 

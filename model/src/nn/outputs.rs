@@ -59,8 +59,15 @@ pub(crate) struct PendingOutputs {
     /// A row for each of `pairs`, then perhaps the shared expert's.
     pub(super) values: Option<DeviceRows>,
     pub(super) pairs: Vec<Weighted>,
-    pub(super) shared: bool,
+    pub(super) shared: PendingShared,
     pub(super) sums: ExpertSums,
+}
+
+/// Where the shared expert's pending output is.
+pub(super) enum PendingShared {
+    None,
+    AfterPairs,
+    Apart(DeviceRows),
 }
 
 impl PendingOutputs {
@@ -68,7 +75,11 @@ impl PendingOutputs {
     pub(crate) fn outputs(self, kernels: &dyn DynKernels) -> LayerOutputs {
         let Self { values, pairs, shared, mut sums } = self;
         let mut values = values.map_or_else(Vec::new, |rows| kernels.download(rows));
-        let shared = shared.then(|| values.split_off(pairs.len() * sums.width()));
+        let shared = match shared {
+            PendingShared::None => None,
+            PendingShared::AfterPairs => Some(values.split_off(pairs.len() * sums.width())),
+            PendingShared::Apart(rows) => Some(kernels.download(rows)),
+        };
         add(&mut sums, &pairs, &values);
         LayerOutputs { sums, shared, launched: None }
     }

@@ -17,12 +17,13 @@ pub struct Rope {
 impl Rope {
     pub fn new(config: &ModelConfig) -> Self {
         let spec = ModelSpec::from(std::sync::Arc::new(config.clone()));
-        let attention = spec.layers().iter().find_map(|layer| layer.attention()).expect("a layer with attention");
-        Self::of(&attention.rotary, attention.head_dim)
+        let (rotary, dims) = spec.layers().iter().find_map(|layer| layer.rotary()).expect("a layer with attention");
+        Self::of(rotary, dims)
     }
 
-    pub(super) fn of(rotary: &Rotary, head_dim: usize) -> Self {
-        Self { inverse_frequencies: rotary.frequencies(head_dim), attention_factor: rotary.magnitude() }
+    /// For `dims` rotated values of a head.
+    pub(super) fn of(rotary: &Rotary, dims: usize) -> Self {
+        Self { inverse_frequencies: rotary.frequencies(dims), attention_factor: rotary.magnitude() }
     }
 
     /// Also multiplies the rotated vectors by `factor`.
@@ -42,6 +43,25 @@ impl Rope {
             }
         }
         Angles::new(half, cos, sin)
+    }
+}
+
+/// The distinct rotary embeddings of a range of layers.
+#[derive(Default)]
+pub(super) struct Ropes(Vec<Rope>);
+
+impl Ropes {
+    /// The index of `rope`, which is added if it is new.
+    pub(super) fn index(&mut self, rope: Rope) -> usize {
+        self.0.iter().position(|known| *known == rope).unwrap_or_else(|| {
+            self.0.push(rope);
+            self.0.len() - 1
+        })
+    }
+
+    /// By index.
+    pub(super) fn angles(&self, positions: &[usize]) -> Vec<Angles> {
+        self.0.iter().map(|rope| rope.angles(positions.iter().copied())).collect()
     }
 }
 

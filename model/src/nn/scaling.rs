@@ -35,6 +35,11 @@ impl Scaling {
         eps / self.residual.powi(2)
     }
 
+    /// Multiplies attention scores, in layers that pass their scale to the kernels.
+    pub(crate) fn scores(self, head_dim: usize) -> f32 {
+        self.attention.unwrap_or(1.0 / (head_dim as f32).sqrt())
+    }
+
     /// Multiplies rotated queries and keys. Kernels divide scores by `sqrt(head_dim)`.
     pub(crate) fn rotary(self, head_dim: usize) -> f32 {
         self.attention.map_or(1.0, |scale| (scale * (head_dim as f32).sqrt()).sqrt())

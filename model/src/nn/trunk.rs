@@ -9,6 +9,7 @@ use coel_kernels::{DynKernels, Gated};
 use coel_weights::{
     config::{ModelConfig, ModelSpec},
     error::LoadError,
+    layer_weights,
     layout::{self, ExpertId, LayerNames, TensorSpec},
     memory::ReadError,
     slices::{Precision, Weight},
@@ -18,6 +19,7 @@ use coel_weights::{
 use super::{
     blocks::{Blocks, Fused, Interpreted, SharedExpert},
     embedding::Embedding,
+    router::Selector,
 };
 
 /// All weights of a range of layers but the routed experts'.
@@ -28,6 +30,8 @@ pub struct Trunk {
     /// Set if the range starts the model.
     pub(crate) embed: Option<Embedding>,
     pub(crate) blocks: Box<dyn Blocks>,
+    /// For each layer of the range; `None` for a dense one.
+    selectors: Vec<Option<Selector>>,
     bytes: u64,
 }
 
@@ -71,7 +75,8 @@ impl Trunk {
             Some(interpreter) => Box::new(Interpreted::new(interpreter.load(spec, range.clone(), tensors)?, spec)),
             None => Box::new(Fused::load(kernels, spec, range.clone(), tensors)?),
         };
-        Ok(Self { config, spec: spec.clone(), range, embed, blocks, bytes: tensors.data_bytes() })
+        let selectors = range.clone().map(|layer| Selector::read(spec, layer, tensors)).collect::<Result<_, _>>()?;
+        Ok(Self { config, spec: spec.clone(), range, embed, blocks, selectors, bytes: tensors.data_bytes() })
     }
 
     /// The layers that are loaded.
@@ -107,7 +112,12 @@ impl Trunk {
 
     /// A layer's shared expert, if it runs together with the routed ones.
     pub(super) fn shared(&self, layer: usize) -> Option<&SharedExpert> {
-        self.blocks.fused()?.sparse(layer)?.shared.as_ref()
+        self.blocks.fused()?.shared(layer)
+    }
+
+    /// What chooses the experts of `layer`, which has some.
+    pub(super) fn selector(&self, layer: usize) -> &Selector {
+        self.selectors[layer - self.range.start].as_ref().expect("a layer with experts")
     }
 
     pub fn config(&self) -> &Arc<ModelConfig> {
@@ -119,6 +129,17 @@ impl Trunk {
 pub fn expert_weights(config: &ModelConfig, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert(config, id))?;
     gated(tensors, LayerNames::new(config, usize::from(id.layer)).expert(config, id.index))
+}
+
+/// Like [`expert_weights`], for a model of any family. Weights that are stored in another order than kernels read are copied.
+pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
+    refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
+    let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
+    if !gate.is_mapped() {
+        // The pages that were copied would otherwise stay resident too.
+        tensors.release();
+    }
+    Ok(Gated { gate, up, down })
 }
 
 fn gated(tensors: &Tensors, [gate, up, down]: [TensorSpec; 3]) -> Result<Gated<Weight>, LoadError> {

@@ -21,6 +21,7 @@ use super::{
     threads::{Pool, Shares},
 };
 use crate::{
+    attention::Attend,
     kv::{CacheShape, KvPrecision, Span},
     math,
 };
@@ -28,6 +29,10 @@ use crate::{
 /// Query rows of a unit, all heads of a group counted: enough to reuse what is loaded, few enough that their scores
 /// stay in the second-level cache over long contexts.
 const UNIT_ROWS: usize = 12;
+
+/// The most query heads in a unit, and the fewest that a larger group of heads is split into.
+const UNIT_HEADS_MAX: usize = 16;
+const UNIT_HEADS_MIN: usize = 4;
 
 /// Bytes of a cache line.
 const LINE: usize = 64;
@@ -41,9 +46,9 @@ pub(super) struct Scratch {
     scores: Vec<f32>,
     /// Sums of the exponentials, by row.
     sums: Vec<f32>,
-    /// Weighted sums of values, shaped like `q`.
+    /// Weighted sums of values, `[rows, value_dim]` padded like `q`.
     mixed: Vec<f32>,
-    /// `[rows, head_dim]`
+    /// `[rows, value_dim]`
     out: Vec<f32>,
 }
 
@@ -59,6 +64,19 @@ struct Unit<'a> {
     /// How many of them a row sees at most.
     window: usize,
     kv_head: usize,
+    /// The first query head, and how many.
+    head: usize,
+    heads: usize,
+}
+
+/// What all units of a call have in common.
+struct Call<'a> {
+    cache: &'a CpuCache,
+    layer: usize,
+    scale: f32,
+    sinks: Option<&'a [f32]>,
+    /// How many values of a stored value row are mixed.
+    value_dim: usize,
 }
 
 /// The positions that a row sees.
@@ -94,24 +112,38 @@ impl Unit<'_> {
     }
 }
 
+/// How many query heads a unit has: all that share their keys, unless they are too many or threads would be idle.
+fn unit_heads(shape: CacheShape, rows: usize, threads: usize) -> usize {
+    let mut heads = shape.heads / shape.kv_heads;
+    let smaller = (UNIT_HEADS_MIN..heads).rev().filter(move |part| heads.is_multiple_of(*part));
+    for part in smaller {
+        if heads <= UNIT_HEADS_MAX && rows * (shape.heads / heads) >= threads {
+            break;
+        }
+        heads = part;
+    }
+    heads
+}
+
 /// The work of one call, the longest units of each session first.
-fn units<'a>(shape: CacheShape, window: usize, spans: &[Span<'a>]) -> Vec<Unit<'a>> {
-    let together = (UNIT_ROWS * shape.kv_heads / shape.heads).max(1);
+fn units<'a>(shape: CacheShape, heads: usize, window: usize, spans: &[Span<'a>]) -> Vec<Unit<'a>> {
+    let (together, group) = ((UNIT_ROWS / heads).max(1), shape.heads / shape.kv_heads);
     let mut units = Vec::new();
     let mut first = 0;
     for span in spans {
         for offset in (0..span.rows).step_by(together).rev() {
             let rows = together.min(span.rows - offset);
             let end = span.past + offset + 1;
-            let unit = |kv_head| Unit { span: *span, first: first + offset, rows, end, window, kv_head };
-            units.extend((0..shape.kv_heads).map(unit));
+            let first = first + offset;
+            let unit = |head| Unit { span: *span, first, rows, end, window, kv_head: head / group, head, heads };
+            units.extend((0..shape.heads).step_by(heads).map(unit));
         }
         first += span.rows;
     }
     units
 }
 
-/// Attention of `q [n, heads * head_dim]`, the rows of `spans`: the same shape. `scratch` is for each thread.
+/// [`attention_with`] the usual scale, and no sinks.
 #[allow(clippy::too_many_arguments)]
 pub(super) fn attention(
     pool: &mut Pool,
@@ -123,53 +155,69 @@ pub(super) fn attention(
     window: Option<usize>,
     spans: &[Span<'_>],
 ) -> Vec<f32> {
-    let CacheShape { heads, kv_heads, head_dim, .. } = cache.shape();
-    let (width, piece) = (heads * head_dim, heads / kv_heads * head_dim);
-    assert_eq!(q.len(), width * spans.iter().map(|span| span.rows).sum::<usize>());
+    let how = Attend { window, ..Attend::new(1.0 / (cache.shape().head_dim as f32).sqrt()) };
+    attention_with(pool, isa, scratch, q, cache, layer, spans, &how)
+}
+
+/// Attention of `q [n, heads * head_dim]`, the rows of `spans`: `[n, heads * value_dim]`. `scratch` is for each thread.
+#[allow(clippy::too_many_arguments)]
+pub(super) fn attention_with(
+    pool: &mut Pool,
+    isa: Isa,
+    scratch: &mut Vec<Scratch>,
+    q: &[f32],
+    cache: &CpuCache,
+    layer: usize,
+    spans: &[Span<'_>],
+    how: &Attend<'_, Vec<f32>>,
+) -> Vec<f32> {
+    let CacheShape { heads, head_dim, .. } = cache.shape();
+    let (n, value_dim) = (spans.iter().map(|span| span.rows).sum::<usize>(), how.latent.unwrap_or(head_dim));
+    assert!(q.len() == n * heads * head_dim && value_dim <= head_dim && how.latent.is_some() == cache.is_latent());
+    let call = Call { cache, layer, scale: how.scale, sinks: how.sinks.map(Vec::as_slice), value_dim };
     scratch.resize_with(pool.threads().max(scratch.len()), Scratch::default);
-    let units = units(cache.shape(), window.unwrap_or(usize::MAX), spans);
-    let mut out = vec![0.0; q.len()];
+    let together = unit_heads(cache.shape(), n, pool.threads());
+    let units = units(cache.shape(), together, how.window.unwrap_or(usize::MAX), spans);
+    let (mut out, piece) = (vec![0.0; n * heads * value_dim], together * value_dim);
     let (scratch, shares) = (Shares::of(scratch), Shares::of(&mut out));
     pool.each(units.len(), 1, |worker, index| {
         let unit = &units[index];
         // SAFETY: each worker has its own scratch and is in one unit at a time.
         let scratch = unsafe { &mut scratch.part(worker, 1)[0] };
-        let column = unit.kv_head * piece;
         scratch.q.clear();
         for row in unit.first..unit.first + unit.rows {
-            for head in q[row * width + column..][..piece].chunks_exact(head_dim) {
+            for head in q[(row * heads + unit.head) * head_dim..][..together * head_dim].chunks_exact(head_dim) {
                 scratch.q.extend_from_slice(head);
                 scratch.q.resize(scratch.q.len().next_multiple_of(LANES), 0.0);
             }
         }
         scratch.out.resize(unit.rows * piece, 0.0);
-        scratch.scores.resize(unit.rows * heads / kv_heads * unit.positions(), 0.0);
-        attend(isa, unit, cache, layer, scratch);
+        scratch.scores.resize(unit.rows * together * unit.positions(), 0.0);
+        attend(isa, unit, &call, scratch);
         for (row, values) in (unit.first..).zip(scratch.out.chunks_exact(piece)) {
             // SAFETY: no two units have a row and a head in common, so nobody else writes here.
-            unsafe { shares.part(row * width + column, piece) }.copy_from_slice(values);
+            unsafe { shares.part((row * heads + unit.head) * value_dim, piece) }.copy_from_slice(values);
         }
     });
     out
 }
 
 per_isa! {
-    fn attend(unit: &Unit<'_>, cache: &CpuCache, layer: usize, scratch: &mut Scratch) = attend_body
+    fn attend(unit: &Unit<'_>, call: &Call<'_>, scratch: &mut Scratch) = attend_body
 }
 
 #[inline(always)]
 unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
     unit: &Unit<'_>,
-    cache: &CpuCache,
-    layer: usize,
+    call: &Call<'_>,
     scratch: &mut Scratch,
 ) {
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
-        match cache.shape().precision {
-            KvPrecision::F32 => attend_stored::<V, F32, R, C>(unit, cache, layer, scratch),
-            KvPrecision::F16 => attend_stored::<V, F16, R, C>(unit, cache, layer, scratch),
-            KvPrecision::Q8 => attend_stored::<V, Q8, R, C>(unit, cache, layer, scratch),
+        match call.cache.shape().precision {
+            KvPrecision::F32 => attend_stored::<V, F32, R, C>(unit, call, scratch),
+            KvPrecision::F16 => attend_stored::<V, F16, R, C>(unit, call, scratch),
+            KvPrecision::Q8 => attend_stored::<V, Q8, R, C>(unit, call, scratch),
         }
     }
 }
@@ -177,15 +225,14 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
 #[inline(always)]
 unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
     unit: &Unit<'_>,
-    cache: &CpuCache,
-    layer: usize,
+    call: &Call<'_>,
     scratch: &mut Scratch,
 ) {
-    let CacheShape { page_tokens, head_dim: dim, heads, kv_heads, .. } = cache.shape();
-    let group = heads / kv_heads;
+    let Call { cache, layer, scale, sinks, value_dim } = *call;
+    let (CacheShape { page_tokens, head_dim: dim, .. }, group) = (cache.shape(), unit.heads);
     let Scratch { q, scores, sums, mixed, out } = scratch;
     let (stride, start) = (unit.positions(), unit.seen(0).start);
-    let (rows, padded, row_bytes) = (unit.rows * group, dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
+    let (rows, padded, row_bytes) = (unit.rows * group, value_dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
     let pages = start / page_tokens..(start + stride).div_ceil(page_tokens);
     let head = |index: usize, half| cache.head(unit.span.pages[index], layer, half, unit.kv_head);
     let page = |index: usize, half| {
@@ -194,7 +241,7 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
         let stored = &head(index, half)[(positions.start - first) * row_bytes..][..positions.len() * row_bytes];
         // Values follow the last page of keys.
         let next = if index + 1 < pages.end { head(index + 1, half) } else { head(pages.start, Half::Values) };
-        Page { positions, stored, next: next.as_ptr() }
+        Page { positions, stored, row_bytes, next: next.as_ptr() }
     };
     let seen = |row: usize| unit.seen(row / group);
     // SAFETY: the caller enables the instruction set of `V`.
@@ -203,11 +250,11 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
             let keys = page(index, Half::Keys);
             score::<V, S, R, C>(q, &keys, dim, &mut scores[keys.positions.start - start..], stride);
         }
-        let scale = 1.0 / (dim as f32).sqrt();
         sums.clear();
         for row in 0..rows {
             let Seen { start: from, count } = seen(row);
-            sums.push(exponentials::<V>(&mut scores[row * stride + from - start..][..count], scale));
+            let sink = sinks.map_or(f32::NEG_INFINITY, |sinks| sinks[unit.head + row % group]);
+            sums.push(exponentials::<V>(&mut scores[row * stride + from - start..][..count], scale, sink));
         }
         mixed.clear();
         mixed.resize(rows * padded, 0.0);
@@ -218,16 +265,23 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
                 let weights = &scores[row * stride + values.positions.start - start..];
                 let mixed = &mut mixed[row * padded..];
                 if row + R <= rows {
-                    mix::<V, S, R, C>(weights, stride, std::array::from_fn(|r| seen(row + r)), &values, dim, mixed);
+                    mix::<V, S, R, C>(
+                        weights,
+                        stride,
+                        std::array::from_fn(|r| seen(row + r)),
+                        &values,
+                        value_dim,
+                        mixed,
+                    );
                     row += R;
                 } else {
-                    mix::<V, S, 1, C>(weights, stride, [seen(row)], &values, dim, mixed);
+                    mix::<V, S, 1, C>(weights, stride, [seen(row)], &values, value_dim, mixed);
                     row += 1;
                 }
             }
         }
     }
-    for ((out, mixed), sum) in out.chunks_exact_mut(dim).zip(mixed.chunks_exact(padded)).zip(sums) {
+    for ((out, mixed), sum) in out.chunks_exact_mut(value_dim).zip(mixed.chunks_exact(padded)).zip(sums) {
         let scale = 1.0 / *sum;
         out.iter_mut().zip(mixed).for_each(|(out, value)| *out = value * scale);
     }
@@ -238,6 +292,7 @@ struct Page<'a> {
     positions: Range<usize>,
     /// One stored row for each position.
     stored: &'a [u8],
+    row_bytes: usize,
     /// What is read after it; only prefetched.
     next: *const u8,
 }
@@ -333,9 +388,9 @@ fn spread<const R: usize, const C: usize>(tile: [[f32; C]; R], to: &mut [f32], s
     }
 }
 
-/// Replaces scores by `exp(score * scale - max)` and returns their sum, added in lanes by position.
+/// Replaces scores by `exp(score * scale - max)` and returns their sum, added in lanes by position, plus the `sink`'s term.
 #[inline(always)]
-unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32) -> f32 {
+unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32, sink: f32) -> f32 {
     let mut highest = [f32::NEG_INFINITY; LANES];
     for scores in scores.chunks_mut(LANES) {
         for (score, highest) in scores.iter_mut().zip(&mut highest) {
@@ -343,7 +398,7 @@ unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32) -> f32 {
             *highest = if *score > *highest { *score } else { *highest };
         }
     }
-    let max = highest.into_iter().fold(f32::NEG_INFINITY, |a, b| if b > a { b } else { a });
+    let max = highest.into_iter().fold(sink, |a, b| if b > a { b } else { a });
     for score in scores.iter_mut() {
         *score = math::exp(*score - max);
     }
@@ -355,7 +410,7 @@ unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32) -> f32 {
         for at in (0..scores.len()).step_by(LANES) {
             sum = sum.add_product(load_at::<V>(scores, at), one);
         }
-        sum.sum()
+        sum.sum() + math::exp(sink - max)
     }
 }
 
@@ -396,8 +451,8 @@ unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL
     mixed: &mut [f32],
     first: usize,
 ) {
-    let (padded, row_bytes) = (dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
-    let count = values.positions.len();
+    let (padded, row_bytes, count) = (dim.next_multiple_of(LANES), values.row_bytes, values.positions.len());
+    assert!(S::PRECISION.row_bytes(dim) <= row_bytes);
     assert!(first + C * LANES <= padded && mixed.len() >= R * padded && values.stored.len() >= count * row_bytes);
     assert!(weights.iter().all(|weights| weights.len() == count));
     let mixed = mixed.as_mut_ptr();

@@ -3,12 +3,20 @@
 //! Owns [`CpuCache`], and how a row is stored and read ([`Stored`]). A page holds, for each layer, keys then values, and for
 //! each head `[page_tokens, row]`, so that attention reads a head's page in one go. The invariants: the place of a position
 //! depends on its session's pages alone; what is stored of a row depends on that row alone.
+//!
+//! A latent cache has keys only, which are also read as its values. A recurrent cache has a pool of slots instead of pages.
 
 use coel_weights::memory::Buffer;
 use half::f16;
 
-use super::lanes::{LANES, Lanes};
-use crate::kv::{CacheShape, KvPrecision, Span};
+use super::{
+    delta_net::StatePool,
+    lanes::{LANES, Lanes},
+};
+use crate::{
+    kv::{CacheShape, KvPrecision, Span},
+    recurrent::StateShape,
+};
 
 /// Keys or values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,12 +31,40 @@ pub struct CpuCache {
     shape: CacheShape,
     /// On huge pages where possible: attention reads a few kilobytes of each page of a session.
     bytes: Buffer,
+    /// 2 for keys and values, 1 for a latent cache.
+    halves: usize,
+    states: Option<StatePool>,
 }
 
 impl CpuCache {
     pub fn new(shape: CacheShape) -> Self {
-        let page = 2 * shape.layers * shape.kv_heads * shape.page_tokens * shape.precision.row_bytes(shape.head_dim);
-        Self { shape, bytes: Buffer::new(shape.pages * page).expect("memory for the KV cache") }
+        Self::with_halves(shape, 2)
+    }
+
+    pub(super) fn latent(shape: CacheShape) -> Self {
+        assert_eq!(shape.kv_heads, 1, "all heads share a latent row");
+        Self::with_halves(shape, 1)
+    }
+
+    pub(super) fn recurrent(shape: StateShape) -> Self {
+        let precision = KvPrecision::F32;
+        let no_pages =
+            CacheShape { layers: 0, pages: 0, page_tokens: 0, heads: 0, kv_heads: 0, head_dim: 0, precision };
+        Self { states: Some(StatePool::new(shape)), ..Self::new(no_pages) }
+    }
+
+    fn with_halves(shape: CacheShape, halves: usize) -> Self {
+        let page =
+            halves * shape.layers * shape.kv_heads * shape.page_tokens * shape.precision.row_bytes(shape.head_dim);
+        Self { shape, bytes: Buffer::new(shape.pages * page).expect("memory for the KV cache"), halves, states: None }
+    }
+
+    pub(super) fn is_latent(&self) -> bool {
+        self.halves == 1
+    }
+
+    pub(super) fn states(&mut self) -> &mut StatePool {
+        self.states.as_mut().expect("a recurrent layer gets a pool of states")
     }
 
     pub fn shape(&self) -> CacheShape {
@@ -38,7 +74,8 @@ impl CpuCache {
     /// Index of the first position of a head on a page.
     fn at(&self, page: u32, layer: usize, half: Half, head: usize) -> usize {
         let CacheShape { layers, kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
-        let place = (page as usize * layers + layer) * 2 + usize::from(half == Half::Values);
+        let place =
+            (page as usize * layers + layer) * self.halves + usize::from(half == Half::Values && !self.is_latent());
         (place * kv_heads + head) * page_tokens * precision.row_bytes(head_dim)
     }
 

@@ -12,8 +12,9 @@ use coel_weights::slices::Weight;
 
 use self::{
     activations::Quantized,
-    attention::attention,
+    attention::{attention, attention_with},
     feed_forward::experts,
+    heads::rotate,
     isa::Isa,
     kv_cache::{CpuCache, Half},
     product::linears,
@@ -22,19 +23,25 @@ use self::{
 use crate::{
     ExpertWork, Kernels,
     angles::{Angles, Rotary},
+    attention::Attend,
+    elementwise::Elementwise,
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
+    recurrent::{DeltaNet, StateShape, StateSpan},
 };
 
 pub mod activations;
 pub mod attention;
 pub mod bench;
+mod delta_net;
 pub mod exact;
 mod feed_forward;
+mod heads;
 pub mod isa;
 pub mod kv_cache;
 mod lanes;
 pub(crate) mod low_rank;
+mod packed;
 pub mod primitives;
 mod product;
 pub mod sliced;
@@ -51,13 +58,22 @@ pub struct CpuKernels {
     hidden: feed_forward::Scratch,
     /// Each thread's buffers for attention; kept between calls.
     attention: Vec<attention::Scratch>,
+    /// The same for DeltaNet.
+    delta_net: Vec<delta_net::Scratch>,
 }
 
 impl CpuKernels {
     /// On `threads` threads, the caller's included; 0 means one for each core this process may use.
     pub fn new(isa: Isa, threads: usize) -> Self {
         let pool = Pool::new(threads);
-        Self { isa, pool, quantized: Quantized::default(), hidden: Default::default(), attention: Vec::new() }
+        Self {
+            isa,
+            pool,
+            quantized: Quantized::default(),
+            hidden: Default::default(),
+            attention: Vec::new(),
+            delta_net: Vec::new(),
+        }
     }
 
     /// Threads in use, the caller's included.
@@ -95,19 +111,6 @@ fn values(rows: FlexRows) -> Vec<f32> {
 fn tensor(values: Vec<f32>, width: usize) -> FlexRows {
     let rows = values.len() / width;
     Tensor::from_data(TensorData::new(values, [rows, width]), &FlexDevice)
-}
-
-/// Rotary embedding of rows of `width` values.
-fn rotate(values: &mut [f32], width: usize, angles: &Angles) {
-    for (row, values) in values.chunks_exact_mut(width).enumerate() {
-        let (cos, sin) = angles.row(row);
-        for head in values.chunks_exact_mut((2 * cos.len()).max(1)) {
-            let (first, second) = head.split_at_mut(cos.len());
-            for (((a, b), cos), sin) in first.iter_mut().zip(second).zip(cos).zip(sin) {
-                (*a, *b) = (*a * cos - *b * sin, *b * cos + *a * sin);
-            }
-        }
-    }
 }
 
 impl Kernels for CpuKernels {
@@ -202,8 +205,9 @@ impl Kernels for CpuKernels {
             qkv.iter_mut().flatten().for_each(|value| *value = value.clamp(-limit, limit));
         }
         let [mut q, mut k, v] = qkv;
-        rotate(&mut q, q_width, rotary.angles);
-        rotate(&mut k, kv_width, rotary.angles);
+        let head_dim = cache.shape().head_dim;
+        rotate(&mut q, q_width, head_dim, 0, rotary.angles);
+        rotate(&mut k, kv_width, head_dim, 0, rotary.angles);
         cache.store(layer, Half::Keys, spans, &k);
         cache.store(layer, Half::Values, spans, &v);
         tensor(q, q_width)
@@ -220,6 +224,93 @@ impl Kernels for CpuKernels {
         let Self { pool, isa, attention: scratch, .. } = self;
         let out = attention(pool, *isa, scratch, storage(&q).storage(), cache, layer, window, spans);
         tensor(out, q.dims()[1])
+    }
+
+    fn has_extended_operations(&self) -> bool {
+        true
+    }
+
+    fn columns(&mut self, x: &FlexRows, run: usize, first: usize, count: usize) -> FlexRows {
+        let all = storage(x);
+        let kept: Vec<_> = all.storage::<f32>().chunks_exact(run).map(|run| &run[first..first + count]).collect();
+        tensor(kept.concat(), x.dims()[1] / run * count)
+    }
+
+    fn elementwise(&mut self, x: FlexRows, function: Elementwise) -> FlexRows {
+        let (width, mut x) = (x.dims()[1], values(x));
+        primitives::elementwise(self.isa, &mut x, function);
+        tensor(x, width)
+    }
+
+    fn sigmoid_gate(&mut self, x: FlexRows, gate: &FlexRows) -> FlexRows {
+        let (width, mut x) = (x.dims()[1], values(x));
+        primitives::sigmoid_gate(self.isa, &mut x, storage(gate).storage());
+        tensor(x, width)
+    }
+
+    fn head_linear(&mut self, x: &FlexRows, matrix: &Weight, heads: usize) -> FlexRows {
+        let Weight::Exact(matrix) = matrix else { panic!("the matrices of heads are not sliced") };
+        tensor(heads::head_linear(&mut self.pool, self.isa, storage(x).storage(), matrix, heads), matrix.rows())
+    }
+
+    fn attend(
+        &mut self,
+        q: FlexRows,
+        cache: &CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, Vec<f32>>,
+    ) -> FlexRows {
+        let Self { pool, isa, attention: scratch, .. } = self;
+        let out = attention_with(pool, *isa, scratch, storage(&q).storage(), cache, layer, spans, &how);
+        tensor(out, how.latent.map_or(q.dims()[1], |rank| cache.shape().heads * rank))
+    }
+
+    fn latent_cache(&self, shape: CacheShape) -> CpuCache {
+        CpuCache::latent(shape)
+    }
+
+    fn append_latent(
+        &mut self,
+        cache: &mut CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        rows: [FlexRows; 3],
+        norm: &Vec<f32>,
+        eps: f32,
+        angles: &Angles,
+    ) -> FlexRows {
+        let (CacheShape { heads, head_dim, .. }, rank) = (cache.shape(), norm.len());
+        assert!(cache.is_latent() && head_dim == rank + 2 * angles.half());
+        let [absorbed, rotary, compressed] = rows.map(values);
+        let mut stored = compressed.clone();
+        for (row, stored) in compressed.chunks_exact(head_dim).zip(stored.chunks_exact_mut(head_dim)) {
+            primitives::rms_norm(self.isa, &row[..rank], norm, eps, &mut stored[..rank]);
+        }
+        rotate(&mut stored, head_dim, head_dim, rank, angles);
+        cache.store(layer, Half::Keys, spans, &stored);
+        let parts = absorbed.chunks_exact(rank).zip(rotary.chunks_exact(head_dim - rank));
+        let mut q = parts.flat_map(<[_; 2]>::from).collect::<Vec<_>>().concat();
+        rotate(&mut q, heads * head_dim, head_dim, rank, angles);
+        tensor(q, heads * head_dim)
+    }
+
+    fn state_cache(&self, shape: StateShape) -> CpuCache {
+        CpuCache::recurrent(shape)
+    }
+
+    fn delta_net(
+        &mut self,
+        cache: &mut CpuCache,
+        layer: usize,
+        spans: &[StateSpan],
+        rows: [FlexRows; 4],
+        weights: DeltaNet<'_, Vec<f32>>,
+    ) -> FlexRows {
+        let Self { pool, isa, delta_net: scratch, .. } = self;
+        let (width, rows) = (rows[1].dims()[1], rows.map(primitive));
+        let rows = rows.each_ref().map(|rows| rows.storage());
+        tensor(delta_net::delta_net(pool, *isa, scratch, cache.states(), layer, spans, rows, &weights), width)
     }
 
     fn experts(&mut self, x: &FlexRows, work: &[ExpertWork<'_, Weight>]) -> FlexRows {

@@ -11,7 +11,7 @@ use super::{
     isa::per_isa,
     lanes::{LANES, Lanes},
 };
-use crate::math;
+use crate::{elementwise::Elementwise, math};
 
 per_isa! {
     /// `out = weight * x / sqrt(mean(x^2) + eps)`, row by row; `x` and `out` are `[n, weight.len()]`.
@@ -21,6 +21,16 @@ per_isa! {
 per_isa! {
     /// `gate = silu(gate) * up`, elementwise.
     pub fn silu_times(gate: &mut [f32], up: &[f32]) = silu_times_body
+}
+
+per_isa! {
+    /// `x *= sigmoid(gate)`, elementwise.
+    pub(super) fn sigmoid_gate(x: &mut [f32], gate: &[f32]) = sigmoid_gate_body
+}
+
+per_isa! {
+    /// `x = function(x)`, elementwise.
+    pub(super) fn elementwise(x: &mut [f32], function: Elementwise) = elementwise_body
 }
 
 /// The largest term of [`add_whole`], 2^46: a hundred of them stay exact in f64.
@@ -138,4 +148,17 @@ unsafe fn silu_times_body<V: Lanes, const R: usize, const C: usize>(gate: &mut [
     for (gate, up) in gate.iter_mut().zip(up) {
         *gate = math::silu(*gate) * up;
     }
+}
+
+#[inline(always)]
+unsafe fn sigmoid_gate_body<V: Lanes, const R: usize, const C: usize>(x: &mut [f32], gate: &[f32]) {
+    assert!(x.len() == gate.len());
+    for (x, gate) in x.iter_mut().zip(gate) {
+        *x *= math::sigmoid(*gate);
+    }
+}
+
+#[inline(always)]
+unsafe fn elementwise_body<V: Lanes, const R: usize, const C: usize>(x: &mut [f32], function: Elementwise) {
+    function.apply(x);
 }

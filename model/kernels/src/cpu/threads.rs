@@ -290,7 +290,7 @@ pub(super) struct Shares<'a, T> {
     whole: PhantomData<&'a mut [T]>,
 }
 
-// SAFETY: elements are reached through `part` alone, whose callers promise that no two reach the same one.
+// SAFETY: elements are reached through `part` and `shared` alone, whose callers promise that no write races.
 unsafe impl<T: Send> Sync for Shares<'_, T> {}
 // SAFETY: as above.
 unsafe impl<T: Send> Send for Shares<'_, T> {}
@@ -308,6 +308,19 @@ impl<'a, T> Shares<'a, T> {
         assert!(first <= self.len && len <= self.len - first);
         // SAFETY: the elements are inside the slice by the assertion, and nobody else uses them as the caller promises.
         unsafe { slice::from_raw_parts_mut(self.start.add(first), len) }
+    }
+
+    /// The same for reading, which several workers may do at once.
+    ///
+    /// # Safety
+    /// Nobody writes the elements while the result is used.
+    pub(super) unsafe fn shared(&self, first: usize, len: usize) -> &'a [T]
+    where
+        T: Sync,
+    {
+        assert!(first <= self.len && len <= self.len - first);
+        // SAFETY: the elements are inside the slice by the assertion, and nobody writes them as the caller promises.
+        unsafe { slice::from_raw_parts(self.start.add(first), len) }
     }
 }
 

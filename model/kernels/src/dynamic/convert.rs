@@ -1,7 +1,15 @@
 //! Conversions between the arguments and results of `DynKernels` and those of the kernels `K`.
 
 use super::{DeviceCache, DeviceMatrix, DeviceRows, DeviceTag, DeviceVector, DeviceWork};
-use crate::{ExpertWork, Kernels, Rows, angles::Rotary, kv::Span, low_rank::Term};
+use crate::{
+    ExpertWork, Kernels, Rows,
+    angles::{Angles, Rotary},
+    attention::Attend,
+    elementwise::Elementwise,
+    kv::{CacheShape, Span},
+    low_rank::Term,
+    recurrent::{DeltaNet, StateShape, StateSpan},
+};
 
 /// An argument of an erased operation.
 pub(super) trait Argument<K> {
@@ -50,8 +58,14 @@ arguments! {
     &'a [(usize, usize)] => Value<Self>, Value;
     &'a [Span<'a>] => Value<Self>, Value;
     &'a [Term<'a>] => Value<Self>, Value;
+    &'a [StateSpan] => Value<Self>, Value;
+    &'a Angles => Value<Self>, Value;
+    CacheShape => Value<Self>, Value;
+    StateShape => Value<Self>, Value;
+    Elementwise => Value<Self>, Value;
     DeviceRows => Value<Rows<K>>, |rows| Value(rows.into_tensor::<K>());
     [DeviceRows; 3] => Value<[Rows<K>; 3]>, |rows| Value(rows.map(DeviceRows::into_tensor::<K>));
+    [DeviceRows; 4] => Value<[Rows<K>; 4]>, |rows| Value(rows.map(DeviceRows::into_tensor::<K>));
     &'a DeviceRows => Value<&'a Rows<K>>, |rows| Value(rows.as_tensor::<K>());
     &'a DeviceMatrix => Value<&'a K::Matrix>, |matrix| Value(matrix.get::<K>());
     &'a DeviceVector => Value<&'a K::Vector>, |vector| Value(vector.get::<K>());
@@ -60,6 +74,12 @@ arguments! {
     &'a mut DeviceCache => Value<&'a mut K::Cache>, |cache| Value(cache.get_mut::<K>());
     Rotary<'a, DeviceVector> => Value<Rotary<'a, K::Vector>>, |Rotary { norms, eps, clip, angles }| {
         Value(Rotary { norms: norms.map(|norms| norms.map(DeviceVector::get::<K>)), eps, clip, angles })
+    };
+    Attend<'a, DeviceVector> => Value<Attend<'a, K::Vector>>, |Attend { scale, window, sinks, latent }| {
+        Value(Attend { scale, window, sinks: sinks.map(DeviceVector::get::<K>), latent })
+    };
+    DeltaNet<'a, DeviceVector> => Value<DeltaNet<'a, K::Vector>>, |weights| {
+        Value(DeltaNet::new(weights.vectors().map(DeviceVector::get::<K>), weights.eps, weights.tiled))
     };
     &'a [(&'a DeviceMatrix, Option<&'a DeviceVector>)] => List<(&'a K::Matrix, Option<&'a K::Vector>)>, |all| {
         List(all.iter().map(|(matrix, bias)| (matrix.get::<K>(), bias.map(DeviceVector::get::<K>))).collect())
@@ -81,6 +101,22 @@ impl<K> Output<K> for Vec<f32> {
 
     fn erase(values: Self, _: DeviceTag) -> Self {
         values
+    }
+}
+
+impl<K> Output<K> for bool {
+    type Typed = Self;
+
+    fn erase(value: Self, _: DeviceTag) -> Self {
+        value
+    }
+}
+
+impl<K: Kernels> Output<K> for DeviceCache {
+    type Typed = K::Cache;
+
+    fn erase(cache: K::Cache, owner: DeviceTag) -> Self {
+        Self(Box::new(cache), owner)
     }
 }
 

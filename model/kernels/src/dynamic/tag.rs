@@ -9,7 +9,14 @@ use std::{
 };
 
 use super::{DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork};
-use crate::{angles::Rotary, kv::Span, low_rank::Term};
+use crate::{
+    angles::{Angles, Rotary},
+    attention::Attend,
+    elementwise::Elementwise,
+    kv::{CacheShape, Span},
+    low_rank::Term,
+    recurrent::{DeltaNet, StateShape, StateSpan},
+};
 
 /// Identifies the kernels that may use a handle.
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +92,13 @@ handles! {
     [] DeviceCache => |cache, visit| visit("a KV cache", cache.1);
     [] DeviceWork<'_> => |work, visit| work.expert.each_tag(visit);
     [] Rotary<'_, DeviceVector> => |rotary, visit| rotary.norms.each_tag(visit);
+    [] Attend<'_, DeviceVector> => |how, visit| how.sinks.each_tag(visit);
+    [] DeltaNet<'_, DeviceVector> => |weights, visit| weights.vectors().each_tag(visit);
+    [] Angles => |_, _| ();
+    [] CacheShape => |_, _| ();
+    [] StateShape => |_, _| ();
+    [] StateSpan => |_, _| ();
+    [] Elementwise => |_, _| ();
     [] f32 => |_, _| ();
     [] usize => |_, _| ();
     [] Vec<f32> => |_, _| ();

@@ -2,5 +2,7 @@
 
 mod kernels;
 mod low_rank;
+mod mixers;
+mod packed;
 mod sliced;
 mod support;

@@ -1,22 +1,25 @@
 //! Blocks that an executor's own [`Decoder`] computes.
 
 use coel_kernels::{DeviceRows, DynKernels, angles::Angles, decoder::Decoder, low_rank::AdaptedRows};
-use coel_weights::config::ModelSpec;
+use coel_weights::config::{CacheKind, ModelSpec};
 
 use super::{ADAPTS, Blocks, ExpertResults, Sequences, Stream};
-use crate::nn::router::Route;
+use crate::nn::router::{Route, Selector};
 
 /// A decoder applies a layer's first norm itself, so between layers the block input is the residual stream.
 pub(crate) struct Interpreted {
     decoder: Box<dyn Decoder>,
     width: usize,
     residual_multiplier: f32,
+    /// By layer.
+    is_recurrent: Vec<bool>,
 }
 
 impl Interpreted {
     pub(crate) fn new(decoder: Box<dyn Decoder>, spec: &ModelSpec) -> Self {
         let residual_multiplier = spec.multipliers().map_or(1.0, |multipliers| multipliers.residual_multiplier);
-        Self { decoder, width: spec.config().hidden_size, residual_multiplier }
+        let is_recurrent = spec.layers().iter().map(|layer| layer.cache == CacheKind::Recurrent).collect();
+        Self { decoder, width: spec.config().hidden_size, residual_multiplier, is_recurrent }
     }
 }
 
@@ -45,17 +48,22 @@ impl Blocks for Interpreted {
     }
 
     fn mix(&self, _: &mut dyn DynKernels, layer: usize, [residual, _]: [&DeviceRows; 2], of: Sequences<'_>) -> Stream {
+        if self.is_recurrent[layer] {
+            let spans = of.state_spans();
+            let stream = self.decoder.recurrent_mix(layer, residual, of.cache, of.slot, &spans);
+            return stream.expect("a decoder that loads a recurrent layer can run it");
+        }
         match of.adapted {
             [] => self.decoder.mix(layer, residual, of.cache, of.slot, of.spans),
             adapted => self.decoder.adapted_mix(layer, residual, of.cache, of.slot, of.spans, adapted).expect(ADAPTS),
         }
     }
 
-    fn scores(&self, _: &mut dyn DynKernels, layer: usize, normed: &DeviceRows) -> DeviceRows {
-        self.decoder.scores(layer, normed)
+    fn scores(&self, _: &mut dyn DynKernels, layer: usize, [residual, normed]: [&DeviceRows; 2]) -> DeviceRows {
+        self.decoder.stream_scores(layer, residual, normed)
     }
 
-    fn choose(&self, _: &mut dyn DynKernels, layer: usize, scores: DeviceRows) -> Vec<Vec<Route>> {
+    fn choose(&self, _: &mut dyn DynKernels, layer: usize, scores: DeviceRows, _: &Selector) -> Vec<Vec<Route>> {
         let routes = |mut chosen: Vec<(u16, f32)>| {
             chosen.sort_unstable_by_key(|(expert, _)| *expert);
             chosen.into_iter().map(|(expert, weight)| Route { expert, weight }).collect()

@@ -8,13 +8,14 @@ use coel_kernels::{
     angles::Angles,
     kv::Span,
     low_rank::{AdaptedRows, GatedPairs},
+    recurrent::StateSpan,
 };
 
 pub(crate) use self::{
     fused::{Fused, SharedExpert},
     interpreted::Interpreted,
 };
-use super::router::Route;
+use super::router::{Route, Selector};
 
 mod fused;
 mod interpreted;
@@ -45,6 +46,15 @@ pub(crate) struct Sequences<'a> {
     pub(crate) adapted: &'a [AdaptedRows<'a>],
 }
 
+impl Sequences<'_> {
+    /// The spans of a recurrent layer, whose two pages are the slots to read and to write.
+    fn state_spans(&self) -> Vec<StateSpan> {
+        let span =
+            |&Span { rows, past, pages }: &Span<'_>| StateSpan::new(rows, (past > 0).then_some(pages[0]), pages[1]);
+        self.spans.iter().map(span).collect()
+    }
+}
+
 /// What a layer's experts have computed so far.
 pub(crate) struct ExpertResults<'a> {
     /// The weighted sum of the routed experts, `[n, d]`.
@@ -71,11 +81,20 @@ pub(crate) trait Blocks: Send {
     /// The first half of a layer.
     fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: [&DeviceRows; 2], of: Sequences<'_>) -> Stream;
 
-    /// The router's logits, `[n, experts]`.
-    fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, normed: &DeviceRows) -> DeviceRows;
+    /// The router's logits, `[n, experts]`, from the result of [`mix`](Self::mix).
+    fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: [&DeviceRows; 2]) -> DeviceRows;
 
-    /// Each row's routes, ascending.
-    fn choose(&self, kernels: &mut dyn DynKernels, layer: usize, scores: DeviceRows) -> Vec<Vec<Route>>;
+    /// Each row's routes, ascending. `selector` is the layer's.
+    fn choose(
+        &self,
+        kernels: &mut dyn DynKernels,
+        _layer: usize,
+        scores: DeviceRows,
+        selector: &Selector,
+    ) -> Vec<Vec<Route>> {
+        let experts = scores.dims()[1];
+        kernels.download(scores).chunks_exact_mut(experts).map(|row| selector.route(row)).collect()
+    }
 
     /// The second half of a layer. `experts` is `None` in a dense layer.
     fn feed_forward(

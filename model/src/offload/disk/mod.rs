@@ -50,6 +50,8 @@ pub(crate) trait CacheSink {
 struct OnDisk {
     plan: Arc<ReadPlan>,
     precision: Precision,
+    /// Whether loading the expert copies its weights out of the buffer.
+    is_copied: bool,
 }
 
 pub(crate) struct DiskOffload {
@@ -104,10 +106,15 @@ impl DiskOffload {
         if bytes > budget {
             return Err(OffloadError::TooSmall { id, bytes, budget });
         }
-        self.on_disk.insert(id, OnDisk { plan: Arc::new(plan), precision: tensors.precision() });
+        self.on_disk.insert(id, OnDisk { plan: Arc::new(plan), precision: tensors.precision(), is_copied: false });
         self.cache.add(id, bytes);
         self.carry_out(sink);
         Ok(())
+    }
+
+    /// Notes that loading expert `id` rearranges its weights into a copy. That copy then takes the buffer's place in the budget.
+    pub(crate) fn note_copied(&mut self, id: ExpertId) {
+        self.on_disk.entry(id).and_modify(|on_disk| on_disk.is_copied = true);
     }
 
     /// Sets the budget in bytes. A smaller one takes effect as experts that are needed now are computed.
@@ -283,13 +290,19 @@ impl DiskOffload {
     /// Hands an expert that was loaded to the sink.
     fn keep(&mut self, id: ExpertId, buffer: Buffer, sink: &mut dyn CacheSink) {
         let on_disk = &self.on_disk[&id];
-        let buffer = Arc::new(buffer);
-        let tensors = on_disk.plan.tensors(&buffer);
-        self.held.insert(id, buffer);
-        if let Err(error) = sink.loaded(id, on_disk.precision, &tensors) {
+        let mut buffer = Arc::new(buffer);
+        if let Err(error) = sink.loaded(id, on_disk.precision, &on_disk.plan.tensors(&buffer)) {
             // The tensors were checked when the expert was added, and shapes do not change with the bytes.
             tracing::error!("{id}: {error}");
         }
+        // A fresh buffer takes no memory until the next read.
+        if on_disk.is_copied
+            && let Some(unused) = Arc::get_mut(&mut buffer)
+            && let Ok(fresh) = Buffer::new(unused.as_slice().len())
+        {
+            *unused = fresh;
+        }
+        self.held.insert(id, buffer);
     }
 
     fn carry_out(&mut self, sink: &mut dyn CacheSink) {

@@ -151,7 +151,7 @@ impl Executor {
         let source = self.state.source().ok_or(EngineError::NotHeld(missing))?;
         let mut call = self.context()?.call(batch);
         let mut slots = call.retain(|expert| absent.contains(&expert));
-        let reduced = ReducedCall::new(&mut call, &mut slots, &spans, self.state.config.num_hidden_layers);
+        let reduced = ReducedCall::new(&mut call, &mut slots, &spans, &self.state.spec);
         let requests = spans.iter().map(|span| span.rows).collect();
         let (request, answer) = ExpertRequest::new(call, batch.adapters.by_row(), requests);
         source.ask(request);

@@ -1,0 +1,83 @@
+//! Grouped-query attention, composed from the tuned kernels.
+
+use coel_kernels::{DeviceRows, DeviceVector, DynKernels, angles::Rotary, attention::Attend, low_rank::Term};
+use coel_weights::{config, layout::Role};
+
+use super::{
+    Sequences,
+    loader::{Loader, Norm, Projection, project},
+};
+use crate::nn::rope::{Rope, Ropes};
+
+pub(super) struct Attention {
+    query: Projection,
+    key: Projection,
+    /// `None` where values start as the projected keys.
+    value: Option<Projection>,
+    gate: Option<Projection>,
+    output: Projection,
+    /// Of queries and of keys.
+    norms: Option<[DeviceVector; 2]>,
+    value_norm: Option<Norm>,
+    sinks: Option<DeviceVector>,
+    eps: f32,
+    clip: Option<f32>,
+    window: Option<usize>,
+    /// Multiplies scores. `None` in a plain layer, whose rotary table carries any difference from `1 / sqrt(head_dim)`.
+    scale: Option<f32>,
+    /// An index into the batch's angles.
+    rope: usize,
+}
+
+impl Attention {
+    pub(super) fn load(loader: &Loader<'_>, spec: &config::Attention, ropes: &mut Ropes) -> Self {
+        let (layer, rope) = (loader.spec, Rope::of(&spec.rotary, spec.rotary_dim));
+        let (rope, scale) = match layer.is_plain() {
+            true => (rope.scaled(loader.scaling.rotary(spec.head_dim)), None),
+            false => (rope, Some(loader.scaling.scores(spec.head_dim))),
+        };
+        let eps = layer.norm.eps;
+        Self {
+            query: loader.projection(Role::Query, Role::QueryBias),
+            key: loader.projection(Role::Key, Role::KeyBias),
+            value: (!spec.value_from_key).then(|| loader.projection(Role::Value, Role::ValueBias)),
+            gate: spec.output_gate.then(|| loader.projection(Role::AttentionGate, None)),
+            output: loader.projection(Role::Output, Role::OutputBias),
+            norms: loader.vector(Role::QueryNorm).zip(loader.vector(Role::KeyNorm)).map(Into::into),
+            value_norm: spec.value_norm.then(|| Norm { weight: loader.kernels.vector(vec![1.0; spec.head_dim]), eps }),
+            sinks: loader.vector(Role::Sinks),
+            eps,
+            clip: spec.clip_qkv,
+            window: layer.cache.window(),
+            scale,
+            rope: ropes.index(rope),
+        }
+    }
+
+    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: Sequences<'_>) -> DeviceRows {
+        let terms = Term::all(of.adapted, |pairs| pairs.qkv.each_ref().map(Option::as_ref));
+        let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(&self.gate);
+        let mut projected = project(kernels, x, projections, &terms);
+        let (q, k) = (projected.take(), projected.take());
+        let mut v = if self.value.is_some() { projected.take() } else { k.clone() };
+        if let Some(norm) = &self.value_norm {
+            v = norm.apply(kernels, &v);
+        }
+        let norms = self.norms.as_ref().map(<[_; 2]>::each_ref);
+        let rotary = Rotary { norms, eps: self.eps, clip: self.clip, angles: &of.angles[self.rope] };
+        let q = kernels.append(of.cache, of.slot, of.spans, [q, k, v], rotary);
+        let mut mixed = match self.scale {
+            None => kernels.attention(q, of.cache, of.slot, self.window, of.spans),
+            Some(scale) => {
+                let mut how = Attend::new(scale);
+                (how.window, how.sinks) = (self.window, self.sinks.as_ref());
+                kernels.attend(q, of.cache, of.slot, of.spans, how)
+            }
+        };
+        if self.gate.is_some() {
+            mixed = kernels.sigmoid_gate(mixed, &projected.take());
+        }
+        let terms = Term::all(of.adapted, |pairs| [pairs.output.as_ref()]);
+        project(kernels, &mixed, [&self.output], &terms).take()
+    }
+}

@@ -1,0 +1,44 @@
+//! Gated DeltaNet, composed from the tuned kernels.
+
+use coel_kernels::{DeviceRows, DeviceVector, DynKernels, recurrent};
+use coel_weights::{config, layout::Role};
+
+use super::{
+    Sequences,
+    loader::{Loader, Projection, project},
+};
+
+pub(super) struct DeltaNet {
+    /// In the order that the kernel takes their outputs, as are the vectors.
+    inputs: [Projection; 4],
+    vectors: [DeviceVector; 4],
+    output: Projection,
+    eps: f32,
+    tiled: bool,
+}
+
+impl DeltaNet {
+    pub(super) fn load(loader: &Loader<'_>, spec: &config::DeltaNet) -> Self {
+        let by_channel = loader.values(Role::Convolution);
+        let tap = |tap: usize| by_channel.iter().copied().skip(tap).step_by(spec.conv_kernel);
+        let by_tap = (0..spec.conv_kernel).flat_map(tap).collect();
+        let [decay, bias, norm] = [Role::DecayRate, Role::DecayBias, Role::DeltaNorm].map(|role| loader.values(role));
+        let inputs = [Role::DeltaInput, Role::DeltaGate, Role::DeltaBeta, Role::DeltaAlpha];
+        Self {
+            inputs: inputs.map(|role| loader.projection(role, None)),
+            vectors: [by_tap, decay, bias, norm].map(|values| loader.kernels.vector(values)),
+            output: loader.projection(Role::Output, None),
+            eps: loader.spec.norm.eps,
+            tiled: spec.tiled_values,
+        }
+    }
+
+    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: Sequences<'_>) -> DeviceRows {
+        let mut projected = project(kernels, x, &self.inputs, &[]);
+        let rows = std::array::from_fn(|_| projected.take());
+        let weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
+        let spans = of.state_spans();
+        let mixed = kernels.delta_net(of.cache, of.slot, &spans, rows, weights);
+        self.output.apply(kernels, &mixed)
+    }
+}

@@ -1,0 +1,254 @@
+//! The second half of a layer, composed from the tuned kernels: a dense block, or a router and what joins its experts' sum.
+
+use std::borrow::Cow;
+
+use coel_kernels::{
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated,
+    elementwise::Elementwise,
+    low_rank::AdaptedRows,
+    math,
+    routing::{Router, Routes, Routing, Scoring},
+};
+use coel_weights::{
+    config::{self, Experts, Shared},
+    layout::Role,
+    slices::Precision,
+};
+
+use super::{
+    ExpertResults, Stream,
+    loader::{Loader, Norm, Projection},
+};
+use crate::nn::{adapter::block_rows, blocks::gated, sums::FINER_BITS};
+
+pub(super) struct FeedForward {
+    /// Gives the input of the dense block, or of the routed experts.
+    pub(super) input_norm: Norm,
+    block: Block,
+    output_norm: Option<Norm>,
+    /// Multiplies the residual stream at the end of the layer.
+    scale: Option<f32>,
+}
+
+enum Block {
+    Dense(DeviceExpert),
+    Sparse(Box<Sparse>),
+}
+
+/// A block with routed experts, which are held elsewhere.
+pub(super) struct Sparse {
+    spec: config::Router,
+    /// Set where the router does not read the experts' input.
+    router_norm: Option<Norm>,
+    router: Projection,
+    selection_bias: Option<DeviceVector>,
+    pub(super) shared: Option<SharedExpert>,
+}
+
+/// The expert that computes every row.
+pub(crate) struct SharedExpert {
+    pub(crate) expert: DeviceExpert,
+    /// Of its weights.
+    pub(crate) bytes: u64,
+    pub(crate) precision: Precision,
+    join: Join,
+}
+
+/// How the shared expert's output joins the routed sum. See [`Shared`].
+enum Join {
+    /// The gate is `[1, d]`.
+    Gated(DeviceMatrix),
+    Added,
+    Normed {
+        input: Norm,
+        output: Norm,
+        routed: Norm,
+    },
+}
+
+impl SharedExpert {
+    fn load(loader: &Loader<'_>, shared: Shared) -> Self {
+        let norm = |role| loader.norm(role, loader.spec.norm.eps);
+        let join = match shared {
+            Shared::Gated => Join::Gated(loader.matrix(Role::SharedGate)),
+            Shared::Normed => Join::Normed {
+                input: loader.stream_norm(Role::FeedForwardNorm),
+                output: norm(Role::SharedOutputNorm),
+                routed: norm(Role::RoutedOutputNorm),
+            },
+            _ => Join::Added,
+        };
+        let block = [Role::Gate, Role::Up, Role::Down].map(|role| loader.weight(role));
+        let (bytes, precision) = (block.iter().map(|weight| weight.bytes() as u64).sum(), block[0].precision());
+        let [gate, up, down] = block;
+        Self { expert: loader.kernels.expert(Gated { gate, up, down }), bytes, precision, join }
+    }
+
+    /// Whether it reads the same rows as the routed experts, so that one call can compute them all.
+    pub(crate) fn shares_input(&self) -> bool {
+        !matches!(self.join, Join::Normed { .. })
+    }
+
+    /// Its output for every row.
+    pub(crate) fn apply(
+        &self,
+        kernels: &mut dyn DynKernels,
+        [residual, x]: [&DeviceRows; 2],
+        adapted: &[AdaptedRows<'_>],
+    ) -> DeviceRows {
+        let own = if let Join::Normed { input, .. } = &self.join { Some(input.apply(kernels, residual)) } else { None };
+        every_row(kernels, own.as_ref().unwrap_or(x), &self.expert, adapted)
+    }
+}
+
+impl Sparse {
+    fn load(loader: &Loader<'_>, experts: &Experts) -> Self {
+        Self {
+            spec: experts.router.clone(),
+            router_norm: (experts.shared == Shared::Normed).then(|| loader.stream_norm(Role::RouterNorm)),
+            router: loader.projection(Role::Router, Role::RouterBias),
+            selection_bias: loader.vector(Role::SelectionBias),
+            shared: experts.shared_width.map(|_| SharedExpert::load(loader, experts.shared)),
+        }
+    }
+
+    /// The routed experts' sum joined with the shared expert's output.
+    fn joined(
+        &self,
+        kernels: &mut dyn DynKernels,
+        stream @ [_, x]: [&DeviceRows; 2],
+        experts: ExpertResults<'_>,
+        adapted: &[AdaptedRows<'_>],
+    ) -> DeviceRows {
+        let (mut sum, d) = (experts.routed, x.dims()[1]);
+        let Some(shared) = &self.shared else { return kernels.upload(sum, d) };
+        let output = experts.shared.map(Cow::Borrowed).unwrap_or_else(|| {
+            let rows = shared.apply(kernels, stream, adapted);
+            Cow::Owned(kernels.download(rows))
+        });
+        match &shared.join {
+            Join::Gated(gate) => {
+                let gate = kernels.linear(x, gate, None);
+                let gate = kernels.download(gate);
+                for ((sum, output), gate) in sum.chunks_exact_mut(d).zip(output.chunks_exact(d)).zip(gate) {
+                    let gate = math::sigmoid(gate);
+                    sum.iter_mut().zip(output).for_each(|(sum, value)| *sum += value * gate);
+                }
+            }
+            Join::Added => sum.iter_mut().zip(output.iter()).for_each(|(sum, value)| *sum += value),
+            Join::Normed { output: norm, routed, .. } => {
+                let (output, sum) = (kernels.upload(output.into_owned(), d), kernels.upload(sum, d));
+                let (output, sum) = (norm.apply(kernels, &output), routed.apply(kernels, &sum));
+                // Devices add only together with a norm, whose result is not needed here.
+                let [joined, _] = routed.of_sum(kernels, &output, sum);
+                return joined;
+            }
+        }
+        kernels.upload(sum, d)
+    }
+}
+
+impl FeedForward {
+    pub(super) fn load(loader: &Loader<'_>) -> Self {
+        let (block, input) = match loader.spec.experts() {
+            None => {
+                let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| loader.weight(role));
+                (Block::Dense(loader.kernels.expert(Gated { gate, up, down })), Role::FeedForwardNorm)
+            }
+            Some(experts) => {
+                let input = if experts.shared == Shared::Normed { Role::RoutedNorm } else { Role::FeedForwardNorm };
+                (Block::Sparse(Box::new(Sparse::load(loader, experts))), input)
+            }
+        };
+        Self {
+            input_norm: loader.stream_norm(input),
+            block,
+            output_norm: loader.output_norm(Role::FeedForwardOutputNorm),
+            scale: loader.spec.scaled.then(|| loader.values(Role::LayerScale)[0]),
+        }
+    }
+
+    pub(super) fn sparse(&self) -> Option<&Sparse> {
+        match &self.block {
+            Block::Sparse(sparse) => Some(sparse),
+            Block::Dense(_) => None,
+        }
+    }
+
+    /// The router's logits. `normed` is the experts' input, if it has been computed.
+    pub(super) fn scores(
+        &self,
+        kernels: &mut dyn DynKernels,
+        residual: &DeviceRows,
+        normed: Option<&DeviceRows>,
+    ) -> DeviceRows {
+        let sparse = self.sparse().expect("a layer with experts");
+        let input = match (&sparse.router_norm, normed) {
+            (None, Some(normed)) => normed.clone(),
+            (own, _) => own.as_ref().unwrap_or(&self.input_norm).apply(kernels, residual),
+        };
+        sparse.router.apply(kernels, &input)
+    }
+
+    /// Has the device route the rows. `None` where it lacks this router, or cannot end this kind of layer by itself.
+    pub(super) fn route_on(&self, device: &mut dyn Routing, [residual, x]: [&DeviceRows; 2]) -> Option<Routes> {
+        let Sparse { spec, router: Projection { matrix, bias }, selection_bias, shared, .. } = self.sparse()?;
+        if self.output_norm.is_some() || self.scale.is_some() || spec.expert_scales {
+            return None;
+        }
+        let (shared_gate, ungated_shared) = match shared.as_ref().map(|shared| &shared.join) {
+            None => (None, false),
+            Some(Join::Gated(gate)) => (Some(gate), false),
+            Some(Join::Added) => (None, true),
+            Some(Join::Normed { .. }) => return None,
+        };
+        let router =
+            Router { matrix, shared_gate, top_k: spec.top_k, norm_topk_prob: spec.normalize, finer_bits: FINER_BITS };
+        let sigmoid = spec.scoring == config::Scoring::Sigmoid;
+        let is_biased = bias.is_some() || selection_bias.is_some();
+        if !(sigmoid || is_biased || ungated_shared) && spec.groups.is_none() && spec.scale == 1.0 {
+            return device.route(x, residual, router);
+        }
+        let mut scoring = Scoring::default();
+        (scoring.logit_bias, scoring.selection_bias) = (bias.as_ref(), selection_bias.as_ref());
+        (scoring.groups, scoring.top_groups) = spec.groups.map_or((1, 1), |groups| (groups.count, groups.kept));
+        (scoring.sigmoid, scoring.scale, scoring.ungated_shared) = (sigmoid, spec.scale, ungated_shared);
+        device.scored_route(x, residual, router, scoring)
+    }
+
+    /// The residual stream after the layer, and its `next` norm.
+    pub(super) fn apply(
+        &self,
+        kernels: &mut dyn DynKernels,
+        stream @ [residual, x]: [&DeviceRows; 2],
+        experts: Option<ExpertResults<'_>>,
+        adapted: &[AdaptedRows<'_>],
+        next: &Norm,
+    ) -> Stream {
+        let mut output = match &self.block {
+            Block::Dense(block) => every_row(kernels, x, block, adapted),
+            Block::Sparse(sparse) => sparse.joined(kernels, stream, experts.expect("the experts have run"), adapted),
+        };
+        if let Some(norm) = &self.output_norm {
+            output = norm.apply(kernels, &output);
+        }
+        let [sum, normed] = next.of_sum(kernels, residual, output);
+        let Some(scale) = self.scale else { return [sum, normed] };
+        let scaled = kernels.elementwise(sum, Elementwise::Scale(scale));
+        let normed = next.apply(kernels, &scaled);
+        [scaled, normed]
+    }
+}
+
+/// A gated block over every row of `x`.
+fn every_row(
+    kernels: &mut dyn DynKernels,
+    x: &DeviceRows,
+    block: &DeviceExpert,
+    adapted: &[AdaptedRows<'_>],
+) -> DeviceRows {
+    let parts = block_rows(x.dims()[0], adapted);
+    let (work, terms): (Vec<_>, Vec<_>) =
+        parts.iter().map(|(rows, terms)| (DeviceWork { expert: block, rows }, *terms)).unzip();
+    gated(kernels, x, &work, &terms)
+}

@@ -1,0 +1,62 @@
+//! Latent attention in its absorbed form, composed from the tuned kernels.
+//!
+//! Prompts use that form too. Expanding keys and values would take fewer operations there, but rounds differently.
+
+use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend};
+use coel_weights::{config::LatentAttention, layout::Role};
+
+use super::{
+    Sequences,
+    loader::{Loader, Norm, Projection, project},
+};
+use crate::nn::rope::{Rope, Ropes};
+
+pub(super) struct Latent {
+    spec: LatentAttention,
+    /// Of the layer's input: to the queries or their compressed form, and to the compressed keys and values.
+    inputs: [Projection; 2],
+    /// From compressed queries to queries.
+    query_up: Option<(Norm, Projection)>,
+    latent_norm: Norm,
+    key_up: DeviceMatrix,
+    value_up: DeviceMatrix,
+    output: Projection,
+    /// An index into the batch's angles.
+    rope: usize,
+}
+
+impl Latent {
+    pub(super) fn load(loader: &Loader<'_>, spec: &LatentAttention, ropes: &mut Ropes) -> Self {
+        let first = if spec.query_rank.is_some() { Role::QueryDown } else { Role::Query };
+        let query_up = |_| (loader.norm(Role::QueryNorm, spec.norm_eps), loader.projection(Role::Query, None));
+        Self {
+            spec: spec.clone(),
+            inputs: [first, Role::KeyValueDown].map(|role| loader.projection(role, None)),
+            query_up: spec.query_rank.map(query_up),
+            latent_norm: loader.norm(Role::LatentNorm, spec.norm_eps),
+            key_up: loader.matrix(Role::KeyUp),
+            value_up: loader.matrix(Role::ValueUp),
+            output: loader.projection(Role::Output, Role::OutputBias),
+            rope: ropes.index(Rope::of(&spec.rotary, spec.rope_dim)),
+        }
+    }
+
+    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: Sequences<'_>) -> DeviceRows {
+        let (spec, Norm { weight, eps }) = (&self.spec, &self.latent_norm);
+        let mut projected = project(kernels, x, &self.inputs, &[]);
+        let (mut q, compressed) = (projected.take(), projected.take());
+        if let Some((norm, up)) = &self.query_up {
+            let normed = norm.apply(kernels, &q);
+            q = up.apply(kernels, &normed);
+        }
+        let plain = kernels.columns(&q, spec.head_dim(), 0, spec.nope_dim);
+        let rotary = kernels.columns(&q, spec.head_dim(), spec.nope_dim, spec.rope_dim);
+        let rows = [kernels.head_linear(&plain, &self.key_up, spec.heads), rotary, compressed];
+        let q = kernels.append_latent(of.cache, of.slot, of.spans, rows, weight, *eps, &of.angles[self.rope]);
+        let mut how = Attend::new(spec.score_scale);
+        how.latent = Some(spec.kv_rank);
+        let mixed = kernels.attend(q, of.cache, of.slot, of.spans, how);
+        let values = kernels.head_linear(&mixed, &self.value_up, spec.heads);
+        self.output.apply(kernels, &values)
+    }
+}
