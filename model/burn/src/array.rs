@@ -141,6 +141,15 @@ impl<B: Backend> Array<B> {
         Self(B::float_exp(self.0))
     }
 
+    /// `ln(1 + x)`
+    pub fn ln_1p(self) -> Self {
+        Self(B::float_log1p(self.0))
+    }
+
+    pub fn tanh(self) -> Self {
+        Self(B::float_tanh(self.0))
+    }
+
     pub fn sqrt(self) -> Self {
         Self(B::float_sqrt(self.0))
     }

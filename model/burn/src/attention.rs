@@ -7,7 +7,7 @@ use std::ops::Range;
 use burn::tensor::backend::Backend;
 use coel_kernels::kv::{CacheShape, Span};
 
-use crate::{array::Array, cache::Cache, platform::Platform};
+use crate::{array::Array, pages::Pages, platform::Platform};
 
 /// Queries in a block.
 pub(crate) const QUERIES: usize = 64;
@@ -19,11 +19,15 @@ const HIDDEN: f32 = -1e38;
 /// One layer's attention.
 pub(crate) struct Attention<'a, B: Backend> {
     pub(crate) platform: &'a dyn Platform<B>,
-    pub(crate) cache: &'a Cache<B>,
+    pub(crate) cache: &'a Pages<B>,
     /// The layer's index in the cache.
     pub(crate) slot: usize,
     pub(crate) window: Option<usize>,
     pub(crate) scale: f32,
+    /// A further logit for each head, `[1, heads]`, whose value is zero.
+    pub(crate) sinks: Option<&'a Array<B>>,
+    /// How much of a stored value is used, from its start.
+    pub(crate) value_dim: usize,
 }
 
 /// Attention over some of the keys, with a row for each head and query.
@@ -36,7 +40,12 @@ struct Partial<B: Backend> {
     weighted: Array<B>,
 }
 
-impl<B: Backend> Attention<'_, B> {
+impl<'a, B: Backend> Attention<'a, B> {
+    /// Attention over all earlier positions and whole values, without sinks.
+    pub(crate) fn new(platform: &'a dyn Platform<B>, cache: &'a Pages<B>, slot: usize, scale: f32) -> Self {
+        Self { platform, cache, slot, window: None, scale, sinks: None, value_dim: cache.shape().head_dim }
+    }
+
     /// Attends from `q [n, heads * head_dim]`, the rows of `spans`, whose keys and values are already stored.
     pub(crate) fn apply(&self, q: Array<B>, spans: &[Span<'_>]) -> Array<B> {
         let (mut blocks, mut row) = (Vec::new(), 0);
@@ -67,13 +76,18 @@ impl<B: Backend> Attention<'_, B> {
             q.rows_of(head_dim).regroup(span.rows, heads).reshape([kv_heads, heads / kv_heads * span.rows, head_dim]);
         let (start, end) = (self.visible(span.past).start, span.past + span.rows);
         let parts = (start..end).step_by(KEYS).map(|first| self.partial(q.clone(), span, first..end.min(first + KEYS)));
-        let Partial { total, weighted, .. } = parts.reduce(Partial::merge).expect("a query sees its own position");
-        (weighted / total).regroup(heads, span.rows).reshape([span.rows, heads * head_dim])
+        let Partial { peak, mut total, weighted } =
+            parts.reduce(Partial::merge).expect("a query sees its own position");
+        if let Some(sinks) = self.sinks {
+            let sinks = sinks.clone().rows_of(1).rows((0..heads * span.rows).map(|row| row / span.rows));
+            total = total + (sinks - peak).exp();
+        }
+        (weighted / total).regroup(heads, span.rows).reshape([span.rows, heads * self.value_dim])
     }
 
     /// `q` is `[kv_heads, queries of all heads in the group, head_dim]`.
     fn partial(&self, q: Array<B>, span: &Span<'_>, keys: Range<usize>) -> Partial<B> {
-        let [kv_heads, queries, head_dim] = q.dims();
+        let [kv_heads, queries, _] = q.dims();
         let [k, v] = self.cache.read(self.platform, self.slot, span, keys.clone()).map(|x| x.swap(0, 1));
         let mut scores = self.platform.matmul(q, k.swap(1, 2));
         if let Some(mask) = self.mask(span, &keys) {
@@ -83,8 +97,8 @@ impl<B: Backend> Attention<'_, B> {
         let peak = scores.clone().row_maxima();
         let weights = (scores - peak.clone()).exp();
         let total = weights.clone().row_sums();
-        let weighted = self.platform.matmul(weights.reshape([kv_heads, queries, keys.len()]), v).rows_of(head_dim);
-        Partial { peak, total, weighted }
+        let (weights, v) = (weights.reshape([kv_heads, queries, keys.len()]), v.slice(2, 0..self.value_dim));
+        Partial { peak, total, weighted: self.platform.matmul(weights, v).rows_of(self.value_dim) }
     }
 
     /// `[1, queries * keys]`, or `None` if every query sees every key.

@@ -1,175 +1,44 @@
-//! The paged KV cache as burn tensors.
-//!
-//! Each layer has one table of keys and one of values. A table has a row for every position of every page, and is written in place.
+//! What layers keep of their sequences between steps.
 
-use std::ops::Range;
+use burn::tensor::backend::Backend;
 
-use burn::tensor::{
-    Bytes, DType, FloatDType, IntDType, TensorData, TensorMetadata,
-    backend::Backend,
-    f16,
-    ops::{FloatTensor, IntTensor},
-};
-use coel_kernels::kv::{CacheShape, KvPrecision, Span};
+use crate::{pages::Pages, states::States};
 
-use crate::{
-    array::{Array, along, indices},
-    platform::{Lease, Platform},
-};
+/// The pages or the recurrent state of all sessions, for layers of one kind and shape.
+pub struct Cache<B: Backend>(pub(crate) Contents<B>);
 
-/// Keys and values of all sessions. It takes at most [`KvPrecision::row_bytes`] for each head of a position.
-pub struct Cache<B: Backend> {
-    shape: CacheShape,
-    /// Keys and values by layer. A layer is taken out while it is written, so that burn sees the only reference.
-    layers: Vec<Option<[Table<B>; 2]>>,
-    _lease: Lease,
+pub(crate) enum Contents<B: Backend> {
+    Pages(Pages<B>),
+    States(States<B>),
 }
 
-/// `[positions, kv_heads * head_dim]`
-enum Table<B: Backend> {
-    Floats(FloatTensor<B>),
-    /// A value is its level times the step of its head. `steps` is `[positions, kv_heads]`.
-    Quantized {
-        levels: IntTensor<B>,
-        steps: FloatTensor<B>,
-    },
-}
-
-const INTERRUPTED: &str = "an earlier write to the KV cache was interrupted";
+const OTHER_KIND: &str = "a layer gets a cache of its own kind";
 
 impl<B: Backend> Cache<B> {
-    pub(crate) fn new(platform: &dyn Platform<B>, shape: CacheShape) -> Self {
-        let positions = shape.pages * shape.page_tokens;
-        let bytes = 2 * shape.layers * positions * shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
-        let layer = |_| Some([(); 2].map(|()| Table::empty(platform, positions, shape)));
-        let (layers, lease) = platform.keep(bytes as u64, || (0..shape.layers).map(layer).collect());
-        Self { shape, layers, _lease: lease }
+    pub(crate) fn pages(&self) -> &Pages<B> {
+        let Contents::Pages(pages) = &self.0 else { panic!("{OTHER_KIND}") };
+        pages
     }
 
-    pub(crate) fn shape(&self) -> CacheShape {
-        self.shape
+    pub(crate) fn pages_mut(&mut self) -> &mut Pages<B> {
+        let Contents::Pages(pages) = &mut self.0 else { panic!("{OTHER_KIND}") };
+        pages
     }
 
-    /// The table row of a session's position.
-    fn row(&self, span: &Span<'_>, position: usize) -> usize {
-        let page = span.pages[position / self.shape.page_tokens] as usize;
-        assert!(page < self.shape.pages, "page {page} is not in a cache of {} pages", self.shape.pages);
-        page * self.shape.page_tokens + position % self.shape.page_tokens
-    }
-
-    /// Stores the keys and values `[n, kv_heads * head_dim]` of the rows of `spans`.
-    pub(crate) fn write(&mut self, platform: &dyn Platform<B>, layer: usize, spans: &[Span<'_>], rows: [Array<B>; 2]) {
-        let positions = spans.iter().flat_map(|span| (span.past..span.past + span.rows).map(move |at| (span, at)));
-        let targets: Vec<_> = positions.map(|(span, position)| self.row(span, position)).collect();
-        let [keys, values] = rows.map(|rows| Table::encode(rows, self.shape));
-        let [mut key_table, mut value_table] = self.layers[layer].take().expect(INTERRUPTED);
-        let mut done = 0;
-        for run in targets.chunk_by(|a, b| a + 1 == *b) {
-            let source = done..done + run.len();
-            key_table = key_table.write(platform, run[0], &keys, source.clone());
-            value_table = value_table.write(platform, run[0], &values, source);
-            done += run.len();
-        }
-        self.layers[layer] = Some([key_table, value_table]);
-    }
-
-    /// The keys and values at `positions` of a session, `[positions, kv_heads, head_dim]` each. No other page is looked at.
-    pub(crate) fn read(
-        &self,
-        platform: &dyn Platform<B>,
-        layer: usize,
-        span: &Span<'_>,
-        positions: Range<usize>,
-    ) -> [Array<B>; 2] {
-        let shape = [positions.len(), self.shape.kv_heads, self.shape.head_dim];
-        let rows =
-            indices::<B>(positions.map(|position| self.row(span, position)), shape[1] * shape[2], platform.device());
-        let tables = self.layers[layer].as_ref().expect(INTERRUPTED);
-        tables.each_ref().map(|table| table.decode(platform, rows.clone(), self.shape.head_dim).reshape(shape))
+    pub(crate) fn states_mut(&mut self) -> &mut States<B> {
+        let Contents::States(states) = &mut self.0 else { panic!("{OTHER_KIND}") };
+        states
     }
 }
 
-impl<B: Backend> Table<B> {
-    fn empty(platform: &dyn Platform<B>, positions: usize, shape: CacheShape) -> Self {
-        let (device, width) = (platform.device(), shape.kv_heads * shape.head_dim);
-        // Tables are allocated flat, because CUDA pads the rows of other shapes.
-        let floats = |width: usize, dtype: FloatDType| {
-            let flat = match platform.is_host() {
-                true => B::float_from_data(untouched(positions * width, dtype.into()), device),
-                false => B::float_empty([positions * width].into(), device, dtype),
-            };
-            B::float_reshape(flat, [positions, width].into())
-        };
-        match shape.precision {
-            KvPrecision::F32 => Self::Floats(floats(width, FloatDType::F32)),
-            KvPrecision::F16 => Self::Floats(floats(width, FloatDType::F16)),
-            KvPrecision::Q8 => {
-                let levels = match platform.is_host() {
-                    true => B::int_from_data(untouched(positions * width, DType::I8), device),
-                    false => B::int_empty([positions * width].into(), device, IntDType::I8),
-                };
-                let steps = floats(shape.kv_heads, FloatDType::F32);
-                Self::Quantized { levels: B::int_reshape(levels, [positions, width].into()), steps }
-            }
-        }
-    }
-
-    /// `rows` as a table of their own.
-    fn encode(rows: Array<B>, shape: CacheShape) -> Self {
-        match shape.precision {
-            KvPrecision::F32 => Self::Floats(rows.0),
-            KvPrecision::F16 => {
-                let largest = f16::MAX.to_f32();
-                Self::Floats(B::float_cast(rows.clamp(-largest, largest).0, FloatDType::F16))
-            }
-            KvPrecision::Q8 => {
-                let heads = rows.rows_of(shape.head_dim);
-                // The lower bound keeps a head of zeros from dividing by zero.
-                let steps = heads.clone().abs().row_maxima().clamp(1e-30, f32::MAX) / 127.0;
-                let levels = (heads / steps.clone()).round().rows_of(shape.kv_heads * shape.head_dim);
-                Self::Quantized {
-                    levels: B::float_into_int(levels.0, IntDType::I8),
-                    steps: steps.rows_of(shape.kv_heads).0,
-                }
-            }
-        }
-    }
-
-    fn decode(&self, platform: &dyn Platform<B>, rows: IntTensor<B>, head_dim: usize) -> Array<B> {
-        match self {
-            Self::Floats(values) => platform.widen(B::float_select(values.clone(), 0, rows)),
-            Self::Quantized { levels, steps } => {
-                let levels = B::int_into_float(B::int_select(levels.clone(), 0, rows.clone()), FloatDType::F32);
-                Array(levels).rows_of(head_dim) * Array(steps.clone()).select(rows).rows_of(1)
-            }
-        }
-    }
-
-    /// Copies `rows` of `source` to the rows from `first` on.
-    fn write(self, platform: &dyn Platform<B>, first: usize, source: &Self, rows: Range<usize>) -> Self {
-        let floats = |table, source: &FloatTensor<B>| {
-            platform.write_floats(table, first, Array::<B>(source.clone()).slice(0, rows.clone()).0)
-        };
-        match (self, source) {
-            (Self::Floats(table), Self::Floats(source)) => Self::Floats(floats(table, source)),
-            (Self::Quantized { levels, steps }, Self::Quantized { levels: new_levels, steps: new_steps }) => {
-                let new_levels = B::int_slice(new_levels.clone(), &along(&new_levels.shape(), 0, rows.clone()));
-                Self::Quantized {
-                    levels: platform.write_ints(levels, first, new_levels),
-                    steps: floats(steps, new_steps),
-                }
-            }
-            _ => unreachable!("a cache has one precision"),
-        }
+impl<B: Backend> From<Pages<B>> for Cache<B> {
+    fn from(pages: Pages<B>) -> Self {
+        Self(Contents::Pages(pages))
     }
 }
 
-/// Zeros that take no physical memory until they are written. Flex's `empty` copies its buffer, which touches all of it.
-fn untouched(count: usize, dtype: DType) -> TensorData {
-    let bytes = match dtype.size() {
-        1 => Bytes::from_elems(vec![0u8; count]),
-        2 => Bytes::from_elems(vec![0u16; count]),
-        _ => Bytes::from_elems(vec![0u32; count]),
-    };
-    TensorData::from_bytes(bytes, [count], dtype)
+impl<B: Backend> From<States<B>> for Cache<B> {
+    fn from(states: States<B>) -> Self {
+        Self(Contents::States(states))
+    }
 }

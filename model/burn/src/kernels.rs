@@ -9,11 +9,13 @@ use coel_kernels::{
     decoder::{self, Interpreter},
     kv::{CacheShape, Span},
     low_rank::{AdaptedRows, GatedPairs, Term},
+    recurrent::{StateShape, StateSpan},
 };
 use coel_weights::{config::ModelSpec, error::LoadError, slices::Weight, tensors::Tensors};
 
 use crate::{
-    array::Array, attention::Attention, cache::Cache, decoder::Decoder, matrix::Matrix, ops, platform::Platform,
+    array::Array, attention::Attention, cache::Cache, decoder::Decoder, matrix::Matrix, ops, pages::Pages,
+    platform::Platform, states::States,
 };
 
 pub(crate) struct BurnKernels<B: Backend> {
@@ -66,7 +68,15 @@ impl<B: Backend> Kernels for BurnKernels<B> {
     }
 
     fn cache(&self, shape: CacheShape) -> Cache<B> {
-        Cache::new(&*self.platform, shape)
+        Pages::new(&*self.platform, shape).into()
+    }
+
+    fn latent_cache(&self, shape: CacheShape) -> Cache<B> {
+        Pages::latent(&*self.platform, shape).into()
+    }
+
+    fn state_cache(&self, shape: StateShape) -> Cache<B> {
+        States::new(&*self.platform, shape).into()
     }
 
     fn upload(&self, values: Vec<f32>, width: usize) -> Rows<Self> {
@@ -104,8 +114,8 @@ impl<B: Backend> Kernels for BurnKernels<B> {
         qkv: [Rows<Self>; 3],
         rotary: Rotary<'_, Array<B>>,
     ) -> Rows<Self> {
-        let [q, k, v] = ops::position(qkv.map(Array::from), &rotary);
-        cache.write(&*self.platform, layer, spans, [k, v]);
+        let [q, k, v] = ops::position(qkv.map(Array::from), cache.pages().shape().head_dim, &rotary);
+        cache.pages_mut().write(&*self.platform, layer, spans, vec![k, v]);
         q.into()
     }
 
@@ -117,8 +127,9 @@ impl<B: Backend> Kernels for BurnKernels<B> {
         window: Option<usize>,
         spans: &[Span<'_>],
     ) -> Rows<Self> {
-        let scale = (cache.shape().head_dim as f32).sqrt().recip();
-        Attention { platform: &*self.platform, cache, slot: layer, window, scale }.apply(q.into(), spans).into()
+        let scale = (cache.pages().shape().head_dim as f32).sqrt().recip();
+        let attention = Attention { window, ..Attention::new(&*self.platform, cache.pages(), layer, scale) };
+        attention.apply(q.into(), spans).into()
     }
 
     fn experts(&mut self, x: &Rows<Self>, work: &[ExpertWork<'_, Matrix<B>>]) -> Rows<Self> {
@@ -202,8 +213,25 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         Some(self.0.adapted_mix(layer, residual, cache, slot, spans, adapted).map(|rows| self.erased(rows)))
     }
 
+    fn recurrent_mix(
+        &self,
+        layer: usize,
+        residual: &DeviceRows,
+        cache: &mut DeviceCache,
+        slot: usize,
+        spans: &[StateSpan],
+    ) -> Option<[DeviceRows; 2]> {
+        self.1.check(cache);
+        let (residual, cache) = (self.typed(residual), cache.get_mut::<BurnKernels<B>>());
+        Some(self.0.recurrent_mix(layer, residual, cache, slot, spans)?.map(|rows| self.erased(rows)))
+    }
+
     fn scores(&self, layer: usize, normed: &DeviceRows) -> DeviceRows {
-        self.erased(self.0.scores(layer, self.typed(normed)))
+        self.stream_scores(layer, normed, normed)
+    }
+
+    fn stream_scores(&self, layer: usize, residual: &DeviceRows, normed: &DeviceRows) -> DeviceRows {
+        self.erased(self.0.scores(layer, self.typed(residual), self.typed(normed)))
     }
 
     fn choose(&self, layer: usize, scores: DeviceRows) -> Vec<Vec<(u16, f32)>> {

@@ -4,8 +4,10 @@
 //! | module | contents |
 //! |---|---|
 //! | `decoder` | [`Decoder`], which interprets layer specs on any burn backend |
-//! | `ops`, `attention` | the mathematics of its blocks |
-//! | `matrix`, `cache` | packed weights and the paged KV cache |
+//! | `layer` | a layer's weights by role, its mixers and its feed-forward block |
+//! | `ops`, `attention` | the mathematics of these blocks |
+//! | `matrix` | packed weights |
+//! | `cache`, `pages`, `states` | the paged KV cache and the pool of recurrent state |
 //! | `array` | the burn operations that all of these use |
 //! | `platform`, `cpu`, `cuda` | what differs between backends: threads, allocation, faults |
 //! | `kernels` | the engine's interface to the above |
@@ -32,10 +34,13 @@ mod cpu;
 mod cuda;
 mod decoder;
 mod kernels;
+mod layer;
 mod matrix;
 mod ops;
+mod pages;
 mod platform;
 mod scratch;
+mod states;
 
 /// The mathematics and platforms that `coel-autodiff` builds on. Not part of the stable interface.
 #[doc(hidden)]
@@ -43,9 +48,8 @@ pub mod internals {
     pub use crate::{
         array::Array,
         cuda::Gpu,
-        decoder::angles,
         matrix::{DEVICE_TILE, Matrix},
-        ops::{linear, rms_norm, rotate, silu, softmax},
+        ops::{angles, linear, rms_norm, rotate, silu, softmax},
         platform::{Plain, Platform},
     };
 }

@@ -1,4 +1,6 @@
 //! Weight matrices, which stay packed and are widened to f32 one tile of rows at a time.
+//!
+//! Matrices in a quantized source's own encoding stay in host memory on every backend, and the host decodes their tiles.
 
 use std::ops::Range;
 
@@ -8,7 +10,7 @@ use burn::tensor::{
     ops::{FloatTensor, IntTensor},
 };
 use coel_weights::{
-    matrix::{DType, Matrix as Exact},
+    matrix::{Activation, DType, Matrix as Exact},
     memory::WeightBytes,
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, Sliced, Weight, constants::Constants},
 };
@@ -38,6 +40,9 @@ pub struct Matrix<B: Backend> {
     rows: usize,
     cols: usize,
     storage: Storage<B>,
+    /// What an expert's matrix carries.
+    bias: Option<Vec<f32>>,
+    activation: Activation,
 }
 
 enum Storage<B: Backend> {
@@ -59,13 +64,23 @@ enum Tile<B: Backend> {
 impl<B: Backend> Matrix<B> {
     pub fn new(platform: &dyn Platform<B>, weight: Weight) -> Self {
         let (rows, cols) = (weight.rows(), weight.cols());
-        if platform.is_host() {
-            return Self { rows, cols, storage: Storage::Host(weight) };
+        let (bias, activation) = (weight.bias().map(<[f32]>::to_vec), weight.activation());
+        if platform.is_host() || weight.encoding().is_some() {
+            return Self { rows, cols, storage: Storage::Host(weight), bias, activation };
         }
         let upload = |rows| Tile::upload(&weight, rows, platform.device());
         let (tiles, lease) =
             platform.keep(Self::bytes(platform, &weight), || tiles(rows, cols, DEVICE_TILE).map(upload).collect());
-        Self { rows, cols, storage: Storage::Device { tiles, _lease: lease } }
+        Self { rows, cols, storage: Storage::Device { tiles, _lease: lease }, bias, activation }
+    }
+
+    /// `[1, rows]`
+    pub(crate) fn bias(&self, platform: &dyn Platform<B>) -> Option<Array<B>> {
+        self.bias.clone().map(|bias| Array::row(bias, platform.device()))
+    }
+
+    pub(crate) fn activation(&self) -> Activation {
+        self.activation
     }
 
     /// The memory that [`new`](Self::new) takes for `weight`.
@@ -114,7 +129,8 @@ impl<B: Backend> Matrix<B> {
                     .map(Weight::Sliced)
             }
         };
-        weight.expect("the tiles hold the whole matrix")
+        let weight = weight.expect("the tiles hold the whole matrix").with_activation(self.activation);
+        self.bias.iter().fold(weight, |weight, bias| weight.with_bias(bias.clone()).expect("one value for each row"))
     }
 
     /// `W x` for the columns of `x [cols, n]`, as `[rows, n]`.
@@ -164,7 +180,7 @@ fn host_tile<B: Backend>(weight: &Weight, rows: Range<usize>, device: &B::Device
 
     let (cols, shape) = (weight.cols(), [rows.len(), weight.cols()]);
     if let Weight::Exact(exact) = weight
-        && exact.dtype() == DType::F32
+        && (exact.encoding(), exact.dtype()) == (None, DType::F32)
         && exact.bytes().as_ptr().cast::<f32>().is_aligned()
     {
         let memory = exact.memory().slice(4 * cols * rows.start..4 * cols * rows.end).expect("rows of the matrix");

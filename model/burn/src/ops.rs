@@ -1,7 +1,14 @@
 //! The mathematics of a layer, apart from attention over the cache. Activations are `[n, width]`, one row for each token.
 
+use std::f32::consts::FRAC_2_PI;
+
 use burn::tensor::backend::Backend;
-use coel_kernels::{Gated, angles::Rotary, low_rank::Term};
+use coel_kernels::{
+    Gated,
+    angles::{Angles, Rotary},
+    low_rank::Term,
+};
+use coel_weights::{config, matrix::Activation};
 
 use crate::{array::Array, matrix::Matrix, platform::Platform};
 
@@ -19,11 +26,30 @@ pub fn linear<B: Backend>(
     }
 }
 
-/// `down (silu(gate x) * up x)` for each row `x`.
-pub(crate) fn gated<B: Backend>(platform: &dyn Platform<B>, x: Array<B>, block: &Gated<Matrix<B>>) -> Array<B> {
+/// `down activation(gate x, up x)` for each row `x`, with the biases that the matrices carry.
+fn gated<B: Backend>(platform: &dyn Platform<B>, x: Array<B>, block: &Gated<Matrix<B>>) -> Array<B> {
+    let project = |matrix: &Matrix<B>, x: &Array<B>| match matrix.bias(platform) {
+        Some(bias) => matrix.times(platform, x) + bias.transposed(),
+        None => matrix.times(platform, x),
+    };
     let x = x.transposed();
-    let hidden = silu(block.gate.times(platform, &x)) * block.up.times(platform, &x);
-    block.down.times(platform, &hidden).transposed()
+    let hidden = activate(block.gate.activation(), project(&block.gate, &x), project(&block.up, &x));
+    project(&block.down, &hidden).transposed()
+}
+
+fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>) -> Array<B> {
+    match activation {
+        Activation::Silu => silu(gate) * up,
+        Activation::GeluTanh => {
+            let inner = (gate.clone() * gate.clone() * gate.clone() * 0.044715 + gate.clone()) * FRAC_2_PI.sqrt();
+            (inner.tanh() + 1.0) * gate * 0.5 * up
+        }
+        Activation::ClampedSwiglu { alpha, limit } => {
+            let gate = gate.clamp(f32::MIN, limit);
+            (gate.clone() * alpha).sigmoid() * gate * (up.clamp(-limit, limit) + 1.0)
+        }
+        other => unreachable!("{other:?} needs a definition here"),
+    }
 }
 
 /// `y`, the output of matrix number `matrix` for `x`, plus its low-rank `terms`. Adapters stay in host memory, so the host adds them.
@@ -54,10 +80,16 @@ pub(crate) fn adapted_gated<B: Backend>(
     if terms.is_empty() {
         return gated(platform, x, block);
     }
-    let project = |matrix: usize, x: &Array<B>| {
-        add_terms(platform, linear(platform, x, block.each()[matrix], None), x, terms, matrix)
+    let project = |index: usize, x: &Array<B>| {
+        let matrix = block.each()[index];
+        add_terms(platform, linear(platform, x, matrix, matrix.bias(platform).as_ref()), x, terms, index)
     };
-    project(2, &(silu(project(0, &x)) * project(1, &x)))
+    project(2, &activate(block.gate.activation(), project(0, &x), project(1, &x)))
+}
+
+/// `ln(1 + exp(x))`, without overflow.
+pub(crate) fn softplus<B: Backend>(x: Array<B>) -> Array<B> {
+    x.clone().clamp(0.0, f32::MAX) + (x.abs() * -1.0).exp().ln_1p()
 }
 
 pub fn silu<B: Backend>(x: Array<B>) -> Array<B> {
@@ -67,9 +99,14 @@ pub fn silu<B: Backend>(x: Array<B>) -> Array<B> {
 /// `x / sqrt(mean(x^2) + eps) * weight`, over each run of as many values as `weight [1, width]` has: a row, or a head.
 pub fn rms_norm<B: Backend>(x: Array<B>, weight: &Array<B>, eps: f32) -> Array<B> {
     let (shape, [_, width]) = (x.dims::<2>(), weight.dims());
-    let x = x.rows_of(width);
+    (rms(x.rows_of(width), width, eps) * weight.clone()).reshape(shape)
+}
+
+/// [`rms_norm`] without a weight, over each run of `width` values.
+pub(crate) fn rms<B: Backend>(x: Array<B>, width: usize, eps: f32) -> Array<B> {
+    let (shape, x) = (x.dims::<2>(), x.rows_of(width));
     let mean_square = (x.clone() * x.clone()).row_sums() / width as f32;
-    (x / (mean_square + eps).sqrt() * weight.clone()).reshape(shape)
+    (x / (mean_square + eps).sqrt()).reshape(shape)
 }
 
 /// The softmax of each row.
@@ -81,6 +118,7 @@ pub fn softmax<B: Backend>(x: Array<B>) -> Array<B> {
 /// What comes between the projections and attention: norms of queries and keys, clipping, and the rotary embedding.
 pub(crate) fn position<B: Backend>(
     [mut q, mut k, mut v]: [Array<B>; 3],
+    head_dim: usize,
     rotary: &Rotary<'_, Array<B>>,
 ) -> [Array<B>; 3] {
     if let Some([q_weight, k_weight]) = rotary.norms {
@@ -89,9 +127,28 @@ pub(crate) fn position<B: Backend>(
     if let Some(limit) = rotary.clip {
         [q, k, v] = [q, k, v].map(|x| x.clamp(-limit, limit));
     }
-    let ([rows, _], angles) = (q.dims(), rotary.angles);
-    let [cos, sin] = [angles.cos(), angles.sin()].map(|x| Array::new(x.to_vec(), [rows, angles.half()], &q.device()));
-    [rotate(q, &cos, &sin), rotate(k, &cos, &sin), v]
+    [rotate_heads(q, head_dim, rotary.angles), rotate_heads(k, head_dim, rotary.angles), v]
+}
+
+/// Cosines and sines of `position * frequency` for each position. The product is rounded to f32, as in transformers.
+pub fn angles(frequencies: &[f32], rotary: &config::Rotary, positions: impl Iterator<Item = usize>) -> Angles {
+    let angles = positions.flat_map(|position| frequencies.iter().map(move |frequency| position as f32 * frequency));
+    let magnitude = rotary.magnitude();
+    let (cos, sin) = angles.map(|angle| (angle.cos() * magnitude, angle.sin() * magnitude)).unzip();
+    Angles::new(frequencies.len(), cos, sin)
+}
+
+/// [`rotate`] for the start of each head, as far as `angles` reach.
+pub(crate) fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
+    let ([rows, width], turned) = (x.dims(), 2 * angles.half());
+    let [cos, sin] = [angles.cos(), angles.sin()].map(|t| Array::new(t.to_vec(), [rows, angles.half()], &x.device()));
+    if turned == head_dim {
+        return rotate(x, &cos, &sin);
+    }
+    let heads = x.rows_of(head_dim);
+    let start = heads.clone().slice(1, 0..turned).rows_of(width / head_dim * turned);
+    let parts = vec![rotate(start, &cos, &sin).rows_of(turned), heads.slice(1, turned..head_dim)];
+    Array::cat(parts, 1).reshape([rows, width])
 }
 
 /// Rotates the pair `(x[i], x[i + head_dim / 2])` of each head by angle `i` of its row. `cos` and `sin` are `[n, head_dim / 2]`.

@@ -48,21 +48,35 @@ fn activations(spec: &ModelSpec, rows: usize, context: usize, threads: usize) ->
 }
 
 fn mixer(layer: &LayerSpec, rows: usize, context: usize, threads: usize) -> Buffers {
-    let Some(attention) = layer.attention() else { return Vec::new() };
+    if let Some(net) = layer.delta_net() {
+        // The convolution's input, terms and output; queries and keys for each value head; the state and its updates.
+        let keys = rows * net.value_heads * net.key_dim;
+        return vec![(8, (rows + net.conv_kernel) * net.conv_width()), (2, keys), (6, layer.state_per_sequence())];
+    }
+    let shape = match (layer.attention(), layer.latent()) {
+        (Some(attention), _) => [attention.heads, attention.q_width(), attention.kv_width()],
+        (_, Some(latent)) => {
+            let widest = latent.row_width().max(latent.head_dim()).max(latent.value_dim);
+            [latent.heads, latent.heads * widest, latent.row_width()]
+        }
+        _ => return Vec::new(),
+    };
+    let [heads, q_width, kv_width] = shape;
     let (queries, keys, blocks) = (rows.min(QUERIES), context.min(KEYS), threads.min(rows));
     vec![
         // Projections, and the copies that rotating and storing them makes.
-        (5, rows * attention.q_width()),
-        (6, rows * attention.kv_width()),
+        (if layer.is_plain() { 5 } else { 7 }, rows * q_width),
+        (6, rows * kv_width),
         // For each block: keys and values as stored and as f32, scores with their mask, and partial results.
-        (4 * blocks, keys * attention.kv_width()),
-        (3 * blocks, attention.heads * queries * keys),
-        (6 * blocks, queries * attention.q_width()),
+        (4 * blocks, keys * kv_width),
+        (3 * blocks, heads * queries * keys),
+        (6 * blocks, queries * q_width),
     ]
 }
 
 fn feed_forward(layer: &LayerSpec, rows: usize, hidden: usize) -> Buffers {
-    let block = |rows: usize, width: usize| vec![(4, rows * width), (3, rows * hidden)];
+    let copies = if layer.is_plain() { 4 } else { 6 };
+    let block = |rows: usize, width: usize| vec![(copies, rows * width), (3, rows * hidden)];
     match (&layer.feed_forward, layer.experts()) {
         (FeedForward::Dense { width }, _) => block(rows, *width),
         // All experts may be in progress at once.
@@ -80,7 +94,9 @@ fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
     let widths = spec.layers().iter().flat_map(|layer| {
         let dense = if let FeedForward::Dense { width } = layer.feed_forward { Some(width) } else { None };
         let experts = layer.experts().map(|experts| experts.width.max(experts.shared_width.unwrap_or(0)));
-        [layer.attention().map(|attention| attention.q_width()), dense, experts]
+        let latent = layer.latent().map(|latent| latent.q_width().max(latent.value_width()));
+        let mixer = latent.or(layer.delta_net().map(|net| net.conv_width()));
+        [mixer.or(layer.attention().map(|attention| attention.q_width())), dense, experts]
     });
     let shapes = widths.flatten().flat_map(|width| [(width, hidden), (hidden, width)]).chain([(vocab, hidden)]);
     shapes.map(|(rows, cols)| tile_rows(weights, cols).min(rows) * cols).max().unwrap_or(0)

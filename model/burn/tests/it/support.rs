@@ -11,9 +11,11 @@ use coel_kernels::{
     DeviceCache, DeviceExpert, DeviceWork, DynKernels, Gated,
     decoder::Decoder,
     kv::{CacheShape, KvPrecision, Span},
+    recurrent::{DeltaShape, StateShape, StateSpan},
 };
 use coel_weights::{
     config::ModelSpec,
+    layer_weights,
     layout::{self, ExpertId},
     tensors::Tensors,
 };
@@ -56,6 +58,34 @@ pub fn cache_shape(spec: &ModelSpec, tokens: usize, precision: KvPrecision) -> C
     }
 }
 
+/// A cache for one layer alone. A recurrent layer alternates between two slots.
+fn layer_cache(
+    kernels: &dyn DynKernels,
+    spec: &ModelSpec,
+    layer: usize,
+    tokens: usize,
+    kv: KvPrecision,
+) -> DeviceCache {
+    let (layer, pages) = (&spec.layers()[layer], tokens.div_ceil(PAGE_TOKENS));
+    let shape = |heads, kv_heads, head_dim| CacheShape {
+        layers: 1,
+        pages,
+        page_tokens: PAGE_TOKENS,
+        heads,
+        kv_heads,
+        head_dim,
+        precision: kv,
+    };
+    if let Some(net) = layer.delta_net() {
+        let delta = DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
+        return kernels.state_cache(StateShape::new(1, 2, delta));
+    }
+    match (layer.latent(), layer.attention()) {
+        (Some(latent), _) => kernels.latent_cache(shape(latent.heads, 1, latent.row_width())),
+        (_, attention) => kernels.cache(attention.map(|a| shape(a.heads, a.kv_heads, a.head_dim)).unwrap()),
+    }
+}
+
 pub fn embeddings(spec: &ModelSpec, tensors: &Tensors, tokens: &[i64]) -> Vec<f32> {
     let (vocab, width) = (spec.config().vocab_size, spec.config().hidden_size);
     let (table, mut rows) = (tensors.weight(layout::EMBED, [vocab, width]).unwrap(), vec![0.0; tokens.len() * width]);
@@ -70,8 +100,10 @@ pub struct Model<'a> {
     tensors: Tensors,
     decoders: [Box<dyn Decoder>; 2],
     experts: BTreeMap<ExpertId, DeviceExpert>,
-    cache: DeviceCache,
+    caches: Vec<DeviceCache>,
     pages: Vec<u32>,
+    /// Of the latest recurrent state.
+    slot: u32,
 }
 
 impl<'a> Model<'a> {
@@ -88,15 +120,13 @@ impl<'a> Model<'a> {
             kernels.interpreter().unwrap().load(spec, range, &needed).unwrap()
         });
         let expert = |id| {
-            let weights = layout::expert(spec.config(), id);
-            let [gate, up, down] = [0, 1, 2]
-                .map(|i| tensors.weight(&weights[i].name, [weights[i].shape[0], weights[i].shape[1]]).unwrap());
+            let [gate, up, down] = layer_weights::expert(spec, id, &tensors).unwrap();
             (id, kernels.expert(Gated { gate, up, down }))
         };
         let experts = layout::experts(spec.config()).map(expert).collect();
-        let shape = cache_shape(spec, tokens, kv);
-        let (cache, pages) = (kernels.cache(shape), (0..shape.pages as u32).rev().collect());
-        Self { kernels, spec: spec.clone(), tensors, decoders, experts, cache, pages }
+        let caches = (0..spec.layers().len()).map(|layer| layer_cache(kernels, spec, layer, tokens, kv)).collect();
+        let pages = (0..tokens.div_ceil(PAGE_TOKENS) as u32).rev().collect();
+        Self { kernels, spec: spec.clone(), tensors, decoders, experts, caches, pages, slot: 0 }
     }
 
     /// The logits of the last `wanted` of `tokens`, which follow `past` positions.
@@ -104,12 +134,18 @@ impl<'a> Model<'a> {
         let (rows, width) = (tokens.len(), self.spec.config().hidden_size);
         let mut stream =
             self.decoders[0].embed(self.kernels.upload(embeddings(&self.spec, &self.tensors, tokens), width));
+        let states = [StateSpan::new(rows, (past > 0).then_some(self.slot), 1 - self.slot)];
+        self.slot = 1 - self.slot;
         for (layer, spec) in self.spec.layers().iter().enumerate() {
             let (decoder, spans) = (&self.decoders[layer.min(1)], [Span { rows, past, pages: &self.pages }]);
-            let [residual, normed] = decoder.mix(layer, &stream, &mut self.cache, layer, &spans);
+            let [residual, normed] = match spec.delta_net() {
+                Some(_) => decoder.recurrent_mix(layer, &stream, &mut self.caches[layer], 0, &states).unwrap(),
+                None => decoder.mix(layer, &stream, &mut self.caches[layer], 0, &spans),
+            };
             let routed = spec.experts().map(|_| {
                 let mut chosen = BTreeMap::<u16, (Vec<u32>, Vec<f32>)>::new();
-                for (row, routes) in (0..).zip(decoder.choose(layer, decoder.scores(layer, &normed))) {
+                for (row, routes) in (0..).zip(decoder.choose(layer, decoder.stream_scores(layer, &residual, &normed)))
+                {
                     routes
                         .into_iter()
                         .for_each(|(index, weight)| chosen.entry(index).or_default().extend([(row, weight)]));

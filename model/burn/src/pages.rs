@@ -1,0 +1,196 @@
+//! The paged KV cache as burn tensors.
+//!
+//! Each layer has one table of keys and one of values, or one of latent rows. A table has a row for every position of every page, and is written in place.
+
+use std::ops::Range;
+
+use burn::tensor::{
+    Bytes, DType, FloatDType, IntDType, TensorData, TensorMetadata,
+    backend::Backend,
+    f16,
+    ops::{FloatTensor, IntTensor},
+};
+use coel_kernels::kv::{CacheShape, KvPrecision, Span};
+
+use crate::{
+    array::{Array, along, indices},
+    platform::{Lease, Platform},
+};
+
+/// Keys and values of all sessions. It takes at most [`KvPrecision::row_bytes`] for each head of a position.
+pub(crate) struct Pages<B: Backend> {
+    shape: CacheShape,
+    /// Keys and values by layer. A layer is taken out while it is written, so that burn sees the only reference.
+    layers: Vec<Option<Vec<Table<B>>>>,
+    _lease: Lease,
+}
+
+/// `[positions, kv_heads * head_dim]`
+enum Table<B: Backend> {
+    Floats(FloatTensor<B>),
+    /// A value is its level times the step of its head. `steps` is `[positions, kv_heads]`.
+    Quantized {
+        levels: IntTensor<B>,
+        steps: FloatTensor<B>,
+    },
+}
+
+pub(crate) const INTERRUPTED: &str = "an earlier write to the cache was interrupted";
+
+impl<B: Backend> Pages<B> {
+    /// Pages for keys and values.
+    pub(crate) fn new(platform: &dyn Platform<B>, shape: CacheShape) -> Self {
+        Self::with_tables(platform, shape, 2)
+    }
+
+    /// Pages for latent attention, whose rows are keys that start with their values.
+    pub(crate) fn latent(platform: &dyn Platform<B>, shape: CacheShape) -> Self {
+        Self::with_tables(platform, shape, 1)
+    }
+
+    fn with_tables(platform: &dyn Platform<B>, shape: CacheShape, tables: usize) -> Self {
+        let positions = shape.pages * shape.page_tokens;
+        let bytes = tables * shape.layers * positions * shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
+        let layer = |_| Some((0..tables).map(|_| Table::empty(platform, positions, shape)).collect());
+        let (layers, lease) = platform.keep(bytes as u64, || (0..shape.layers).map(layer).collect());
+        Self { shape, layers, _lease: lease }
+    }
+
+    pub(crate) fn shape(&self) -> CacheShape {
+        self.shape
+    }
+
+    /// The table row of a session's position.
+    fn row(&self, span: &Span<'_>, position: usize) -> usize {
+        let page = span.pages[position / self.shape.page_tokens] as usize;
+        assert!(page < self.shape.pages, "page {page} is not in a cache of {} pages", self.shape.pages);
+        page * self.shape.page_tokens + position % self.shape.page_tokens
+    }
+
+    /// Stores the rows of `spans`, `[n, kv_heads * head_dim]` for each table.
+    pub(crate) fn write(&mut self, platform: &dyn Platform<B>, layer: usize, spans: &[Span<'_>], rows: Vec<Array<B>>) {
+        let positions = spans.iter().flat_map(|span| (span.past..span.past + span.rows).map(move |at| (span, at)));
+        let targets: Vec<_> = positions.map(|(span, position)| self.row(span, position)).collect();
+        let tables = self.layers[layer].take().expect(INTERRUPTED);
+        assert_eq!(tables.len(), rows.len());
+        let write = |(mut table, rows): (Table<B>, Array<B>)| {
+            let (source, mut done) = (Table::encode(rows, self.shape), 0);
+            for run in targets.chunk_by(|a, b| a + 1 == *b) {
+                table = table.write(platform, run[0], &source, done..done + run.len());
+                done += run.len();
+            }
+            table
+        };
+        self.layers[layer] = Some(tables.into_iter().zip(rows).map(write).collect());
+    }
+
+    /// The keys and values at `positions` of a session, `[positions, kv_heads, head_dim]` each. No other page is looked at.
+    /// A latent row is both.
+    pub(crate) fn read(
+        &self,
+        platform: &dyn Platform<B>,
+        layer: usize,
+        span: &Span<'_>,
+        positions: Range<usize>,
+    ) -> [Array<B>; 2] {
+        let shape = [positions.len(), self.shape.kv_heads, self.shape.head_dim];
+        let rows =
+            indices::<B>(positions.map(|position| self.row(span, position)), shape[1] * shape[2], platform.device());
+        let tables = self.layers[layer].as_ref().expect(INTERRUPTED);
+        let decode = |table: &Table<B>| table.decode(platform, rows.clone(), self.shape.head_dim).reshape(shape);
+        let keys = decode(&tables[0]);
+        [keys.clone(), tables.get(1).map_or(keys, decode)]
+    }
+}
+
+impl<B: Backend> Table<B> {
+    fn empty(platform: &dyn Platform<B>, positions: usize, shape: CacheShape) -> Self {
+        let (device, width) = (platform.device(), shape.kv_heads * shape.head_dim);
+        let floats = |width: usize, dtype: FloatDType| float_table(platform, [positions, width], dtype);
+        match shape.precision {
+            KvPrecision::F32 => Self::Floats(floats(width, FloatDType::F32)),
+            KvPrecision::F16 => Self::Floats(floats(width, FloatDType::F16)),
+            KvPrecision::Q8 => {
+                let levels = match platform.is_host() {
+                    true => B::int_from_data(untouched(positions * width, DType::I8), device),
+                    false => B::int_empty([positions * width].into(), device, IntDType::I8),
+                };
+                let steps = floats(shape.kv_heads, FloatDType::F32);
+                Self::Quantized { levels: B::int_reshape(levels, [positions, width].into()), steps }
+            }
+        }
+    }
+
+    /// `rows` as a table of their own.
+    fn encode(rows: Array<B>, shape: CacheShape) -> Self {
+        match shape.precision {
+            KvPrecision::F32 => Self::Floats(rows.0),
+            KvPrecision::F16 => {
+                let largest = f16::MAX.to_f32();
+                Self::Floats(B::float_cast(rows.clamp(-largest, largest).0, FloatDType::F16))
+            }
+            KvPrecision::Q8 => {
+                let heads = rows.rows_of(shape.head_dim);
+                // The lower bound keeps a head of zeros from dividing by zero.
+                let steps = heads.clone().abs().row_maxima().clamp(1e-30, f32::MAX) / 127.0;
+                let levels = (heads / steps.clone()).round().rows_of(shape.kv_heads * shape.head_dim);
+                Self::Quantized {
+                    levels: B::float_into_int(levels.0, IntDType::I8),
+                    steps: steps.rows_of(shape.kv_heads).0,
+                }
+            }
+        }
+    }
+
+    fn decode(&self, platform: &dyn Platform<B>, rows: IntTensor<B>, head_dim: usize) -> Array<B> {
+        match self {
+            Self::Floats(values) => platform.widen(B::float_select(values.clone(), 0, rows)),
+            Self::Quantized { levels, steps } => {
+                let levels = B::int_into_float(B::int_select(levels.clone(), 0, rows.clone()), FloatDType::F32);
+                Array(levels).rows_of(head_dim) * Array(steps.clone()).select(rows).rows_of(1)
+            }
+        }
+    }
+
+    /// Copies `rows` of `source` to the rows from `first` on.
+    fn write(self, platform: &dyn Platform<B>, first: usize, source: &Self, rows: Range<usize>) -> Self {
+        let floats = |table, source: &FloatTensor<B>| {
+            platform.write_floats(table, first, Array::<B>(source.clone()).slice(0, rows.clone()).0)
+        };
+        match (self, source) {
+            (Self::Floats(table), Self::Floats(source)) => Self::Floats(floats(table, source)),
+            (Self::Quantized { levels, steps }, Self::Quantized { levels: new_levels, steps: new_steps }) => {
+                let new_levels = B::int_slice(new_levels.clone(), &along(&new_levels.shape(), 0, rows.clone()));
+                Self::Quantized {
+                    levels: platform.write_ints(levels, first, new_levels),
+                    steps: floats(steps, new_steps),
+                }
+            }
+            _ => unreachable!("a cache has one precision"),
+        }
+    }
+}
+
+/// A table with unspecified values. It is allocated flat, because CUDA pads the rows of other shapes.
+pub(crate) fn float_table<B: Backend>(
+    platform: &dyn Platform<B>,
+    shape: [usize; 2],
+    dtype: FloatDType,
+) -> FloatTensor<B> {
+    let (device, count) = (platform.device(), shape[0] * shape[1]);
+    let flat = match platform.is_host() {
+        true => B::float_from_data(untouched(count, dtype.into()), device),
+        false => B::float_empty([count].into(), device, dtype),
+    };
+    B::float_reshape(flat, shape.into())
+}
+
+/// Zeros that take no physical memory until they are written. Flex's `empty` copies its buffer, which touches all of it.
+fn untouched(count: usize, dtype: DType) -> TensorData {
+    let bytes = match dtype.size() {
+        1 => Bytes::from_elems(vec![0u8; count]),
+        2 => Bytes::from_elems(vec![0u16; count]),
+        _ => Bytes::from_elems(vec![0u32; count]),
+    };
+    TensorData::from_bytes(bytes, [count], dtype)
+}

@@ -1,0 +1,47 @@
+//! The pool of recurrent state as burn tensors. Each layer has one table with a row for each slot, which is written in place.
+
+use burn::tensor::{FloatDType, backend::Backend, ops::FloatTensor};
+use coel_kernels::recurrent::StateShape;
+
+use crate::{
+    array::Array,
+    pages::{INTERRUPTED, float_table},
+    platform::{Lease, Platform},
+};
+
+pub(crate) struct States<B: Backend> {
+    slots: usize,
+    /// Values in a slot of one layer.
+    values: usize,
+    /// `[slots * values, 1]`. A layer is taken out while it is written, so that burn sees the only reference.
+    layers: Vec<Option<FloatTensor<B>>>,
+    _lease: Lease,
+}
+
+impl<B: Backend> States<B> {
+    pub(crate) fn new(platform: &dyn Platform<B>, shape: StateShape) -> Self {
+        let (slots, values) = (shape.slots, shape.delta.window_values() + shape.delta.matrix_values());
+        let layer = |_| Some(float_table(platform, [slots * values, 1], FloatDType::F32));
+        let (layers, lease) =
+            platform.keep(shape.slot_bytes() * slots as u64, || (0..shape.layers).map(layer).collect());
+        Self { slots, values, layers, _lease: lease }
+    }
+
+    /// A copy of a slot, `[values, 1]`, or zeros for `None`.
+    pub(crate) fn read(&self, platform: &dyn Platform<B>, layer: usize, slot: Option<u32>) -> Array<B> {
+        let Some(slot) = slot else { return Array::new(vec![0.0; self.values], [self.values, 1], platform.device()) };
+        let (table, first) = (self.layers[layer].clone().expect(INTERRUPTED), self.first(slot));
+        // A slice may share the table's memory, and the next write would then copy the whole table.
+        Array(table).slice(0, first..first + self.values) + 0.0
+    }
+
+    pub(crate) fn write(&mut self, platform: &dyn Platform<B>, layer: usize, slot: u32, values: Array<B>) {
+        let (first, table) = (self.first(slot), self.layers[layer].take().expect(INTERRUPTED));
+        self.layers[layer] = Some(platform.write_floats(table, first, values.reshape([self.values, 1]).0));
+    }
+
+    fn first(&self, slot: u32) -> usize {
+        assert!((slot as usize) < self.slots, "slot {slot} is not in a pool of {}", self.slots);
+        slot as usize * self.values
+    }
+}
