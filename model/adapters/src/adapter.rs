@@ -45,6 +45,7 @@ impl BaseModel {
 
     /// Checks that this describes the model.
     pub fn check(&self, spec: &ModelSpec) -> Result<(), AdapterError> {
+        check_family(spec)?;
         let model = Self::of(spec);
         if *self == model {
             return Ok(());
@@ -53,6 +54,14 @@ impl BaseModel {
             true => format!("both are {model}, but their attention or feed-forward widths differ"),
             false => format!("it needs {self}, not {model}"),
         }))
+    }
+}
+
+/// Checks that adapters can be trained for the model and applied to it.
+pub fn check_family(spec: &ModelSpec) -> Result<(), AdapterError> {
+    match spec.layers().iter().all(|layer| layer.is_plain()) {
+        true => Ok(()),
+        false => Err(AdapterError::Family(spec.family().name())),
     }
 }
 

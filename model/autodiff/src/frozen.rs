@@ -9,7 +9,8 @@ use coel_adapters::Target;
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
-    layout::{self, Role, TensorSpec},
+    layer_weights::{self, LayerWeights},
+    layout::Role,
     slices::Weight,
     tensors::Tensors,
 };
@@ -57,19 +58,13 @@ pub(crate) fn layer_matrices<M>(
     tensors: &Tensors,
     load: impl Fn(Weight) -> M,
 ) -> Result<Matrices<M>, LoadError> {
-    let read = |list: &[TensorSpec]| -> Result<Vec<M>, LoadError> {
-        list.iter().map(|tensor| tensors.weight(&tensor.name, [tensor.shape[0], tensor.shape[1]]).map(&load)).collect()
-    };
-    let mut matrices = Matrices::new();
-    for (role, tensor) in layout::layer_tensors(spec, layer) {
-        if tensor.shape.len() == 2 {
-            matrices.insert(Site::Trunk(role), read(&[tensor])?);
-        }
-    }
+    let weights = LayerWeights::read(spec, layer, tensors)?;
+    let trunk = weights.roles().filter_map(|role| Some((Site::Trunk(role), vec![load(weights.matrix(role)?)])));
+    let mut matrices: Matrices<M> = trunk.collect();
     for id in experts(spec, layer) {
-        let list = layout::expert(spec.config(), id);
-        matrices.insert(Site::GateUp(id.index), read(&list[..2])?);
-        matrices.insert(Site::Down(id.index), read(&list[2..])?);
+        let [gate, up, down] = layer_weights::expert(spec, id, tensors)?.map(&load);
+        matrices.insert(Site::GateUp(id.index), vec![gate, up]);
+        matrices.insert(Site::Down(id.index), vec![down]);
     }
     Ok(matrices)
 }

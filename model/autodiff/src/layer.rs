@@ -1,4 +1,4 @@
-//! What one layer of any family computes, interpreted from its spec. `coel_burn::Decoder` is the same with a KV cache.
+//! What one layer computes, in the families that have adapters. `coel_burn::Decoder` is the same with a KV cache.
 
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ impl<B: Backend, K: Blocks<B>> Layer<'_, B, K> {
     }
 
     fn attend(&mut self, x: &Var<B>) -> Var<B> {
-        let spec = self.spec.attention().expect("attention is the only mixer");
+        let spec = self.spec.attention().expect("`Model::open` refuses other mixers");
         let roles = [(Role::Query, Role::QueryBias), (Role::Key, Role::KeyBias), (Role::Value, Role::ValueBias)];
         let [q, k, v] = roles.map(|(role, bias)| self.affine(x, role, bias));
         let mut qkv = [self.norm(q, Role::QueryNorm), self.norm(k, Role::KeyNorm), v];

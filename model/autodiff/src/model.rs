@@ -60,6 +60,7 @@ impl Model {
     /// Opens the device. Nothing is loaded.
     pub fn open(spec: &ModelSpec, device: Device, source: Source) -> Result<Self, Error> {
         require(spec.is_complete(), || "the model's configuration is incomplete".into())?;
+        coel_adapters::check_family(spec).map_err(|error| Error::Invalid(error.to_string()))?;
         let threads =
             Threads::new(device.threads()).map_err(|error| Error::Device(format!("cannot start threads: {error}")))?;
         let threads = Arc::new(threads);

@@ -27,7 +27,7 @@ impl Part {
             Self::Head => vec![layout::NORM.into(), head_name(spec).into()],
             Self::Layer(layer) => {
                 let trunk = layout::layer_tensors(spec, layer).into_iter().map(|(_, tensor)| tensor);
-                let experts = experts(spec, layer).flat_map(|id| layout::expert(spec.config(), id));
+                let experts = experts(spec, layer).flat_map(|id| layout::expert_tensors(spec, id));
                 trunk.chain(experts).map(|tensor| tensor.name).collect()
             }
         }

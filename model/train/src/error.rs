@@ -24,7 +24,7 @@ pub enum Error {
         "training diverged at step {step}: the loss or its gradient is not finite. Lower --learning-rate and add --restart"
     )]
     Diverged { step: usize },
-    #[error("interrupted. Progress is saved; run the same command again to resume")]
+    #[error("interrupted. Run the same command again to resume after the last finished step")]
     Interrupted,
     #[error(transparent)]
     Stage(#[from] StageError),

@@ -1,14 +1,13 @@
 //! A model folder on this machine as a pipeline of one stage.
 
 use std::{
-    fs,
     path::Path,
     sync::{Arc, atomic::AtomicBool},
 };
 
 use coel_autodiff::{Device, Memory, Part};
 use coel_model::{system, text::model::TextModel};
-use coel_weights::{config::ModelSpec, folder::ModelFolder, input::fault, layout, slices::Precision, tensors::Tensors};
+use coel_weights::{config::ModelSpec, folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
 
 use crate::{Base, Error, Pipeline, Run, Worker, error::mebibytes, pipeline::ROWS_PREFERRED};
 
@@ -43,8 +42,9 @@ impl LocalModel {
         folder.verify(precision, precision)?;
         let mut id = blake3::Hasher::new();
         id.update(precision.name().as_bytes());
-        for (_, path) in folder.files() {
-            id.update(&fs::read(&path).map_err(fault::at(&path))?);
+        let files = folder.read_files()?;
+        for (_, contents) in &files {
+            id.update(contents);
         }
         for (_, view) in trunk.iter() {
             id.update(&view.bytes.as_slice()[..view.bytes.len().min(SAMPLE_BYTES)]);
@@ -52,7 +52,7 @@ impl LocalModel {
         let experts = layout::experts(spec.config()).map(|id| folder.expert(id, precision));
         let tensors = Tensors::merge([Ok(trunk)].into_iter().chain(experts).collect::<Result<Vec<_>, _>>()?)?;
         tensors.release();
-        let text = TextModel::from_paths(spec.config(), folder.files())?;
+        let text = TextModel::from_files(spec.config(), &files.into_iter().collect())?;
         Ok(Self { spec, text, id: id.finalize().to_string(), tensors })
     }
 

@@ -21,6 +21,7 @@ use crate::{
 ///
 /// Updates and rank components that are zero are dropped, so untrained experts cost neither memory nor time.
 pub fn import(path: &Path, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
+    crate::check_family(spec)?;
     let dir = folder::locate(path)?;
     let config = Config::read(&dir.join(CONFIG_FILE))?;
     let file = folder::weights(path, &dir)?;

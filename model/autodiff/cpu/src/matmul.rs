@@ -265,6 +265,7 @@ fn write_edge(values: &mut [f32], sums: &[f32], add: bool) {
 mod tests {
     use coel_weights::{
         matrix::{DType, Matrix},
+        packed::Encoding,
         slices::{Precision, Weight, encode::slice_matrix},
     };
 
@@ -319,7 +320,10 @@ mod tests {
         let sliced = [Precision::Q4, Precision::Q8]
             .map(|precision| Weight::Sliced(slice_matrix(&exact, precision).unwrap().unwrap()));
         let exact = [exact, matrix(DType::BF16, halves.clone()), matrix(DType::F16, halves)].map(Weight::Exact);
-        for weight in exact.iter().chain(&sliced) {
+        let packed = [(Encoding::Q6_K, 512), (Encoding::Q5_0, cols), (Encoding::FP8, 150)]
+            .map(|(encoding, cols)| Weight::Exact(Matrix::random(encoding, rows, cols, 5).unwrap()));
+        for weight in exact.iter().chain(&sliced).chain(&packed) {
+            let cols = weight.cols();
             let mut wide = vec![0.0; rows * cols];
             wide.chunks_mut(cols).enumerate().for_each(|(row, values)| weight.widen_row(row, values));
             check(14, Operand::weight(weight), |l, j| wide[l * cols + j]);

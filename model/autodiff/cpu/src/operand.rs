@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use coel_weights::{
-    matrix::DType,
+    matrix::{DType, Matrix},
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, Weight},
 };
 
@@ -79,6 +79,9 @@ per_isa! {
         let (target, shape) = (Target { rows, cols, panel, lines }, operand.shape);
         match operand.stored {
             Stored::Floats(values, stride) => target.fill::<V>(&Rows::new(values, shape, stride), operand.transposed),
+            Stored::Weight(Weight::Exact(exact)) if exact.encoding().is_some() => {
+                target.fill::<V>(&Quantized(exact), operand.transposed);
+            }
             Stored::Weight(Weight::Exact(exact)) => {
                 let (bytes, transposed) = (exact.bytes(), operand.transposed);
                 match exact.dtype() {
@@ -212,6 +215,39 @@ fn from_le_bytes(bytes: &[[u8; 4]; LANES]) -> [f32; LANES] {
         // SAFETY: the sizes are equal, and any bits are an f32.
         true => unsafe { std::mem::transmute::<[[u8; 4]; LANES], [f32; LANES]>(*bytes) },
         false => bytes.map(f32::from_le_bytes),
+    }
+}
+
+/// Weights in a quantized source's own encoding.
+struct Quantized<'a>(&'a Matrix);
+
+impl Quantized<'_> {
+    #[inline(never)]
+    fn decode(&self, row: usize, col: usize) -> [[f32; LANES]; LANES] {
+        let (matrix, mut square) = (self.0, [[0.0; LANES]; LANES]);
+        let (blocks, cols) =
+            (matrix.encoding().filter(|encoding| encoding.block_cols() > 1), LANES.min(matrix.cols() - col));
+        for (row, line) in (row..matrix.rows()).zip(&mut square) {
+            match blocks {
+                Some(encoding) => {
+                    let (group, half) =
+                        (encoding.levels(matrix.rows_bytes(row..row + 1), col / GROUP), col / LANES % 2);
+                    let levels = &group.levels[half * LANES..][..LANES];
+                    *line = std::array::from_fn(|at| group.scales[half] * f32::from(levels[at]) - group.minimums[half]);
+                }
+                None => matrix.widen_columns(row, col..col + cols, &mut line[..cols]),
+            }
+        }
+        square
+    }
+}
+
+impl Squares for Quantized<'_> {
+    #[inline(always)]
+    unsafe fn load<V: Lanes>(&self, row: usize, col: usize) -> [V; LANES] {
+        let square = self.decode(row, col);
+        // SAFETY: the machine has `V`.
+        unsafe { Rows::new(square.as_flattened(), [LANES; 2], LANES).load(0, 0) }
     }
 }
 

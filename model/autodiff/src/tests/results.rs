@@ -49,6 +49,12 @@ fn every_family_has_the_losses_and_routes_of_transformers() {
         let (family, reference) =
             (folder.file_name().unwrap().to_str().unwrap(), read(&folder.join("reference.safetensors")));
         let (tiny, tokens) = (Tiny::open(family, Precision::Exact), token_rows(&reference, "input_ids").remove(0));
+        if !tiny.spec.layers().iter().all(|layer| layer.is_plain()) {
+            let refusal =
+                crate::Model::open(&tiny.spec, CPU, Box::new(|_| Err("not read".into()))).err().unwrap().to_string();
+            assert!(refusal.contains("not supported") && refusal.contains(tiny.spec.family().name()), "{refusal}");
+            continue;
+        }
         let (mut model, packed) = (tiny.on(CPU), pack(&[&tokens]));
         let input = model.embed(&tokens).unwrap();
         let forward = model.forward(tiny.layers(), &packed.batch, input, &Adapter::new(), Keep::Nothing).unwrap();

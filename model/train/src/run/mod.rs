@@ -123,6 +123,7 @@ impl Run {
     /// A saved run with other data or settings is an error if it is unfinished, and is replaced otherwise.
     pub fn open(dir: &Path, job: Job, spec: &ModelSpec, text: &TextModel) -> Result<Self, Error> {
         job.settings.validate().map_err(Error::Invalid)?;
+        coel_adapters::check_family(spec)?;
         job.from.iter().try_for_each(|from| from.check(spec))?;
         if job.general_text.is_some() && job.general_text == job.kl_text {
             return Err(Error::Invalid("--general-text must not be the text that --kl-text trains on".into()));
