@@ -3,6 +3,9 @@
 //! This is the only place that builds tensor names. `roles` has the table of a layer's tensors, which every list here derives
 //! from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a model belongs
 //! to exactly one part, and [`experts`] lists exactly the experts that exist.
+//!
+//! Tensors are listed as checkpoints store them. The functions that name a layer's or an expert's tensors from a
+//! [`ModelConfig`] are right only for what it describes; use those that take a [`ModelSpec`] for any family.
 
 mod roles;
 #[cfg(test)]
@@ -13,7 +16,9 @@ use std::ops::Range;
 pub use roles::Role;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Family, FeedForward, FusedNames, ModelConfig, ModelSpec, Spelling};
+use crate::config::{
+    ExpertForm, Family, FeedForward, FusedNames, LayerSpec, ModelConfig, ModelSpec, Spelling, Storage,
+};
 
 /// A routed expert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,7 +76,11 @@ impl LayerNames {
 
     /// The router's matrix.
     pub fn router(&self) -> String {
-        self.of(&format!("{}.gate.weight", self.spelling.sparse_block))
+        self.of(&format!("{}.weight", self.router_module()))
+    }
+
+    fn router_module(&self) -> String {
+        self.spelling.router.map_or_else(|| format!("{}.gate", self.spelling.sparse_block), str::to_owned)
     }
 
     /// gate, up and down of one routed expert, in that order.
@@ -82,7 +91,7 @@ impl LayerNames {
 
     /// gate, up and down of the shared expert, which computes every row, in that order.
     pub fn shared_expert(&self, hidden: usize, width: usize) -> [TensorSpec; 3] {
-        self.gated("mlp.shared_expert", PROJECTIONS, hidden, width)
+        self.gated(self.spelling.shared_expert, PROJECTIONS, hidden, width)
     }
 
     /// gate, up and down of a layer without experts, in that order.
@@ -112,6 +121,24 @@ pub(crate) fn is_buffer(name: &str) -> bool {
     name.split('.').any(|part| part == "rotary_emb")
 }
 
+/// The name that the layout has for a tensor of a checkpoint; `None` for one that is not part of the text model. Those are
+/// vision and audio encoders and the layers for multi-token prediction.
+pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
+    const OTHER_MODELS: [&str; 7] =
+        ["mtp", "visual", "vision_tower", "embed_vision", "audio_tower", "embed_audio", "multi_modal_projector"];
+    let inner = stored.strip_prefix("model.").unwrap_or(stored);
+    let (module, rest) = inner.split_once('.').unwrap_or((inner, ""));
+    if spec.family().is_multimodal() {
+        return match module {
+            "language_model" => Some(format!("model.{rest}")),
+            _ => (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),
+        };
+    }
+    let layer = rest.split('.').next().and_then(|layer| layer.parse::<usize>().ok()).filter(|_| module == "layers");
+    let past_last = layer.and_then(|layer| layer.checked_sub(spec.layers().len()));
+    past_last.is_none_or(|past| past >= spec.storage().prediction_layers).then(|| stored.to_owned())
+}
+
 /// The embedding table, `[vocab_size, hidden_size]`.
 pub fn embeddings(config: &ModelConfig) -> Vec<TensorSpec> {
     vec![TensorSpec::new(EMBED, &[config.vocab_size, config.hidden_size])]
@@ -132,36 +159,45 @@ pub(crate) type Pieces<'a> = Box<dyn Iterator<Item = TensorSpec> + 'a>;
 /// Every fused tensor in which a checkpoint may store a layer's experts and router.
 pub(crate) fn fused(spec: &ModelSpec, layer: usize) -> impl Iterator<Item = (TensorSpec, Pieces<'_>)> {
     let Spelling { published, fused, .. } = spec.family().spelling();
-    published.iter().chain(*fused).flat_map(move |spelling| fused_as(spec.config(), layer, *spelling))
+    published.iter().chain(*fused).flat_map(move |spelling| fused_as(spec, layer, *spelling))
 }
 
-/// The fused tensors of a family that is published with them, each with its pieces in order; none for other families.
+/// The fused tensors of a family that is published with them, each with its pieces in order; none for other families, and
+/// none for a GGUF file, whose gate and up projections may differ in type.
 pub fn published_fused(spec: &ModelSpec) -> impl Iterator<Item = (TensorSpec, impl Iterator<Item = TensorSpec>)> {
-    let (config, published) = (spec.config(), spec.family().spelling().published);
+    let published = spec.family().spelling().published.filter(|_| !spec.is_gguf());
     published
         .into_iter()
-        .flat_map(move |names| config.sparse_layers().flat_map(move |layer| fused_as(config, layer, names)))
+        .flat_map(move |names| spec.config().sparse_layers().flat_map(move |layer| fused_as(spec, layer, names)))
 }
 
-fn fused_as(config: &ModelConfig, layer: usize, spelling: FusedNames) -> [(TensorSpec, Pieces<'_>); 3] {
-    let names = LayerNames::new(config, layer);
+fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(TensorSpec, Pieces<'_>)> {
+    let (config, names) = (spec.config(), LayerNames::of_family(spec.family(), layer));
     let (n, d, width) = (config.num_experts, config.hidden_size, config.moe_intermediate_size);
-    let router = TensorSpec::new(names.router(), &[n, d]);
     let [gates_and_ups, downs, routers] = spelling.map(|name| names.of(name));
-    let experts = (0..n as u16).map(move |index| names.expert(config, index));
-    [
-        (
-            TensorSpec::new(gates_and_ups, &[n, 2 * width, d]),
-            Box::new(experts.clone().flat_map(|[gate, up, _]| [gate, up])),
-        ),
-        (TensorSpec::new(downs, &[n, d, width]), Box::new(experts.map(|[_, _, down]| down))),
-        (TensorSpec::new(routers, &[n, d]), Box::new(std::iter::once(router))),
-    ]
+    let id = move |index: usize| ExpertId { layer: layer as u16, index: index as u16 };
+    // A tensor that consists of the tensors `which` of every expert, which together have the shape `each`.
+    let whole = |name: String, each: &[usize], which: Range<usize>| {
+        let pieces = (0..n).flat_map(move |index| expert_tensors(spec, id(index))[which.clone()].to_vec());
+        (TensorSpec::new(name, &[&[n], each].concat()), Box::new(pieces) as Pieces<'_>)
+    };
+    let mut wholes = match spec.storage().experts {
+        ExpertForm::Separate => vec![whole(gates_and_ups, &[2 * width, d], 0..2), whole(downs, &[d, width], 2..3)],
+        ExpertForm::Interleaved | ExpertForm::Transposed => {
+            let biases = [format!("{gates_and_ups}_bias"), format!("{downs}_bias")];
+            let named = [gates_and_ups, downs].into_iter().chain(biases).zip(expert_tensors(spec, id(0)));
+            named.enumerate().map(|(at, (name, piece))| whole(name, &piece.shape, at..at + 1)).collect()
+        }
+    };
+    let router = TensorSpec::new(names.router(), &[n, d]);
+    wholes.push((TensorSpec::new(routers, &[n, d]), Box::new(std::iter::once(router))));
+    wholes
 }
 
 /// The tensors of layer `layer`, except those of its routed experts.
 pub fn layer(config: &ModelConfig, layer: usize) -> Vec<TensorSpec> {
-    let table = roles::table(&LayerNames::new(config, layer), &config.layer_spec(layer), config.hidden_size);
+    let names = LayerNames::new(config, layer);
+    let table = roles::table(&names, &config.layer_spec(layer), config.hidden_size, Storage::default());
     table.into_iter().map(|(_, tensor)| tensor).collect()
 }
 
@@ -170,7 +206,41 @@ pub fn layer(config: &ModelConfig, layer: usize) -> Vec<TensorSpec> {
 /// # Panics
 /// If the model has no such layer.
 pub fn layer_tensors(spec: &ModelSpec, layer: usize) -> Vec<(Role, TensorSpec)> {
-    roles::table(&LayerNames::of_family(spec.family(), layer), &spec.layers()[layer], spec.config().hidden_size)
+    let names = LayerNames::of_family(spec.family(), layer);
+    roles::table(&names, &spec.layers()[layer], spec.config().hidden_size, spec.storage())
+}
+
+/// Every tensor that does not belong to a routed expert: the embeddings, each layer's, then the head's.
+pub fn trunk_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
+    range_tensors(spec, 0..spec.layers().len())
+}
+
+/// The tensors of one routed expert: its matrices, then their biases if it has any. The matrices are gate, up and down,
+/// except in gpt-oss's safetensors, where gate and up are one.
+pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
+    let (config, layer) = (spec.config(), usize::from(id.layer));
+    let (names, d, width) =
+        (LayerNames::of_family(spec.family(), layer), config.hidden_size, config.moe_intermediate_size);
+    let shapes = match spec.storage().experts {
+        ExpertForm::Separate => {
+            let matrices = names.expert(config, id.index);
+            let has_biases =
+                spec.layers().get(layer).and_then(LayerSpec::experts).is_some_and(|experts| experts.biases);
+            let bias =
+                |matrix: &TensorSpec| TensorSpec::new(matrix.name.replace(".weight", ".bias"), &matrix.shape[..1]);
+            let biases: Vec<_> = matrices.iter().filter(|_| has_biases).map(bias).collect();
+            return matrices.into_iter().chain(biases).collect();
+        }
+        ExpertForm::Interleaved => [[2 * width, d], [d, width]],
+        ExpertForm::Transposed => [[d, 2 * width], [width, d]],
+    };
+    let tensor = |name, shape: &[usize]| TensorSpec::new(names.of(&format!("mlp.experts.{}.{name}", id.index)), shape);
+    vec![
+        tensor("gate_up_proj", &shapes[0]),
+        tensor("down_proj", &shapes[1]),
+        tensor("gate_up_proj_bias", &[2 * width]),
+        tensor("down_proj_bias", &[d]),
+    ]
 }
 
 /// The tensors needed to run `layers`, except those of routed experts. A range that starts the model needs the embedding

@@ -3,12 +3,17 @@
 //! As in transformers, a missing key takes the family's [default](Defaults), and a family ignores the keys of others.
 //! Everything in a [`Common`] is validated, so a family's file checks only the keys that it reads itself.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{
-    Attention, CacheKind, ConfigError, Family, FeedForward, LayerSpec, Mixer, Norm, RopeScaling, Rotary, RotaryScaling,
-    SIZE_MAX, invalid, rope,
+    Attention, CacheKind, ConfigError, Family, FeedForward, LayerSpec, Mixer, RopeScaling, Rotary, RotaryScaling,
+    SIZE_MAX,
+    families::RotaryKeys,
+    invalid, refuse_if, rope,
+    storage::{self, Source},
 };
 use crate::{input::json, matrix::DType};
 
@@ -31,7 +36,9 @@ pub(super) struct Defaults {
 
 /// The common keys of one `config.json`, with defaults filled in.
 pub(super) struct Common<'a> {
-    json: &'a str,
+    /// For a multimodal model, its `text_config`.
+    json: Cow<'a, str>,
+    raw: Raw,
     pub family: Family,
     pub vocab_size: usize,
     pub hidden_size: usize,
@@ -44,15 +51,30 @@ pub(super) struct Common<'a> {
     pub tie_word_embeddings: bool,
     pub eos_token_id: Vec<u32>,
     pub dtype: DType,
+    pub source: Source,
     intermediate_size: usize,
 }
 
 impl<'a> Common<'a> {
     pub fn parse(json: &'a str) -> Result<Self, ConfigError> {
-        let raw: Raw = json::parse_text(json)?;
+        let (mut raw, mut json): (Raw, _) = (json::parse_text(json)?, Cow::Borrowed(json));
         let family = raw.family()?;
-        raw.refuse_unsupported()?;
-        let default = &family.definition().defaults;
+        if family.is_multimodal() && raw.text_config.is_some() {
+            json = Cow::Owned(text_model(&json)?);
+            raw = json::parse_text(&json)?;
+        }
+        refuse_if("hidden_act", raw.hidden_act.as_ref().filter(|name| *name != "silu"), "it computes silu")?;
+        let source = Source::parse(raw.gguf.as_ref(), raw.quantization_config.as_ref())?;
+        if source == Source::Mxfp4 && family != Family::GptOss {
+            return Err(storage::unsupported(
+                "quant_method mxfp4".into(),
+                "it reads mxfp4 safetensors of gpt-oss only",
+            ));
+        }
+        let (default, dialect) = (&family.definition().defaults, &family.definition().dialect);
+        if let (RotaryKeys::WholeOr(fields), None, None) = (dialect.rotary, &raw.rope_parameters, &raw.rope_scaling) {
+            raw.rope_parameters = Some(json::parse_text(fields)?);
+        }
         let vocab_size = size("vocab_size", raw.vocab_size.unwrap_or(default.vocab_size))?;
         let hidden_size = size("hidden_size", raw.hidden_size.unwrap_or(default.hidden_size))?;
         let layers = count("num_hidden_layers", raw.num_hidden_layers.unwrap_or(default.num_hidden_layers))?;
@@ -66,17 +88,32 @@ impl<'a> Common<'a> {
             num_hidden_layers: layers,
             context: size("max_position_embeddings", rotary.scaling.context(positions))?,
             rms_norm_eps: positive("rms_norm_eps", raw.rms_norm_eps.unwrap_or(default.rms_norm_eps))?,
-            attention: raw.attention(default, hidden_size, rotary)?,
-            tie_word_embeddings: raw.tie_word_embeddings.unwrap_or(false),
+            attention: raw.attention(family, hidden_size, rotary)?,
+            tie_word_embeddings: raw.tie_word_embeddings.unwrap_or(dialect.tied),
             eos_token_id: raw.eos_token_ids(default.eos_token_id.filter(|id| (*id as usize) < vocab_size))?,
             dtype: raw.dtype()?,
             intermediate_size: raw.intermediate_size.unwrap_or(default.intermediate_size),
+            source,
+            raw,
         })
     }
 
     /// Reads further keys of the same file.
     pub fn keys<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
-        Ok(json::parse_text(self.json)?)
+        Ok(json::parse_text(&self.json)?)
+    }
+
+    /// The rotary embedding of one layer type's entry in `rope_parameters`.
+    pub fn rotary_of(&self, fields: &rope::Fields) -> Result<Rotary, ConfigError> {
+        let context = self.raw.rope_context(self.family, self.context);
+        let scaling = RotaryScaling::parse("rope_parameters", fields, &context)?;
+        Ok(Rotary { theta: self.raw.theta(self.family, fields.get("rope_theta").and_then(Value::as_f64))?, scaling })
+    }
+
+    /// The factor that the rotary scaling applies to whole queries and keys of latent attention.
+    pub fn score_magnitude(&self) -> Result<f64, ConfigError> {
+        let magnitude = |(name, fields)| rope::score_magnitude(name, fields, &self.attention.rotary.scaling);
+        self.raw.rope_fields().next().map_or(Ok(1.0), magnitude)
     }
 
     /// `intermediate_size`. It is checked on use, because some models do not use it.
@@ -86,10 +123,29 @@ impl<'a> Common<'a> {
 
     /// One layer for each of `caches`, all with the same attention and feed-forward block.
     pub fn layers(&self, attention: Attention, feed_forward: FeedForward, caches: Vec<CacheKind>) -> Vec<LayerSpec> {
-        let (norm, mixer) = (Norm { eps: self.rms_norm_eps }, Mixer::Attention(attention));
-        let layer = LayerSpec { norm, mixer, feed_forward, cache: CacheKind::Full };
+        let layer = LayerSpec::new(self.rms_norm_eps, Mixer::Attention(attention), feed_forward, CacheKind::Full);
         caches.into_iter().map(|cache| LayerSpec { cache, ..layer.clone() }).collect()
     }
+}
+
+/// The `text_config` of a multimodal model, with the keys of the whole model that apply to it.
+fn text_model(json: &str) -> Result<String, ConfigError> {
+    let whole: Value = json::parse_text(json)?;
+    let Value::Object(mut text) = whole["text_config"].clone() else {
+        return Err(invalid("text_config", &whole["text_config"], "it must be an object"));
+    };
+    for key in ["tie_word_embeddings", "eos_token_id", "dtype", "torch_dtype", "quantization_config", "gguf"] {
+        if !whole[key].is_null() {
+            text.insert(key.into(), whole[key].clone());
+        }
+    }
+    Ok(Value::Object(text).to_string())
+}
+
+/// Checks that the `value` of a key times another size is still a size, and returns that product.
+pub(super) fn product(field: &'static str, value: usize, other: usize) -> Result<usize, ConfigError> {
+    let product = value.checked_mul(other).filter(|product| *product <= SIZE_MAX);
+    product.ok_or_else(|| invalid(field, value, "a width that follows from it exceeds 2^24"))
 }
 
 /// Checks the value of a key that is a size.
@@ -140,7 +196,7 @@ struct Raw {
     rope_parameters: Option<rope::Fields>,
     rope_scaling: Option<rope::Fields>,
     original_max_position_embeddings: Option<usize>,
-    partial_rotary_factor: Option<f32>,
+    partial_rotary_factor: Option<f64>,
     tie_word_embeddings: Option<bool>,
     #[serde(default, deserialize_with = "given")]
     eos_token_id: Option<Option<Value>>,
@@ -148,6 +204,8 @@ struct Raw {
     torch_dtype: Option<String>,
     hidden_act: Option<String>,
     quantization_config: Option<Value>,
+    gguf: Option<Value>,
+    text_config: Option<Value>,
 }
 
 impl Raw {
@@ -160,19 +218,8 @@ impl Raw {
         family.ok_or_else(|| ConfigError::Architecture { found: name.clone() })
     }
 
-    fn refuse_unsupported(&self) -> Result<(), ConfigError> {
-        let refuse = |field, value: String, supported| Err(ConfigError::Unsupported { field, value, supported });
-        match self.hidden_act.as_deref() {
-            None | Some("silu") => {}
-            Some(other) => return refuse("hidden_act", other.into(), "it computes silu"),
-        }
-        if let Some(quantization) = &self.quantization_config {
-            return refuse("quantization_config", quantization.to_string(), "it reads BF16, F16 and F32");
-        }
-        Ok(())
-    }
-
-    fn attention(&self, default: &Defaults, hidden_size: usize, rotary: Rotary) -> Result<Attention, ConfigError> {
+    fn attention(&self, family: Family, hidden_size: usize, rotary: Rotary) -> Result<Attention, ConfigError> {
+        let default = &family.definition().defaults;
         let heads = size("num_attention_heads", self.num_attention_heads.unwrap_or(default.num_attention_heads))?;
         let head_dim = match self.head_dim.or(default.head_dim) {
             Some(head_dim) => size("head_dim", head_dim)?,
@@ -192,15 +239,20 @@ impl Raw {
             return Err(invalid("head_dim", head_dim, "heads times head_dim exceeds 2^24"));
         }
         Ok(Attention {
-            heads,
-            kv_heads,
-            head_dim,
-            qkv_bias: false,
-            o_bias: false,
-            qk_norm: None,
-            clip_qkv: None,
-            rotary,
+            rotary_dim: self.rotary_dim(family, head_dim)?,
+            ..Attention::new(heads, kv_heads, head_dim, rotary)
         })
+    }
+
+    /// How many values of a head are rotated.
+    fn rotary_dim(&self, family: Family, head_dim: usize) -> Result<usize, ConfigError> {
+        let RotaryKeys::Partial(default) = family.definition().dialect.rotary else { return Ok(head_dim) };
+        let nested = self.rope_fields().map(|(name, fields)| rope::share(name, fields)).find_map(Result::transpose);
+        let share = nested.transpose()?.or(self.partial_rotary_factor).unwrap_or(default);
+        match (head_dim as f64 * share) as usize {
+            width if (2..=head_dim).contains(&width) && width.is_multiple_of(2) => Ok(width),
+            _ => Err(invalid("partial_rotary_factor", share, "it must select an even number of a head's values")),
+        }
     }
 
     /// The rotary parameters, under the name that they have. An older field that people add to a newer file wins.
@@ -209,24 +261,37 @@ impl Raw {
         both.into_iter().filter_map(|(name, fields)| Some((name, fields.as_ref().filter(|fields| !fields.is_empty())?)))
     }
 
-    fn rotary(&self, family: Family, max_position_embeddings: usize) -> Result<Rotary, ConfigError> {
-        let context = rope::Context {
+    fn rope_context(&self, family: Family, max_position_embeddings: usize) -> rope::Context {
+        rope::Context {
             max_position_embeddings,
             original_max_position_embeddings: self.original_max_position_embeddings,
             standard_only: family.is_architecture(),
-        };
+            keys: family.definition().dialect.rotary,
+        }
+    }
+
+    /// The rotary embedding of all layers; a placeholder in a family that has one for each layer type.
+    fn rotary(&self, family: Family, max_position_embeddings: usize) -> Result<Rotary, ConfigError> {
+        let context = self.rope_context(family, max_position_embeddings);
         let unscaled = RotaryScaling::Standard(RopeScaling::None);
+        if context.keys == RotaryKeys::ByLayerType {
+            return Ok(Rotary { theta: self.theta(family, None)?, scaling: unscaled });
+        }
         let parsed = self.rope_fields().next().map(|(name, fields)| RotaryScaling::parse(name, fields, &context));
         let scaling = parsed.transpose()?.unwrap_or(unscaled.clone());
-        // These families pass over it in the default form.
-        if let Some(part) = self.partial_rotary_factor.filter(|part| *part != 1.0 && scaling != unscaled) {
-            let (value, supported) = (part.to_string(), "it rotates whole heads");
-            return Err(ConfigError::Unsupported { field: "partial_rotary_factor", value, supported });
-        }
+        // Families that rotate whole heads ignore the key in the default form.
+        let is_whole = !matches!(context.keys, RotaryKeys::Partial(_));
+        let part = self.partial_rotary_factor.filter(|part| is_whole && *part as f32 != 1.0 && scaling != unscaled);
+        refuse_if("partial_rotary_factor", part, "it rotates whole heads in this family")?;
         let nested = self.rope_fields().find_map(|(_, fields)| fields.get("rope_theta")?.as_f64());
+        Ok(Rotary { theta: self.theta(family, nested)?, scaling })
+    }
+
+    /// `rope_theta`, of which the one `nested` in the rotary parameters wins.
+    fn theta(&self, family: Family, nested: Option<f64>) -> Result<f32, ConfigError> {
         let theta = nested.map(|theta| theta as f32).or(self.rope_theta);
         match theta.unwrap_or(family.definition().defaults.rope_theta) {
-            theta if theta > 1.0 && theta.is_finite() => Ok(Rotary { theta, scaling }),
+            theta if theta > 1.0 && theta.is_finite() => Ok(theta),
             theta => Err(invalid("rope_theta", theta, "it must be above 1")),
         }
     }

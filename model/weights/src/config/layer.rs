@@ -3,9 +3,13 @@
 //! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors read
 //! these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
 
-use super::{QkNorm, Rotary};
+use super::{Activation, QkNorm, Rotary};
 
 /// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`.
+///
+/// The formulas in this file name tensors by their [`Role`](crate::layout::Role), in the form that
+/// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a norm is
+/// `rms(v) * weight`.
 ///
 /// Layers exchange one residual stream of `hidden_size` values per token, which is also what crosses the boundary of a
 /// range of layers. A family with several streams (hyper-connections, for example) would add a field here that says how
@@ -17,14 +21,78 @@ pub struct LayerSpec {
     pub mixer: Mixer,
     pub feed_forward: FeedForward,
     pub cache: CacheKind,
+    /// Of the dense block, the shared expert and the routed experts alike.
+    pub activation: Activation,
+    /// Whether the layer ends with `x *= LayerScale[0]`, after both blocks have been added.
+    pub scaled: bool,
 }
 
 impl LayerSpec {
-    /// The mixer, if it is attention.
+    /// A layer with SwiGLU and without norms or scales on its outputs.
+    pub(super) fn new(eps: f32, mixer: Mixer, feed_forward: FeedForward, cache: CacheKind) -> Self {
+        let norm = Norm { eps, outputs: false };
+        Self { norm, mixer, feed_forward, cache, activation: Activation::Silu, scaled: false }
+    }
+
+    /// The mixer, if it is grouped-query attention.
     pub fn attention(&self) -> Option<&Attention> {
         match &self.mixer {
             Mixer::Attention(attention) => Some(attention),
+            Mixer::Latent(_) | Mixer::DeltaNet(_) => None,
         }
+    }
+
+    /// The mixer, if it is latent attention.
+    pub fn latent(&self) -> Option<&LatentAttention> {
+        match &self.mixer {
+            Mixer::Latent(latent) => Some(latent),
+            Mixer::Attention(_) | Mixer::DeltaNet(_) => None,
+        }
+    }
+
+    /// The mixer, if it is a gated delta net.
+    pub fn delta_net(&self) -> Option<&DeltaNet> {
+        match &self.mixer {
+            Mixer::DeltaNet(delta_net) => Some(delta_net),
+            Mixer::Attention(_) | Mixer::Latent(_) => None,
+        }
+    }
+
+    /// The layer's rotary embedding and the number of values of a head that it turns, which is what
+    /// [`Rotary::frequencies`] takes. `None` for a recurrent layer.
+    pub fn rotary(&self) -> Option<(&Rotary, usize)> {
+        match &self.mixer {
+            Mixer::Attention(attention) => Some((&attention.rotary, attention.rotary_dim)),
+            Mixer::Latent(latent) => Some((&latent.rotary, latent.rope_dim)),
+            Mixer::DeltaNet(_) => None,
+        }
+    }
+
+    /// How many values the layer caches for each token: a key and a value row, one latent row, or none.
+    pub fn cached_per_token(&self) -> usize {
+        match &self.mixer {
+            Mixer::Attention(attention) => 2 * attention.kv_width(),
+            Mixer::Latent(latent) => latent.row_width(),
+            Mixer::DeltaNet(_) => 0,
+        }
+    }
+
+    /// How many f32 values of recurrent state the layer keeps for each sequence; 0 for attention.
+    pub fn state_per_sequence(&self) -> usize {
+        self.delta_net().map_or(0, |net| net.window_values() + net.matrix_values())
+    }
+
+    /// Whether the layer consists only of what the Llama, Mixtral and Qwen3 families have: attention that rotates whole
+    /// heads, SwiGLU without biases, a softmax router and at most a gated shared expert.
+    pub fn is_plain(&self) -> bool {
+        let attention = self.attention().is_some_and(|attention| {
+            let Attention { output_gate, sinks, value_norm, value_from_key, rotary_dim, head_dim, .. } = *attention;
+            !(output_gate || sinks || value_norm || value_from_key) && rotary_dim == head_dim
+        });
+        let experts = self.experts().is_none_or(|Experts { shared, biases, router, .. }| {
+            *shared == Shared::Gated && !biases && *router == Router::softmax(router.top_k, router.normalize)
+        });
+        attention && experts && self.activation == Activation::Silu && !self.norm.outputs && !self.scaled
     }
 
     /// The routed experts, if the layer has any.
@@ -36,25 +104,30 @@ impl LayerSpec {
     }
 }
 
-/// The RMS norm before the mixer and the one before the feed-forward block.
+/// The RMS norms around the mixer and the feed-forward block.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Norm {
     /// Added to the mean square. The norms of queries and keys use it too.
     pub eps: f32,
+    /// Whether each block's output is normed before it is added to the residual: `x += MixerOutputNorm(mixer(..))` and
+    /// `x += FeedForwardOutputNorm(feed_forward(..))`.
+    pub outputs: bool,
 }
 
 /// The block that moves information between tokens.
-///
-/// Latent attention (MLA) and recurrent blocks (Mamba, gated delta nets) would be further variants, each with a
-/// [`CacheKind`] of its own.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Mixer {
     Attention(Attention),
+    Latent(LatentAttention),
+    DeltaNet(DeltaNet),
 }
 
 /// Causal grouped-query attention. Queries and keys are projected, normed, clipped and rotated, in that order.
+///
+/// Scores are scaled by `1 / sqrt(head_dim)`, or by the model's [`Multipliers`](super::Multipliers) if it has them. The
+/// layers of one model may differ in `head_dim`, `kv_heads` and `rotary`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Attention {
@@ -71,9 +144,42 @@ pub struct Attention {
     /// Queries, keys and values are clamped to `-clip_qkv..=clip_qkv`.
     pub clip_qkv: Option<f32>,
     pub rotary: Rotary,
+    /// The first `rotary_dim` values of each query and key head are rotated, value `i` with value `i + rotary_dim / 2`.
+    /// The rest pass unchanged, without [`Rotary::magnitude`]. Even, and at most `head_dim`.
+    pub rotary_dim: usize,
+    /// Whether the heads' output is multiplied, value by value, by `sigmoid(AttentionGate x)` before the output projection.
+    /// `x` is the normed input from which queries are projected.
+    pub output_gate: bool,
+    /// Whether the softmax of head `h` has one more logit, `Sinks[h]`, whose value row is zero. It is not scaled as scores
+    /// are.
+    pub sinks: bool,
+    /// Whether each value head is replaced by its `rms`, without a weight, before it is cached.
+    pub value_norm: bool,
+    /// Whether the layer has no value projection, and values start as the key projection's output before its norm and
+    /// rotation. Keys and values differ after those steps, so both are cached.
+    pub value_from_key: bool,
 }
 
 impl Attention {
+    /// Attention that rotates whole heads, without biases, norms, clipping, gate or sinks.
+    pub(super) fn new(heads: usize, kv_heads: usize, head_dim: usize, rotary: Rotary) -> Self {
+        Self {
+            heads,
+            kv_heads,
+            head_dim,
+            qkv_bias: false,
+            o_bias: false,
+            qk_norm: None,
+            clip_qkv: None,
+            rotary,
+            rotary_dim: head_dim,
+            output_gate: false,
+            sinks: false,
+            value_norm: false,
+            value_from_key: false,
+        }
+    }
+
     /// Width of all query heads together.
     pub fn q_width(&self) -> usize {
         self.heads * self.head_dim
@@ -85,7 +191,131 @@ impl Attention {
     }
 }
 
-/// The block that transforms each token by itself. Dense blocks and experts compute `down(silu(gate(x)) * up(x))`.
+/// Multi-head latent attention (MLA), without biases. For the normed input `x` of a token, in the absorbed form:
+///
+/// ```text
+/// q         = Query x, or Query QueryNorm(QueryDown x) with a query_rank   // per head: [nope_dim | rope_dim]
+/// [c | k]   = KeyValueDown x                                               // [kv_rank | rope_dim]
+/// row       = [LatentNorm(c) | rotate(k)]                                  // cached; one for all heads
+/// query[h]  = [KeyUp[h] q[h].nope | rotate(q[h].rope)]                     // as wide as a row
+/// mixed[h]  = sum over t of softmax(score_scale * query[h] . row[t]) * row[t][..kv_rank]
+/// out       = Output concat(ValueUp[h] mixed[h])
+/// ```
+///
+/// `rotate` turns value `i` with value `i + rope_dim / 2`, as in [`Attention`].
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct LatentAttention {
+    pub heads: usize,
+    /// Width of the compressed query; `None` if queries are projected in one step.
+    pub query_rank: Option<usize>,
+    /// Width of the compressed keys and values.
+    pub kv_rank: usize,
+    /// Values of a query head that are not rotated.
+    pub nope_dim: usize,
+    /// Values of a query head that are rotated; even.
+    pub rope_dim: usize,
+    /// Values of a head's output.
+    pub value_dim: usize,
+    /// The epsilon of `QueryNorm` and `LatentNorm`, which is not the layer's.
+    pub norm_eps: f32,
+    /// Multiplies scores. It includes YaRN's `mscale_all_dim`.
+    pub score_scale: f32,
+    pub rotary: Rotary,
+}
+
+impl LatentAttention {
+    /// Values of one projected query head.
+    pub fn head_dim(&self) -> usize {
+        self.nope_dim + self.rope_dim
+    }
+
+    /// Width of all projected query heads together.
+    pub fn q_width(&self) -> usize {
+        self.heads * self.head_dim()
+    }
+
+    /// Width of the row that is cached for a token, and of one absorbed query head.
+    pub fn row_width(&self) -> usize {
+        self.kv_rank + self.rope_dim
+    }
+
+    /// Width of the input of the output projection.
+    pub fn value_width(&self) -> usize {
+        self.heads * self.value_dim
+    }
+}
+
+/// A gated delta net: linear attention whose state has a fixed size. For the normed input `x` of token `t`:
+///
+/// ```text
+/// u[t]        = DeltaInput x                         // conv_width channels; zero before the first token
+/// [q | k | v] = silu(sum over j of Convolution[channel * conv_kernel + j] * u[t - (conv_kernel - 1) + j])
+/// q[g]        = q[g] / sqrt(sum(q[g]^2) + L2_EPS) / sqrt(key_dim)          // for each key head g
+/// k[g]        = k[g] / sqrt(sum(k[g]^2) + L2_EPS)
+/// beta        = sigmoid(DeltaBeta x)                                       // one per value head
+/// decay       = exp(DecayRate * softplus(DeltaAlpha x + DecayBias))        // DecayRate is negative
+///
+/// // For each value head h, with g = key_head(h) and its state S: [key_dim, value_dim], zero at first.
+/// S           = decay[h] * S
+/// S           = S + outer(k[g], beta[h] * (v[h] - transpose(S) k[g]))
+/// o[h]        = DeltaNorm(transpose(S) q[g]) * silu((DeltaGate x)[h])      // the layer's eps
+/// out         = Output concat(o[h])
+/// ```
+///
+/// `softplus(a)` is `a` above 20 and `ln(1 + exp(a))` otherwise.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct DeltaNet {
+    /// Heads of queries, and of keys.
+    pub key_heads: usize,
+    /// A multiple of `key_heads`.
+    pub value_heads: usize,
+    pub key_dim: usize,
+    pub value_dim: usize,
+    /// Tokens that the convolution reads, the current one included.
+    pub conv_kernel: usize,
+    /// Whether value heads cycle through the key heads (0, 1, 0, 1), as in GGUF files, instead of being grouped by key head
+    /// (0, 0, 1, 1). Only [`key_head`](Self::key_head) depends on it.
+    pub tiled_values: bool,
+}
+
+impl DeltaNet {
+    /// Added to the sum of squares of a query or key head.
+    pub const L2_EPS: f32 = 1e-6;
+
+    /// Width of all key (or query) heads together.
+    pub fn key_width(&self) -> usize {
+        self.key_heads * self.key_dim
+    }
+
+    /// Width of all value heads together.
+    pub fn value_width(&self) -> usize {
+        self.value_heads * self.value_dim
+    }
+
+    /// Channels of the convolution: queries, keys and values, in that order.
+    pub fn conv_width(&self) -> usize {
+        2 * self.key_width() + self.value_width()
+    }
+
+    /// The query and key head that value head `head` uses.
+    pub fn key_head(&self, head: usize) -> usize {
+        if self.tiled_values { head % self.key_heads } else { head / (self.value_heads / self.key_heads) }
+    }
+
+    /// Values in the convolution's state: its inputs for the last `conv_kernel - 1` tokens.
+    pub fn window_values(&self) -> usize {
+        (self.conv_kernel - 1) * self.conv_width()
+    }
+
+    /// Values in the state matrices of all heads.
+    pub fn matrix_values(&self) -> usize {
+        self.value_width() * self.key_dim
+    }
+}
+
+/// The block that transforms each token by itself. Dense blocks and experts compute `down(activation(gate(x), up(x)))`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum FeedForward {
@@ -104,25 +334,102 @@ pub struct Experts {
     pub count: usize,
     /// Intermediate width of a routed expert.
     pub width: usize,
-    /// Intermediate width of the shared expert, which every token passes through. A sigmoid gate scales its output.
+    /// Intermediate width of the shared expert, which every token passes through.
     pub shared_width: Option<usize>,
+    /// How the shared expert joins the routed ones, if there is one.
+    pub shared: Shared,
+    /// Whether the three projections of a routed expert have biases. The router's weight multiplies the down bias too.
+    pub biases: bool,
     pub router: Router,
 }
 
-/// Softmax over all experts, of which the `top_k` most probable are used.
+impl Experts {
+    /// Routed experts without biases and without a shared one.
+    pub(super) fn new(count: usize, width: usize, router: Router) -> Self {
+        Self { count, width, shared_width: None, shared: Shared::Gated, biases: false, router }
+    }
+}
+
+/// How the shared expert's output and the weighted sum of the routed experts make the block's output. `x` is the residual and
+/// `n` is `FeedForwardNorm(x)`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Shared {
+    /// `routed(n) + sigmoid(SharedGate n) * shared(n)`.
+    Gated,
+    /// `routed(n) + shared(n)`.
+    Added,
+    /// Two branches with norms of their own: `SharedOutputNorm(shared(n)) + RoutedOutputNorm(routed(RoutedNorm(x)))`. The
+    /// router reads `RouterNorm(x)`, not the experts' input. The routed sum is normed, so its absolute size says nothing
+    /// about the precision that it needs.
+    Normed,
+}
+
+/// Chooses `top_k` experts for a token and weights them:
+///
+/// ```text
+/// scores  = scoring(Router x + RouterBias)
+/// chosen  = the top_k of scores + SelectionBias, among the experts of the kept groups
+/// weights = scores[chosen], divided by their sum (plus 1e-20 for sigmoids) if normalize
+/// weights = weights * scale * ExpertScales[chosen]
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Router {
     pub top_k: usize,
     /// Whether the weights of the chosen experts are rescaled to sum to 1.
     pub normalize: bool,
+    pub scoring: Scoring,
+    /// Whether the layer has a `RouterBias`.
+    pub bias: bool,
+    /// Whether the layer has a `SelectionBias`, which changes the choice but not the weights.
+    pub selection_bias: bool,
+    /// `None` if every expert can be chosen.
+    pub groups: Option<Groups>,
+    /// Positive; 1 in most families.
+    pub scale: f32,
+    /// Whether the layer has `ExpertScales`.
+    pub expert_scales: bool,
 }
 
-/// What a layer keeps of a sequence between steps. Layers of equal kind can share a page table.
-///
-/// Latent KV would be a variant with the width of its one compressed row per token, paged like `Full`. Recurrent state
-/// would be a variant with its size per sequence. It cannot be truncated to an earlier position as pages can, so a step
-/// would write a second slot, which the engine then commits or drops to roll back.
+impl Router {
+    /// A softmax router without biases, groups or scales.
+    pub(super) fn softmax(top_k: usize, normalize: bool) -> Self {
+        Self {
+            top_k,
+            normalize,
+            scoring: Scoring::Softmax,
+            bias: false,
+            selection_bias: false,
+            groups: None,
+            scale: 1.0,
+            expert_scales: false,
+        }
+    }
+}
+
+/// How a router turns logits into scores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Scoring {
+    /// Over all experts.
+    Softmax,
+    /// Of each logit by itself.
+    Sigmoid,
+}
+
+/// Experts in `count` equal groups of consecutive indices, at least two in each. A group's score is the sum of its two
+/// highest `scores + SelectionBias`, and only experts of the `kept` best groups can be chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Groups {
+    pub count: usize,
+    /// Less than `count`; that many groups hold at least `top_k` experts.
+    pub kept: usize,
+}
+
+/// What a layer keeps of a sequence between steps. Layers of equal kind can share a page table, even if their rows differ
+/// in width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum CacheKind {
@@ -130,13 +437,18 @@ pub enum CacheKind {
     Full,
     /// Keys and values of this many most recent tokens, the current one included.
     Window(usize),
+    /// One row of [`LatentAttention::row_width`] values for every token, paged like `Full`.
+    Latent,
+    /// [`LayerSpec::state_per_sequence`] values, whatever the length. Unlike pages, they cannot be truncated to an earlier
+    /// position.
+    Recurrent,
 }
 
 impl CacheKind {
     /// How many tokens a token attends to, itself included; `None` if there is no limit.
     pub fn window(self) -> Option<usize> {
         match self {
-            Self::Full => None,
+            Self::Full | Self::Latent | Self::Recurrent => None,
             Self::Window(tokens) => Some(tokens),
         }
     }

@@ -13,6 +13,7 @@ mod rope;
 mod rotary;
 mod sparse;
 mod spec;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -22,11 +23,16 @@ use std::collections::BTreeSet;
 
 pub use families::Family;
 pub(crate) use families::{FusedNames, Spelling};
-pub use layer::{Attention, CacheKind, Experts, FeedForward, LayerSpec, Mixer, Norm, Router};
+pub use layer::{
+    Attention, CacheKind, DeltaNet, Experts, FeedForward, Groups, LatentAttention, LayerSpec, Mixer, Norm, Router,
+    Scoring, Shared,
+};
 pub use rope::{RopeScaling, Yarn};
 pub use rotary::{Llama3, Rotary, RotaryScaling};
 pub use spec::{ModelSpec, Multipliers};
+pub(crate) use storage::{ExpertForm, Storage};
 
+pub use crate::matrix::Activation;
 use crate::matrix::DType;
 
 /// Largest value accepted for a size in `config.json`: above every known model, and products of two fit u64.
@@ -131,6 +137,11 @@ impl ModelConfig {
     pub fn parse(json: &str) -> Result<Self, ConfigError> {
         let spec = ModelSpec::parse(json)?;
         match spec.family().is_architecture() {
+            true if spec.config().rms_norm_eps.is_nan() => Err(ConfigError::Unsupported {
+                field: "gguf",
+                value: "{...}".into(),
+                supported: "a ModelConfig cannot describe this file's row order; use ModelSpec::parse",
+            }),
             true => Ok(Self::clone(spec.config())),
             false => Err(ConfigError::Architecture { found: spec.family().name().into() }),
         }
@@ -171,4 +182,9 @@ impl ModelConfig {
 
 fn invalid(field: &'static str, value: impl ToString, why: &'static str) -> ConfigError {
     ConfigError::Invalid { field, value: value.to_string(), why }
+}
+
+/// Refuses `field` if there is a `value`: callers filter out the values that are computed.
+fn refuse_if(field: &'static str, value: Option<impl ToString>, supported: &'static str) -> Result<(), ConfigError> {
+    value.map_or(Ok(()), |value| Err(ConfigError::Unsupported { field, value: value.to_string(), supported }))
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{ConfigError, Llama3, RotaryScaling, invalid};
+use super::{ConfigError, Llama3, RotaryScaling, families::RotaryKeys, invalid};
 
 /// The fields of `rope_scaling` or `rope_parameters`.
 pub(super) type Fields = BTreeMap<String, Value>;
@@ -45,6 +45,7 @@ pub(super) struct Context {
     pub original_max_position_embeddings: Option<usize>,
     /// Whether the family is limited to the forms that a `ModelConfig` can describe.
     pub standard_only: bool,
+    pub keys: RotaryKeys,
 }
 
 impl Context {
@@ -68,10 +69,15 @@ impl RotaryScaling {
         if let Some((key, _)) = fields.iter().find(|(_, value)| value.is_object()) {
             return refuse(format!("{key}: {{...}}"), "it uses one RoPE configuration for all layers");
         }
-        if let Some(part) = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0)) {
-            return refuse(format!("partial_rotary_factor {part}"), "it rotates whole heads");
-        }
         let kind = given(fields, "rope_type").or_else(|| given(fields, "type"));
+        if context.keys == RotaryKeys::ByLayerType && kind.is_some_and(|kind| kind == "proportional") {
+            let factor = positive(name, fields, "factor")?.unwrap_or(1.0) as f32;
+            return Ok(Self::Proportional { share: share(name, fields)?.unwrap_or(1.0), factor });
+        }
+        let part = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0));
+        if let Some(part) = part.filter(|_| !matches!(context.keys, RotaryKeys::Partial(_))) {
+            return refuse(format!("partial_rotary_factor {part}"), "it rotates whole heads in this family");
+        }
         match kind.map(|kind| kind.as_str().unwrap_or_default()) {
             None | Some("default") => Ok(Self::Standard(RopeScaling::None)),
             Some("linear") => {
@@ -83,6 +89,17 @@ impl RotaryScaling {
                 refuse(other.into(), "it computes default, linear and yarn in this family")
             }
             Some("llama3") => Llama3::parse(name, fields, context).map(Self::Llama3),
+            Some("divisors") => {
+                let list = given(fields, "divisors").and_then(Value::as_array);
+                let list = list.ok_or(ConfigError::Missing("rope_scaling.divisors"))?;
+                let divisor = |value: &Value| {
+                    let number = value.as_f64().map(|number| number as f32);
+                    number
+                        .filter(|number| (1e-6..=f32::MAX).contains(number))
+                        .ok_or_else(|| wrong(name, "divisors", value))
+                };
+                list.iter().map(divisor).collect::<Result<_, _>>().map(Self::Divisors)
+            }
             Some(other) => refuse(other.into(), "it computes default, linear, yarn and llama3"),
         }
     }
@@ -90,11 +107,11 @@ impl RotaryScaling {
     /// The longest context that a model of `max_position_embeddings` is made for.
     pub(super) fn context(&self, max_position_embeddings: usize) -> usize {
         match self {
-            Self::Standard(RopeScaling::None | RopeScaling::Linear { .. }) | Self::Llama3(_) => max_position_embeddings,
             // People add YaRN to a configuration and leave the rest of it as it was.
             Self::Standard(RopeScaling::Yarn(yarn)) => {
                 max_position_embeddings.max((yarn.original_max_position_embeddings as f64 * yarn.factor) as usize)
             }
+            _ => max_position_embeddings,
         }
     }
 }
@@ -142,6 +159,30 @@ impl Llama3 {
         let original = context.original(name, fields)?.unwrap_or(context.max_position_embeddings);
         Ok(Self { factor, low_freq_factor, high_freq_factor, original_max_position_embeddings: original })
     }
+}
+
+/// `partial_rotary_factor`, the part of a head that is rotated.
+pub(super) fn share(name: &'static str, fields: &Fields) -> Result<Option<f64>, ConfigError> {
+    match positive(name, fields, "partial_rotary_factor")? {
+        Some(share) if share > 1.0 => {
+            Err(invalid(name, format!("partial_rotary_factor {share}"), "it must be at most 1"))
+        }
+        share => Ok(share),
+    }
+}
+
+/// The factor that latent attention applies to whole queries and keys, rotated or not: YaRN's `mscale_all_dim`.
+pub(super) fn score_magnitude(
+    name: &'static str,
+    fields: &Fields,
+    scaling: &RotaryScaling,
+) -> Result<f64, ConfigError> {
+    let factor = match scaling {
+        RotaryScaling::Standard(RopeScaling::None) => 1.0,
+        RotaryScaling::Standard(RopeScaling::Yarn(yarn)) => yarn.factor,
+        _ => positive(name, fields, "factor")?.unwrap_or(1.0),
+    };
+    Ok(some(name, fields, "mscale_all_dim")?.map_or(1.0, |all| magnitude(factor, all)))
 }
 
 /// How much longer queries and keys are for a context that is `factor` times as long.

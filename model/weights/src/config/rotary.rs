@@ -2,7 +2,7 @@
 //!
 //! They are computed in f32 in the order that transformers uses, because an error in a frequency grows with the position.
 
-use std::f64::consts::TAU;
+use std::{f64::consts::TAU, sync::Arc};
 
 use super::{RopeScaling, Yarn};
 
@@ -21,6 +21,13 @@ pub enum RotaryScaling {
     /// The forms that a [`ModelConfig`](super::ModelConfig) can describe.
     Standard(RopeScaling),
     Llama3(Llama3),
+    /// Each frequency is divided by its own positive number. GGUF files store Llama 3.1's scaling this way.
+    Divisors(Arc<[f32]>),
+    /// Gemma 4's: the first `share` of the frequencies are divided by `factor`, and the rest are zero.
+    Proportional {
+        share: f64,
+        factor: f32,
+    },
 }
 
 /// Llama 3.1's scaling. A frequency that turns more than `high_freq_factor` times within the original context is kept, one
@@ -36,7 +43,8 @@ pub struct Llama3 {
 }
 
 impl Rotary {
-    /// Radians per position for each of the `head_dim / 2` pairs of values.
+    /// Radians per position for each of the `head_dim / 2` pairs of values. If a layer rotates only part of a head,
+    /// `head_dim` is the width of that part.
     pub fn frequencies(&self, head_dim: usize) -> Vec<f32> {
         // Positions per radian, before scaling.
         let pace = |pair: usize| {
@@ -57,6 +65,13 @@ impl Rotary {
                 paces.enumerate().map(mix).collect()
             }
             RotaryScaling::Llama3(llama3) => paces.map(|pace| llama3.scale(1.0 / pace)).collect(),
+            RotaryScaling::Divisors(divisors) => {
+                paces.zip(divisors.iter()).map(|(pace, divisor)| 1.0 / pace / divisor).collect()
+            }
+            RotaryScaling::Proportional { share, factor } => {
+                let turning = (share * head_dim as f64 / 2.0) as usize;
+                paces.enumerate().map(|(pair, pace)| if pair < turning { 1.0 / pace / factor } else { 0.0 }).collect()
+            }
         }
     }
 
@@ -64,7 +79,7 @@ impl Rotary {
     pub fn magnitude(&self) -> f32 {
         match &self.scaling {
             RotaryScaling::Standard(RopeScaling::Yarn(yarn)) => yarn.attention_factor,
-            RotaryScaling::Standard(RopeScaling::None | RopeScaling::Linear { .. }) | RotaryScaling::Llama3(_) => 1.0,
+            _ => 1.0,
         }
     }
 }

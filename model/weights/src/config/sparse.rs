@@ -38,16 +38,26 @@ struct PatternKeys {
     decoder_sparse_step: Option<usize>,
 }
 
+/// Routed experts with a softmax router. The number of experts and the number that a token uses come with their keys.
+pub(super) fn routed(
+    (count_key, experts): (&'static str, usize),
+    (top_k_key, top_k): (&'static str, usize),
+    width: usize,
+    normalize: bool,
+) -> Result<Experts, ConfigError> {
+    let (experts, top_k) = (count(count_key, experts)?, size(top_k_key, top_k)?);
+    if top_k > experts {
+        return Err(invalid(top_k_key, top_k, "there are fewer experts"));
+    }
+    Ok(Experts::new(experts, width, Router::softmax(top_k, normalize)))
+}
+
 impl Common<'_> {
     /// Routed experts of intermediate size `width`, without a shared one.
     pub fn experts(&self, default: ExpertDefaults, width: usize, normalize: bool) -> Result<Experts, ConfigError> {
         let keys: ExpertKeys = self.keys()?;
-        let count = count(default.key, keys.num_experts.or(keys.num_local_experts).unwrap_or(default.count))?;
-        let top_k = size("num_experts_per_tok", keys.num_experts_per_tok.unwrap_or(default.top_k))?;
-        if top_k > count {
-            return Err(invalid("num_experts_per_tok", top_k, "there are fewer experts"));
-        }
-        Ok(Experts { count, width, shared_width: None, router: Router { top_k, normalize } })
+        let count = (default.key, keys.num_experts.or(keys.num_local_experts).unwrap_or(default.count));
+        routed(count, ("num_experts_per_tok", keys.num_experts_per_tok.unwrap_or(default.top_k)), width, normalize)
     }
 
     /// Replaces the experts with a dense block in the layers that `mlp_only_layers` and `decoder_sparse_step` exclude.

@@ -8,10 +8,13 @@ use std::sync::Arc;
 
 use serde::de::Error as _;
 
-use super::{ConfigError, Family, LayerSpec, ModelConfig, common::Common, view};
+use super::{
+    ConfigError, ExpertForm, Family, LayerSpec, ModelConfig, RotaryScaling, Storage, common::Common, invalid,
+    storage::Source, view,
+};
 use crate::input::text;
 
-/// Granite's scalar multipliers.
+/// Granite's scalar multipliers. Gemma has the first two.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Multipliers {
@@ -33,6 +36,9 @@ pub struct ModelSpec {
     config: Arc<ModelConfig>,
     rms_norm_eps: f32,
     multipliers: Option<Multipliers>,
+    logit_softcap: Option<f32>,
+    storage: Storage,
+    source: Source,
 }
 
 impl ModelSpec {
@@ -44,13 +50,26 @@ impl ModelSpec {
     /// Reads and validates the text of a `config.json`.
     pub fn parse(json: &str) -> Result<Self, ConfigError> {
         let common = Common::parse(json)?;
-        let description = (common.family.definition().describe)(&common)?;
+        let definition = common.family.definition();
+        let mut description = (definition.describe)(&common)?;
+        description.storage.interleaved_rotary |= definition.dialect.gguf_interleaves_rotary && common.source.is_gguf();
+        for (rotary, width) in description.layers.iter().filter_map(LayerSpec::rotary) {
+            if let RotaryScaling::Divisors(divisors) = &rotary.scaling
+                && divisors.len() != width / 2
+            {
+                let why = "it must have one for each rotated pair of a head";
+                return Err(invalid("rope_scaling", format!("{} divisors", divisors.len()), why));
+            }
+        }
         Ok(Self {
             family: common.family,
             config: Arc::new(view::config(&common, &description)),
             layers: description.layers.into(),
             rms_norm_eps: common.rms_norm_eps,
             multipliers: description.multipliers,
+            logit_softcap: description.logit_softcap,
+            storage: description.storage,
+            source: common.source,
         })
     }
 
@@ -65,8 +84,10 @@ impl ModelSpec {
 
     /// The model as a [`ModelConfig`].
     ///
-    /// For a family that is not an [`Architecture`](super::Architecture), this is a view for shapes and tensor names only: its
-    /// `architecture` is the one with the same tensor names, its `rms_norm_eps` is NaN, and no trunk can be loaded with it.
+    /// For a family that is not an [`Architecture`](super::Architecture), this is only a view of the vocabulary, the hidden
+    /// size, the layers and their experts. Its `rms_norm_eps` is NaN, and no trunk can be loaded with it. Take the sizes of
+    /// attention from [`layers`](Self::layers), and tensor names from the functions of [`layout`](crate::layout) that take a
+    /// spec.
     pub fn config(&self) -> &Arc<ModelConfig> {
         &self.config
     }
@@ -81,6 +102,36 @@ impl ModelSpec {
         self.multipliers
     }
 
+    /// If this is `cap`, the model's logits are `cap * tanh(logits / cap)`.
+    pub fn logit_softcap(&self) -> Option<f32> {
+        self.logit_softcap
+    }
+
+    /// The type of a quantized checkpoint, such as `Q4_K_M`, `FP8` or `MXFP4`; `None` for BF16, F16 and F32.
+    pub fn quantization(&self) -> Option<&str> {
+        self.source.quantization()
+    }
+
+    /// The rows and columns that share a scale in a block FP8 checkpoint.
+    pub fn fp8_block(&self) -> Option<[usize; 2]> {
+        if let Source::Fp8 { block } = self.source { Some(block) } else { None }
+    }
+
+    /// Whether the tensors follow the conventions of GGUF files.
+    pub fn is_gguf(&self) -> bool {
+        self.source.is_gguf()
+    }
+
+    /// False if the experts are stored in a form that is never [sliced](crate::slices::is_sliced), as in gpt-oss's
+    /// safetensors.
+    pub fn has_sliceable_experts(&self) -> bool {
+        self.storage.experts == ExpertForm::Separate
+    }
+
+    pub(crate) fn storage(&self) -> Storage {
+        self.storage
+    }
+
     /// False if this was converted from a [view](Self::config) that omits part of its model.
     pub fn is_complete(&self) -> bool {
         !self.rms_norm_eps.is_nan()
@@ -92,9 +143,10 @@ impl PartialEq for ModelSpec {
         // NaN differs from itself, so the epsilon is compared by its bits. The layers of an incomplete spec hold that NaN
         // too, and follow from its view.
         let key = |spec: &Self| {
-            let Self { family, layers, config, rms_norm_eps, multipliers } = spec;
+            let Self { family, layers, config, rms_norm_eps, multipliers, logit_softcap, storage, source } = spec;
             let config = ModelConfig { rms_norm_eps: 0.0, ..ModelConfig::clone(config) };
-            (*family, spec.is_complete().then(|| layers.clone()), config, rms_norm_eps.to_bits(), *multipliers)
+            let scalars = (rms_norm_eps.to_bits(), *multipliers, *logit_softcap);
+            (*family, spec.is_complete().then(|| layers.clone()), config, scalars, *storage, source.clone())
         };
         key(self) == key(other)
     }
@@ -107,6 +159,9 @@ impl From<Arc<ModelConfig>> for ModelSpec {
             layers: (0..config.num_hidden_layers).map(|layer| config.layer_spec(layer)).collect(),
             rms_norm_eps: config.rms_norm_eps,
             multipliers: None,
+            logit_softcap: None,
+            storage: Storage::default(),
+            source: Source::Plain,
             config,
         }
     }

@@ -309,7 +309,8 @@ fn null_differs_from_an_absent_key_where_transformers_says_so() {
 #[test]
 fn a_model_config_never_passes_for_a_family_that_it_cannot_describe() {
     for &family in Family::ALL {
-        let json = json!({"architectures": [family.name()]}).to_string();
+        let json =
+            json!({"architectures": [family.name()], "hidden_size_per_layer_input": 0, "head_dim": 64}).to_string();
         let spec = ModelSpec::parse(&json).unwrap();
         let from_view = ModelSpec::from(spec.config());
         assert!(spec.family() == family && spec.is_complete());

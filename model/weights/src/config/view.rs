@@ -1,15 +1,15 @@
 //! Conversions between layer specs and the flat [`ModelConfig`].
 //!
-//! A `ModelConfig` has one set of sizes for all layers. Every family so far fits that: its layers differ only in their
-//! window and in whether they have experts.
+//! A `ModelConfig` has one set of sizes for all layers. The view takes them from the first layer with grouped-query
+//! attention, so they say nothing about other mixers or about layers with other head sizes.
 
 use super::{
-    Attention, CacheKind, Experts, FeedForward, LayerSpec, Mixer, ModelConfig, Norm, RopeScaling, Rotary,
-    RotaryScaling, Router, common::Common, families::Description, sparse::SparsePattern,
+    Attention, CacheKind, Experts, FeedForward, LayerSpec, Mixer, ModelConfig, RopeScaling, Rotary, RotaryScaling,
+    Router, common::Common, families::Description, sparse::SparsePattern,
 };
 
 /// The view of a model that a family has described.
-pub(super) fn config(common: &Common, Description { layers, pattern, .. }: &Description) -> ModelConfig {
+pub(super) fn config(common: &Common, Description { layers, pattern, storage, .. }: &Description) -> ModelConfig {
     let attention = layers.iter().find_map(LayerSpec::attention).unwrap_or(&common.attention);
     let experts = layers.iter().find_map(LayerSpec::experts);
     let indices = |is: fn(&LayerSpec) -> bool| (0..layers.len()).filter(|index| is(&layers[*index])).collect();
@@ -17,6 +17,7 @@ pub(super) fn config(common: &Common, Description { layers, pattern, .. }: &Desc
         Some(SparsePattern { mlp_only_layers, decoder_sparse_step }) => (mlp_only_layers.clone(), *decoder_sparse_step),
         None => (indices(|layer| layer.experts().is_none()), 1),
     };
+    let is_complete = common.family.is_architecture() && !storage.interleaved_rotary;
     ModelConfig {
         architecture: common.family.definition().view,
         vocab_size: common.vocab_size,
@@ -26,11 +27,11 @@ pub(super) fn config(common: &Common, Description { layers, pattern, .. }: &Desc
         num_key_value_heads: attention.kv_heads,
         head_dim: attention.head_dim,
         max_position_embeddings: common.context,
-        rms_norm_eps: if common.family.is_architecture() { common.rms_norm_eps } else { f32::NAN },
+        rms_norm_eps: if is_complete { common.rms_norm_eps } else { f32::NAN },
         rope_theta: attention.rotary.theta,
         rope_scaling: match attention.rotary.scaling {
             RotaryScaling::Standard(scaling) => scaling,
-            RotaryScaling::Llama3(_) => RopeScaling::None,
+            _ => RopeScaling::None,
         },
         sliding_window: layers.iter().find_map(|layer| layer.cache.window()),
         sliding_layers: indices(|layer| layer.cache.window().is_some()),
@@ -59,26 +60,22 @@ impl ModelConfig {
     /// The spec of layer `layer`, as far as this view describes it.
     pub(crate) fn layer_spec(&self, layer: usize) -> LayerSpec {
         let attention = Attention {
-            heads: self.num_attention_heads,
-            kv_heads: self.num_key_value_heads,
-            head_dim: self.head_dim,
             qkv_bias: self.qkv_bias,
             o_bias: self.o_bias,
             qk_norm: self.qk_norm,
             clip_qkv: self.clip_qkv,
-            rotary: self.rotary(),
+            ..Attention::new(self.num_attention_heads, self.num_key_value_heads, self.head_dim, self.rotary())
         };
+        let router = Router::softmax(self.num_experts_per_tok, self.norm_topk_prob);
         let feed_forward = match self.intermediate_size.filter(|_| !self.is_sparse(layer)) {
             Some(width) => FeedForward::Dense { width },
             None => FeedForward::Sparse(Experts {
-                count: self.num_experts,
-                width: self.moe_intermediate_size,
                 shared_width: self.shared_expert_intermediate_size,
-                router: Router { top_k: self.num_experts_per_tok, normalize: self.norm_topk_prob },
+                ..Experts::new(self.num_experts, self.moe_intermediate_size, router)
             }),
         };
         let cache = self.window(layer).map_or(CacheKind::Full, CacheKind::Window);
-        LayerSpec { norm: Norm { eps: self.rms_norm_eps }, mixer: Mixer::Attention(attention), feed_forward, cache }
+        LayerSpec::new(self.rms_norm_eps, Mixer::Attention(attention), feed_forward, cache)
     }
 
     /// The rotary embedding, as far as this view describes it.

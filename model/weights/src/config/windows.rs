@@ -60,8 +60,27 @@ impl Common<'_> {
         }
     }
 
+    /// For each layer, whether it is of the type `other` and not `full_attention`. `usual` decides without `layer_types`.
+    pub fn layer_types(
+        &self,
+        other: &str,
+        supported: &'static str,
+        usual: impl Fn(usize) -> bool,
+    ) -> Result<Vec<bool>, ConfigError> {
+        let Some(types) = self.keys::<Keys>()?.layer_types else {
+            return Ok((0..self.num_hidden_layers).map(usual).collect());
+        };
+        if let Some(unknown) = types.iter().find(|kind| !["full_attention", other].contains(&kind.as_str())) {
+            return Err(unsupported_types(unknown, supported));
+        }
+        if types.len() != self.num_hidden_layers {
+            return Err(invalid("layer_types", format!("{} entries", types.len()), "it must name every layer"));
+        }
+        Ok(types.iter().map(|kind| kind == other).collect())
+    }
+
     /// `width`, unless the whole context fits in it.
-    fn limiting(&self, width: Option<usize>) -> Result<Option<usize>, ConfigError> {
+    pub fn limiting(&self, width: Option<usize>) -> Result<Option<usize>, ConfigError> {
         match width {
             Some(0) => Err(invalid("sliding_window", 0, "a token attends at least to itself")),
             _ => Ok(width.filter(|width| *width < self.context)),

@@ -47,16 +47,18 @@ fn the_order_that_model_ids_depend_on_is_fixed() {
     );
 }
 
-/// Parts and slices are cut from the view, so a family whose view loses a tensor would be stored incompletely.
+/// Callers of earlier releases list the tensors of these families through their views.
 #[test]
-fn every_familys_view_lists_the_tensors_of_its_specs() {
-    for &family in Family::ALL {
+fn the_view_of_a_plain_family_lists_the_tensors_of_its_specs() {
+    use Family::{GraniteMoe, Llama, Mixtral, Olmoe, Qwen2, Qwen2Moe, Qwen3, Qwen3Moe};
+    for family in [Qwen2Moe, Qwen3Moe, Mixtral, Olmoe, GraniteMoe, Llama, Qwen2, Qwen3] {
         for changes in [json!({}), json!({"attention_bias": true, "mlp_only_layers": [1], "tie_word_embeddings": true})]
         {
             let spec = small(family, changes);
             assert_eq!(range_tensors(&spec, 0..3), trunk(spec.config()), "{family:?}");
-            let [own, viewed] = [LayerNames::of_family(family, 0), LayerNames::new(spec.config(), 0)];
-            assert_eq!(own.expert(spec.config(), 0), viewed.expert(spec.config(), 0), "{family:?}");
+            let id = ExpertId { layer: 0, index: 0 };
+            assert_eq!(expert_tensors(&spec, id), expert(spec.config(), id), "{family:?}");
+            assert!(spec.layers().iter().all(LayerSpec::is_plain), "{family:?}");
         }
     }
 }

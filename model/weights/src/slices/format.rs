@@ -88,10 +88,23 @@ impl SliceError {
     }
 }
 
-/// Whether a tensor is sliced: every matrix except the gates that choose or weigh experts, which are small and decide
-/// routes.
+/// Whether a tensor is sliced: every matrix except small ones that decide routes or a delta net's decay, and those that are
+/// transposed when they are loaded.
 pub fn is_sliced(name: &str, shape: &[usize]) -> bool {
-    shape.len() == 2 && !name.ends_with("gate.weight")
+    const EXACT: [&str; 10] = [
+        "gate.weight",
+        "mlp.router.weight",
+        "router.proj.weight",
+        "in_proj_a.weight",
+        "in_proj_b.weight",
+        "kv_b_proj.weight",
+        ".k_b_proj.weight",
+        ".v_b_proj.weight",
+        // gpt-oss's experts. Other families' names end in `.weight`.
+        ".gate_up_proj",
+        ".down_proj",
+    ];
+    shape.len() == 2 && !EXACT.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// The blobs of a part that a store has: the exact blob, the base blob, or base and refine.

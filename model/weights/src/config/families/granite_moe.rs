@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, ExpertDefaults, FeedForward,
-    Multipliers, Spelling, mixtral, positive,
+    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults,
+    FeedForward, Multipliers, Spelling, mixtral, positive,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -24,6 +24,7 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e4,
         eos_token_id: Some(2),
     },
+    dialect: Dialect { gguf_interleaves_rotary: true, ..Dialect::USUAL },
     spelling: Spelling {
         published: Some([
             "block_sparse_moe.input_linear.weight",

@@ -2,7 +2,9 @@
 
 use serde::Deserialize;
 
-use super::{Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, FeedForward, Spelling};
+use super::{
+    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling,
+};
 
 pub(super) const FAMILY: Definition = Definition {
     name: "LlamaForCausalLM",
@@ -21,6 +23,7 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e4,
         eos_token_id: Some(2),
     },
+    dialect: Dialect { gguf_interleaves_rotary: true, ..Dialect::USUAL },
     spelling: Spelling::USUAL,
     describe,
 };

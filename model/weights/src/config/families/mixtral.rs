@@ -3,7 +3,8 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Common, ConfigError, Defaults, Definition, Description, ExpertDefaults, FeedForward, Spelling,
+    Architecture, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward,
+    Spelling,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -23,6 +24,7 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e6,
         eos_token_id: Some(2),
     },
+    dialect: Dialect { gguf_interleaves_rotary: true, ..Dialect::USUAL },
     spelling: Spelling { sparse_block: "block_sparse_moe", expert: ["w1", "w3", "w2"], ..Spelling::USUAL },
     describe,
 };

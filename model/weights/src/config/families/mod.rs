@@ -3,6 +3,11 @@
 //! A family's file holds all that is particular to it: its names, its defaults, how its tensors are spelled, and a function
 //! from its `config.json` to layer specs. To add one, write that file and list it here; see `docs/models.md`.
 
+mod deepseek_v3;
+mod gemma4;
+mod glm4_moe;
+mod glm4_moe_lite;
+mod gpt_oss;
 mod granite_moe;
 mod llama;
 mod mixtral;
@@ -10,12 +15,18 @@ mod olmoe;
 mod qwen2;
 mod qwen2_moe;
 mod qwen3;
+mod qwen3_5_moe;
 mod qwen3_moe;
+#[cfg(test)]
+mod tests;
 
 use super::{
-    Architecture, Attention, ConfigError, FeedForward, LayerSpec, Multipliers, QkNorm,
-    common::{Common, Defaults, given, positive, size},
-    sparse::{ExpertDefaults, SparsePattern},
+    Activation, Architecture, Attention, CacheKind, ConfigError, DeltaNet, ExpertForm, Experts, FeedForward, Groups,
+    LatentAttention, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, Scoring, Shared, Storage,
+    common::{Common, Defaults, given, positive, product, size},
+    invalid, refuse_if,
+    sparse::{ExpertDefaults, SparsePattern, routed},
+    storage::Source,
 };
 
 macro_rules! families {
@@ -49,6 +60,12 @@ families! {
     Llama => llama,
     Qwen2 => qwen2,
     Qwen3 => qwen3,
+    Qwen35Moe => qwen3_5_moe,
+    GptOss => gpt_oss,
+    Gemma4 => gemma4,
+    DeepseekV3 => deepseek_v3,
+    Glm4Moe => glm4_moe,
+    Glm4MoeLite => glm4_moe_lite,
 }
 
 /// What a family's file defines.
@@ -56,24 +73,56 @@ pub(super) struct Definition {
     /// The entry under `architectures` in `config.json`.
     pub name: &'static str,
     pub model_type: &'static str,
-    /// The `architecture` of the family's [view](super::ModelSpec::config). It must spell single tensors as this family does.
+    /// The `architecture` of the family's [view](super::ModelSpec::config).
     pub view: Architecture,
     pub defaults: Defaults,
+    pub dialect: Dialect,
     pub spelling: Spelling,
     pub describe: fn(&Common) -> Result<Description, ConfigError>,
+}
+
+/// How a family reads the common keys, where families differ.
+pub(super) struct Dialect {
+    /// The architecture and the `model_type` of a multimodal model whose `text_config` is of this family.
+    pub multimodal: Option<[&'static str; 2]>,
+    /// The default of `tie_word_embeddings`.
+    pub tied: bool,
+    pub rotary: RotaryKeys,
+    /// Whether GGUF files have the rows of queries and keys in [interleaved](Storage::interleaved_rotary) order.
+    pub gguf_interleaves_rotary: bool,
+}
+
+impl Dialect {
+    const USUAL: Self =
+        Self { multimodal: None, tied: false, rotary: RotaryKeys::Whole, gguf_interleaves_rotary: false };
+}
+
+/// What a family's rotary parameters can say.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum RotaryKeys {
+    /// One set for all layers, which rotate whole heads.
+    Whole,
+    /// The same, with this JSON object as the default.
+    WholeOr(&'static str),
+    /// One set, with `partial_rotary_factor`; this is its default.
+    Partial(f64),
+    /// One set for each layer type, which the family's file reads.
+    ByLayerType,
 }
 
 /// What a family makes of a `config.json`.
 pub(super) struct Description {
     pub layers: Vec<LayerSpec>,
     pub multipliers: Option<Multipliers>,
+    pub logit_softcap: Option<f32>,
+    pub storage: Storage,
     /// For the view, which repeats the keys of the checkpoint.
     pub pattern: Option<SparsePattern>,
 }
 
 impl From<Vec<LayerSpec>> for Description {
     fn from(layers: Vec<LayerSpec>) -> Self {
-        Self { layers, multipliers: None, pattern: None }
+        Self { layers, multipliers: None, logit_softcap: None, storage: Storage::default(), pattern: None }
     }
 }
 
@@ -85,6 +134,10 @@ pub(crate) type FusedNames = [&'static str; 3];
 pub(crate) struct Spelling {
     /// The module that holds the router and the routed experts.
     pub sparse_block: &'static str,
+    /// The router's module, if it is not `gate` in the sparse block.
+    pub router: Option<&'static str>,
+    /// The shared expert's module.
+    pub shared_expert: &'static str,
     /// The gate, up and down projections of a routed expert.
     pub expert: [&'static str; 3],
     /// How published checkpoints store the experts of a layer, if they store them fused.
@@ -100,6 +153,8 @@ impl Spelling {
     /// The names that most families use.
     const USUAL: Self = Self {
         sparse_block: "mlp",
+        router: None,
+        shared_expert: "mlp.shared_expert",
         expert: ["gate_proj", "up_proj", "down_proj"],
         published: None,
         fused: &[Self::FUSED],
@@ -116,12 +171,19 @@ impl Family {
         &self.definition().spelling
     }
 
+    /// Whether checkpoints may hold this family as the text model beside vision and audio encoders.
+    pub(crate) fn is_multimodal(self) -> bool {
+        self.definition().dialect.multimodal.is_some()
+    }
+
     pub(super) fn of_name(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|family| family.name() == name)
+        let is_outer = |family: &Self| family.definition().dialect.multimodal.is_some_and(|[outer, _]| outer == name);
+        Self::ALL.iter().copied().find(|family| family.name() == name || is_outer(family))
     }
 
     pub(super) fn of_model_type(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|family| family.definition().model_type == name)
+        let is_outer = |family: &Self| family.definition().dialect.multimodal.is_some_and(|[_, outer]| outer == name);
+        Self::ALL.iter().copied().find(|family| family.definition().model_type == name || is_outer(family))
     }
 
     pub(crate) const fn of(architecture: Architecture) -> Self {

@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, ExpertDefaults, FeedForward,
-    QkNorm, Spelling, positive,
+    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults,
+    FeedForward, QkNorm, Spelling, positive,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -24,6 +24,7 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e4,
         eos_token_id: Some(50_279),
     },
+    dialect: Dialect::USUAL,
     spelling: Spelling::USUAL,
     describe,
 };

@@ -3,7 +3,8 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, FeedForward, Spelling, given,
+    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling,
+    given,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -23,6 +24,7 @@ pub(super) const FAMILY: Definition = Definition {
         rope_theta: 1e4,
         eos_token_id: None,
     },
+    dialect: Dialect::USUAL,
     spelling: Spelling::USUAL,
     describe,
 };

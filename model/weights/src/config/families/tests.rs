@@ -1,0 +1,198 @@
+//! The families with recurrent layers, sinks, latent attention or a multimodal wrapper, at their published sizes.
+
+use serde_json::{Value, json};
+
+use super::{Activation, CacheKind, Family, Groups, LayerSpec};
+use crate::{
+    config::{ModelConfig, ModelSpec},
+    layout,
+};
+
+fn qwen3_5() -> Value {
+    json!({"architectures": ["Qwen3_5MoeForConditionalGeneration"], "model_type": "qwen3_5_moe",
+        "tie_word_embeddings": false, "vision_config": {"model_type": "qwen3_5_moe", "hidden_size": 1152},
+        "text_config": {"model_type": "qwen3_5_moe_text", "attn_output_gate": true, "dtype": "bfloat16",
+            "eos_token_id": 248_044, "full_attention_interval": 4, "max_position_embeddings": 262_144,
+            "mlp_only_layers": [], "mtp_num_hidden_layers": 1, "mamba_ssm_dtype": "float32",
+            "rope_parameters": {"mrope_interleaved": true, "mrope_section": [11, 11, 10], "rope_type": "default",
+                "rope_theta": 10_000_000, "partial_rotary_factor": 0.25}}})
+}
+
+fn gpt_oss() -> Value {
+    json!({"architectures": ["GptOssForCausalLM"], "model_type": "gpt_oss", "num_hidden_layers": 24,
+        "num_local_experts": 32, "experts_per_token": 4, "initial_context_length": 4096, "rope_theta": 150_000,
+        "rope_scaling": {"beta_fast": 32.0, "beta_slow": 1.0, "factor": 32.0, "rope_type": "yarn", "truncate": false,
+            "original_max_position_embeddings": 4096},
+        "quantization_config": {"quant_method": "mxfp4", "modules_to_not_convert": ["lm_head"]}})
+}
+
+fn gemma4() -> Value {
+    json!({"architectures": ["Gemma4ForConditionalGeneration"], "model_type": "gemma4", "audio_config": null,
+        "eos_token_id": [1, 106], "tie_word_embeddings": true,
+        "text_config": {"model_type": "gemma4_text", "attention_k_eq_v": true, "enable_moe_block": true,
+            "eos_token_id": 1, "final_logit_softcapping": 30.0, "global_head_dim": 512, "hidden_size": 2816,
+            "hidden_size_per_layer_input": 0, "intermediate_size": 2112, "max_position_embeddings": 262_144,
+            "moe_intermediate_size": 704, "num_attention_heads": 16, "num_experts": 128, "top_k_experts": 8,
+            "num_global_key_value_heads": 2, "num_key_value_heads": 8, "num_kv_shared_layers": 0,
+            "sliding_window": 1024, "use_bidirectional_attention": "vision"}})
+}
+
+fn deepseek_v3() -> Value {
+    json!({"architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "moe_layer_freq": 1,
+        "max_position_embeddings": 163_840, "num_nextn_predict_layers": 1, "rope_theta": 10_000,
+        "scoring_func": "sigmoid", "topk_method": "noaux_tc", "torch_dtype": "bfloat16",
+        "rope_scaling": {"beta_fast": 32, "beta_slow": 1, "factor": 40, "mscale": 1.0, "mscale_all_dim": 1.0,
+            "original_max_position_embeddings": 4096, "type": "yarn"},
+        "quantization_config": {"activation_scheme": "dynamic", "fmt": "e4m3", "quant_method": "fp8",
+            "weight_block_size": [128, 128]}})
+}
+
+fn glm4_moe() -> Value {
+    json!({"architectures": ["Glm4MoeForCausalLM"], "model_type": "glm4_moe", "attention_bias": true, "head_dim": 128,
+        "partial_rotary_factor": 0.5, "rope_scaling": null, "rope_theta": 1_000_000, "num_nextn_predict_layers": 1})
+}
+
+fn glm4_moe_lite() -> Value {
+    json!({"architectures": ["Glm4MoeLiteForCausalLM"], "model_type": "glm4_moe_lite", "first_k_dense_replace": 1,
+        "partial_rotary_factor": 1.0, "rope_scaling": null, "rope_theta": 1_000_000, "topk_method": "noaux_tc"})
+}
+
+fn parse(config: &Value) -> ModelSpec {
+    ModelSpec::parse(&config.to_string()).unwrap()
+}
+
+/// `config` with these keys set in its text model.
+fn changed(mut config: Value, keys: &Value) -> Value {
+    let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
+    text.as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
+    config
+}
+
+/// The counts are those of the text models that transformers 5.27 builds from the same keys.
+#[test]
+fn every_parameter_is_in_the_layout() {
+    for (config, family, parameters) in [
+        (qwen3_5(), Family::Qwen35Moe, 34_660_610_688),
+        (gpt_oss(), Family::GptOss, 20_914_757_184),
+        (gemma4(), Family::Gemma4, 25_233_141_790),
+        (deepseek_v3(), Family::DeepseekV3, 671_026_419_200),
+        (glm4_moe(), Family::Glm4Moe, 106_852_251_264),
+        (glm4_moe_lite(), Family::Glm4MoeLite, 29_943_393_920),
+    ] {
+        let spec = parse(&config);
+        let experts = layout::experts(spec.config()).flat_map(|id| layout::expert_tensors(&spec, id));
+        let tensors = layout::trunk_tensors(&spec).into_iter().chain(experts);
+        let found: u64 = tensors.map(|tensor| tensor.shape.iter().product::<usize>() as u64).sum();
+        assert_eq!((spec.family(), found), (family, parameters));
+        let mut by_type = config;
+        by_type.as_object_mut().unwrap().remove("architectures");
+        assert_eq!(parse(&by_type), spec);
+    }
+}
+
+#[test]
+fn layers_follow_each_familys_pattern() {
+    let kinds = |spec: &ModelSpec| spec.layers()[..6].iter().map(|layer| layer.cache).collect::<Vec<_>>();
+    let (qwen, state) = (parse(&qwen3_5()), CacheKind::Recurrent);
+    assert_eq!(kinds(&qwen), [state, state, state, CacheKind::Full, state, state]);
+    assert_eq!(qwen.layers()[3].rotary().map(|(rotary, width)| (rotary.theta, width)), Some((1e7, 64)));
+    assert_eq!(qwen.layers()[0].state_per_sequence(), 3 * 8192 + 32 * 128 * 128);
+    assert_eq!(qwen.config().eos_token_id, [248_044]);
+
+    let gpt = parse(&gpt_oss());
+    assert_eq!(kinds(&gpt), [CacheKind::Window(128), CacheKind::Full].repeat(3));
+    assert_eq!(gpt.layers()[0].activation, Activation::ClampedSwiglu { alpha: 1.702, limit: 7.0 });
+    assert_eq!(gpt.layers()[0].rotary(), parse(&json!({"model_type": "gpt_oss"})).layers()[0].rotary());
+    assert_eq!((gpt.quantization(), gpt.has_sliceable_experts()), (Some("MXFP4"), false));
+
+    let gemma = parse(&gemma4());
+    assert_eq!(kinds(&gemma)[4..], [CacheKind::Window(1024), CacheKind::Full]);
+    assert_eq!(gemma.layers()[4..6].iter().map(LayerSpec::cached_per_token).collect::<Vec<_>>(), [4096, 2048]);
+    let (rotary, width) = gemma.layers()[5].rotary().unwrap();
+    assert_eq!((width, rotary.frequencies(width).iter().position(|turn| *turn == 0.0)), (512, Some(64)));
+    assert_eq!((gemma.logit_softcap(), gemma.config().eos_token_id.as_slice()), (Some(30.0), &[1, 106][..]));
+
+    let deepseek = parse(&deepseek_v3());
+    assert_eq!((deepseek.config().sparse_layers().next(), deepseek.fp8_block()), (Some(3), Some([128, 128])));
+    let layer = &deepseek.layers()[3];
+    assert_eq!((layer.cache, layer.cached_per_token()), (CacheKind::Latent, 576));
+    assert_eq!(layer.experts().unwrap().router.groups, Some(Groups { count: 8, kept: 4 }));
+    // (1 + ln(40) / 10)^2 / sqrt(192)
+    assert!((layer.latent().unwrap().score_scale - 0.135_233_78).abs() < 1e-7);
+    assert_eq!(parse(&glm4_moe()).layers()[1].experts().unwrap().router.groups, None);
+    for spec in [qwen, gpt, gemma, deepseek] {
+        assert!(!spec.layers().iter().any(LayerSpec::is_plain));
+    }
+}
+
+#[test]
+fn what_is_not_computed_is_refused_by_name() {
+    let fp8 = |key: &str, value: Value| json!({"quantization_config": {"quant_method": "fp8", key: value}});
+    for (config, keys, words) in [
+        (qwen3_5(), json!({"attention_bias": true}), "attention_bias = true"),
+        (qwen3_5(), json!({"attn_output_gate": false}), "attn_output_gate = false"),
+        (qwen3_5(), json!({"layer_types": ["sliding_attention"]}), "layer_types = sliding_attention"),
+        (qwen3_5(), json!({"layer_types": ["linear_attention"]}), "it must name every layer"),
+        (qwen3_5(), json!({"linear_num_value_heads": 24}), "multiple of linear_num_key_heads"),
+        (qwen3_5(), json!({"linear_value_head_dim": 1 << 24}), "exceeds 2^24"),
+        (qwen3_5(), json!({"linear_conv_kernel_dim": 0}), "linear_conv_kernel_dim = 0"),
+        (qwen3_5(), json!({"head_dim": 20}), "partial_rotary_factor = 0.25"),
+        (gpt_oss(), json!({"swiglu_limit": 0}), "swiglu_limit = 0"),
+        (gemma4(), json!({"hidden_size_per_layer_input": 256}), "per-layer embeddings"),
+        (gemma4(), json!({"num_kv_shared_layers": 18}), "num_kv_shared_layers = 18"),
+        (gemma4(), json!({"hidden_activation": "gelu"}), "hidden_activation = gelu"),
+        (gemma4(), json!({"use_bidirectional_attention": "all"}), "causal attention"),
+        (gemma4(), json!({"num_global_key_value_heads": 0}), "num_global_key_value_heads = 0"),
+        (gemma4(), json!({"top_k_experts": null}), "lacks `top_k_experts`"),
+        (gemma4(), json!({"rope_parameters": {"rope_theta": 1e4}}), "no sliding_attention"),
+        (gemma4(), json!({"per_layer_config": {"30": {"head_dim": 8}}}), "per_layer_config = 30"),
+        (gemma4(), json!({"per_layer_config": {"05": {"sliding_window": 8}}}), "sliding_window"),
+        (deepseek_v3(), json!({"scoring_func": "softmax"}), "scoring_func = softmax"),
+        (deepseek_v3(), json!({"topk_method": "greedy"}), "topk_method = greedy"),
+        (deepseek_v3(), json!({"moe_layer_freq": 2}), "moe_layer_freq = 2"),
+        (deepseek_v3(), json!({"n_group": 7}), "n_group = 7"),
+        (deepseek_v3(), json!({"n_group": 128, "topk_group": 3}), "topk_group = 3"),
+        (deepseek_v3(), json!({"qk_rope_head_dim": 63}), "qk_rope_head_dim = 63"),
+        (deepseek_v3(), json!({"attention_bias": true}), "attention_bias = true"),
+        (deepseek_v3(), fp8("fmt", json!("e5m2")), "fmt \"e5m2\""),
+        (deepseek_v3(), fp8("weight_block_size", json!(null)), "one scale per block"),
+        (deepseek_v3(), fp8("weight_block_size", json!([128, 0])), "weight_block_size [128,0]"),
+        (glm4_moe(), json!({"quantization_config": {"quant_method": "awq"}}), "quant_method awq"),
+        (glm4_moe(), json!({"quantization_config": {"quant_method": "mxfp4"}}), "gpt-oss only"),
+        (glm4_moe(), json!({"rope_scaling": {"rope_type": "divisors", "divisors": [1]}}), "1 divisors"),
+        (glm4_moe_lite(), json!({"mlp_layer_types": ["dense"]}), "it must name every layer"),
+    ] {
+        let message = ModelSpec::parse(&changed(config, &keys).to_string()).unwrap_err().to_string();
+        assert!(message.contains(words), "{message:?} does not name {words:?}");
+    }
+}
+
+#[test]
+fn only_the_text_model_is_loaded() {
+    let own = |name: &str| Some(name.to_owned());
+    for (config, stored, expected) in [
+        (qwen3_5(), "model.language_model.layers.3.mlp.gate.weight", own("model.layers.3.mlp.gate.weight")),
+        (qwen3_5(), "lm_head.weight", own("lm_head.weight")),
+        (qwen3_5(), "model.visual.merger.norm.weight", None),
+        (qwen3_5(), "mtp.layers.0.input_layernorm.weight", None),
+        (gemma4(), "model.audio_tower.output_proj.bias", None),
+        (gemma4(), "model.embed_vision.embedding_projection.weight", None),
+        (deepseek_v3(), "model.layers.60.mlp.gate.weight", own("model.layers.60.mlp.gate.weight")),
+        (deepseek_v3(), "model.layers.61.eh_proj.weight", None),
+        // These stay, so that the checkpoint is refused for having them.
+        (deepseek_v3(), "model.layers.62.mlp.gate.weight", own("model.layers.62.mlp.gate.weight")),
+        (json!({"model_type": "llama"}), "model.layers.32.x", own("model.layers.32.x")),
+        (json!({"model_type": "llama"}), "model.visual.x", own("model.visual.x")),
+    ] {
+        assert_eq!(layout::canonical(&parse(&config), stored), expected);
+    }
+}
+
+#[test]
+fn a_model_config_never_passes_for_a_gguf_file_with_permuted_rows() {
+    let config = |model_type| json!({"model_type": model_type, "gguf": {"architecture": "llama", "type": "Q8_0"}});
+    let spec = parse(&config("mixtral"));
+    assert!(spec.quantization() == Some("Q8_0") && !ModelSpec::from(spec.config()).is_complete());
+    assert!(ModelConfig::parse(&config("mixtral").to_string()).is_err());
+    assert!(ModelConfig::parse(&config("olmoe").to_string()).is_ok());
+}
