@@ -5,6 +5,7 @@
 
 use crate::environment::Environment;
 use crate::files::{CONFIG, INDEX, SINGLE, files_below, shards};
+use crate::gguf::{self, Choice};
 use crate::location::is_commit;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -51,8 +52,12 @@ impl Cache {
         files_below(&self.snapshot(commit))
     }
 
-    /// Whether a snapshot has a configuration, a tokenizer and all weights.
-    pub(crate) fn is_complete(&self, commit: &str) -> bool {
+    /// Whether a snapshot has a configuration, a tokenizer and all weights, or all files of the GGUF model that is meant.
+    pub(crate) fn is_complete(&self, commit: &str, choice: Option<&Choice>) -> bool {
+        match gguf::choose(&self.files(commit).keys().map(String::as_str).collect(), choice) {
+            Ok(None) => {}
+            chosen => return chosen.is_ok(),
+        }
         let snapshot = self.snapshot(commit);
         let has = |name: &str| snapshot.join(name).is_file();
         let shards = || shards(&fs::read(snapshot.join(INDEX)).ok()?).ok();

@@ -14,6 +14,7 @@
 //! | `http` | one request: proxies, tokens, redirects, ranges | retry, environment |
 //! | `retry` | when a request is made again (pure) | error |
 //! | `error` | what went wrong, and what to do | location |
+//! | `gguf` | which GGUF files of a repository a tag means (pure) | files |
 //! | `environment`, `location`, `files` | what a node was told; where a checkpoint lies; its files | |
 //! | [`testing`] | an endpoint on this machine, for tests and demonstrations | |
 
@@ -21,6 +22,7 @@ mod cache;
 mod environment;
 mod error;
 mod files;
+mod gguf;
 mod http;
 mod hugging_face;
 mod line;

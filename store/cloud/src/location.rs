@@ -3,6 +3,8 @@
 //! **Invariant.** A location holds no secret: an address with a password or a query is refused when it is parsed. So it
 //! can be shown, logged and sent as it is. It knows nothing of endpoints and credentials, which are each node's own.
 
+use crate::gguf::{self, Choice, is_gguf};
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,11 +13,12 @@ use url::Url;
 
 /// How long an address may be.
 const LENGTH_MAX: usize = 1024;
+const HUB_HOSTS: [&str; 2] = ["huggingface.co", "hf.co"];
 
-/// Where a checkpoint lies.
+/// Where a checkpoint lies, and which GGUF model there is meant.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Location(pub(crate) Place);
+pub struct Location(pub(crate) Place, pub(crate) Option<Choice>);
 
 /// The kinds of places.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,7 +29,7 @@ pub(crate) enum Place {
     Bucket { scheme: Scheme, bucket: String, folder: String },
     /// A folder of a web server; its path ends with a slash.
     Web(Url),
-    /// A folder on this machine.
+    /// A folder or a GGUF file on this machine. It comes without a [`Choice`].
     Folder(PathBuf),
 }
 
@@ -53,8 +56,9 @@ impl Scheme {
 pub enum LocationError {
     /// Nothing that coel reads has such an address.
     #[error(
-        "{0:?} is not a valid checkpoint location; expected ORG/NAME[@REVISION], hf://ORG/NAME, s3://BUCKET/FOLDER, \
-         gs://, az://, https://HOST/FOLDER/, or a folder as ./FOLDER or /FOLDER"
+        "{0:?} is not a valid checkpoint location; expected ORG/NAME[@REVISION][:TAG], hf://ORG/NAME, \
+         s3://BUCKET/FOLDER, gs://, az://, https://HOST/FOLDER/, the address of a .gguf file, or a folder as ./FOLDER or \
+         /FOLDER"
     )]
     Unknown(String),
     /// It holds a secret, or may hold one. The text is not repeated.
@@ -72,7 +76,7 @@ impl Location {
     /// [`LocationError`].
     pub fn from_argument(text: &str) -> Result<Self, LocationError> {
         let path = Path::new(text);
-        match !text.contains("://") && path.is_dir() {
+        match !text.contains("://") && (path.is_dir() || (is_gguf(text) && path.is_file())) {
             // The dot keeps it a folder when it is printed and parsed again.
             true if !path.starts_with(".") && !path.starts_with("..") => Ok(Path::new(".").join(path).into()),
             true => Ok(path.to_owned().into()),
@@ -100,6 +104,35 @@ impl Location {
         }
     }
 
+    /// The tag or file that says which GGUF model is meant, if it has one.
+    pub fn gguf(&self) -> Option<&str> {
+        self.1.as_ref().map(Choice::as_str)
+    }
+
+    /// What to call the model: [`name`](Self::name), with `:TAG` for a GGUF model on the Hub. A GGUF file elsewhere is called
+    /// by its own name, without extension and shard numbers.
+    pub fn model_name(&self) -> String {
+        let name = self.name();
+        match (&self.0, &self.1) {
+            (Place::HuggingFace { .. }, Some(Choice::File(file))) => {
+                gguf::tag(file).map_or(name.to_owned(), |tag| format!("{name}:{tag}"))
+            }
+            (_, Some(Choice::Tag(tag))) => format!("{name}:{tag}"),
+            (_, Some(Choice::File(file))) => gguf::stem(file.rsplit('/').next().unwrap_or(file)).to_owned(),
+            (Place::Folder(_), None) => gguf::stem(name).to_owned(),
+            (_, None) => name.to_owned(),
+        }
+    }
+
+    /// The location of the GGUF model that the file `name` of this repository or folder belongs to.
+    #[must_use]
+    pub fn with_gguf(&self, name: &str) -> Self {
+        match &self.0 {
+            Place::Folder(folder) => folder.join(name).into(),
+            place => Self(place.clone(), Some(Choice::File(name.to_owned()))),
+        }
+    }
+
     /// Whether it names a state that cannot change: a commit.
     pub fn is_pinned(&self) -> bool {
         matches!(&self.0, Place::HuggingFace { revision: Some(revision), .. } if is_commit(revision))
@@ -111,12 +144,12 @@ impl Location {
     /// Those of the operating system.
     pub fn absolute(self) -> std::io::Result<Self> {
         match self.0 {
-            Place::Folder(path) => Ok(Self(Place::Folder(std::path::absolute(path)?))),
+            Place::Folder(path) => Ok(std::path::absolute(path)?.into()),
             _ => Ok(self),
         }
     }
 
-    /// The folder, where it is one of this machine.
+    /// The folder or GGUF file, where it is one of this machine.
     pub fn folder(&self) -> Option<&Path> {
         match &self.0 {
             Place::Folder(path) => Some(path),
@@ -128,7 +161,7 @@ impl Location {
 impl From<PathBuf> for Location {
     /// A folder on this machine.
     fn from(folder: PathBuf) -> Self {
-        Self(Place::Folder(folder))
+        Self(Place::Folder(folder), None)
     }
 }
 
@@ -153,17 +186,21 @@ impl FromStr for Location {
         if text.len() > LENGTH_MAX {
             return Err(LocationError::TooLong(text.len()));
         }
+        // What the Hub's download button links to.
+        let is_hub_link = HUB_HOSTS.iter().any(|host| text.starts_with(&format!("https://{host}/")));
+        let text = text.strip_suffix("?download=true").filter(|_| is_hub_link).unwrap_or(text);
         let Some((scheme, rest)) = text.split_once("://") else {
             let is_folder =
                 ["/", "./", "../"].iter().any(|start| text.starts_with(start)) || [".", ".."].contains(&text);
-            return if is_folder { folder(text) } else { hugging_face(text) }.map(Self).ok_or_else(unknown);
+            let page = HUB_HOSTS.iter().find_map(|host| hub_page(text.strip_prefix(host)?.strip_prefix('/')?));
+            return if is_folder { folder(text) } else { page.or_else(|| hugging_face(text)) }.ok_or_else(unknown);
         };
         if rest.split('/').next().is_some_and(|host| host.contains('@') && scheme != "hf") || rest.contains(['?', '#'])
         {
             return Err(LocationError::Secret);
         }
         match scheme {
-            "hf" => hugging_face(rest),
+            "hf" => hugging_face(rest).or_else(|| hub_file(rest)),
             "file" => folder(rest),
             "s3" => bucket(Scheme::S3, rest),
             "gs" => bucket(Scheme::Gs, rest),
@@ -171,20 +208,22 @@ impl FromStr for Location {
             "http" | "https" => web(text),
             _ => None,
         }
-        .map(Self)
         .ok_or_else(unknown)
     }
 }
 
-fn folder(text: &str) -> Option<Place> {
-    (!text.is_empty() && !text.contains('\0')).then(|| Place::Folder(text.into()))
+fn folder(text: &str) -> Option<Location> {
+    (!text.is_empty() && !text.contains('\0')).then(|| PathBuf::from(text).into())
 }
 
-/// `ORG/NAME[@REVISION]`.
-fn hugging_face(text: &str) -> Option<Place> {
-    let (name, revision) = match text.trim_end_matches('/').split_once('@') {
-        Some((name, revision)) => (name, Some(revision)),
-        None => (text.trim_end_matches('/'), None),
+/// `ORG/NAME[@REVISION][:TAG]`, where the tag may be a GGUF file and may come before the revision.
+fn hugging_face(text: &str) -> Option<Location> {
+    let text = text.trim_end_matches('/');
+    let (repository, choice) = text.split_once(':').map_or((text, None), |(rest, choice)| (rest, Some(choice)));
+    let (name, revision, choice) = match (repository.split_once('@'), choice.and_then(|tag| tag.split_once('@'))) {
+        (Some((name, revision)), _) => (name, Some(revision), choice),
+        (None, Some((choice, revision))) if !is_gguf(revision) => (repository, Some(revision), Some(choice)),
+        (None, _) => (repository, None, choice),
     };
     let (org, model) = name.split_once('/')?;
     let is_word = |word: &str| {
@@ -192,40 +231,92 @@ fn hugging_face(text: &str) -> Option<Place> {
         !word.is_empty() && !word.starts_with('.') && word.bytes().all(is_allowed)
     };
     let is_revision = |revision: &str| revision.split('/').all(is_word);
+    let choice = match choice {
+        None | Some("latest") => None,
+        Some(file) if is_gguf(file) && is_inside(file) => Some(Choice::File(file.into())),
+        Some(tag) if is_word(tag) => Some(Choice::Tag(tag.into())),
+        Some(_) => return None,
+    };
     (is_word(org) && is_word(model) && revision.is_none_or(is_revision))
-        .then(|| Place::HuggingFace { name: name.into(), revision: revision.map(Into::into) })
+        .then(|| Location(Place::HuggingFace { name: name.into(), revision: revision.map(Into::into) }, choice))
 }
 
-/// `BUCKET[/FOLDER]`.
-fn bucket(scheme: Scheme, text: &str) -> Option<Place> {
+/// `ORG/NAME/FILE.gguf`.
+fn hub_file(text: &str) -> Option<Location> {
+    let [org, model, file] = text.splitn(3, '/').collect::<Vec<_>>()[..] else { return None };
+    hugging_face(&format!("{org}/{model}:{file}")).filter(|_| is_gguf(file))
+}
+
+/// The path of a page of the Hub: a repository, a revision or a quantization's folder in it, or a GGUF file.
+fn hub_page(path: &str) -> Option<Location> {
+    let path = percent_decode_str(path.trim_matches('/')).decode_utf8().ok()?;
+    let [org, model, kind, rest] = path.splitn(4, '/').collect::<Vec<_>>()[..] else { return hugging_face(&path) };
+    let segments = if rest.starts_with("refs/pr/") { 3 } else { 1 };
+    let end = rest.match_indices('/').nth(segments - 1).map(|(end, _)| end);
+    match (kind, end.map(|end| (&rest[..end], &rest[end + 1..]))) {
+        ("blob" | "resolve", Some((revision, file))) if is_gguf(file) => {
+            hugging_face(&format!("{org}/{model}@{revision}:{file}"))
+        }
+        ("tree", Some(("main", folder))) if gguf::tag(folder).is_some() => {
+            hugging_face(&format!("{org}/{model}@main:{folder}"))
+        }
+        ("tree", _) => hugging_face(&format!("{org}/{model}@{rest}")),
+        _ => hugging_face(&path),
+    }
+}
+
+/// `BUCKET[/FOLDER][/FILE.gguf]`.
+fn bucket(scheme: Scheme, text: &str) -> Option<Location> {
+    let file = text.rsplit_once('/').filter(|(rest, file)| is_gguf(file) && is_inside(file) && !rest.ends_with('/'));
+    let (text, file) = file.map_or((text, None), |(rest, file)| (rest, Some(Choice::File(file.into()))));
     let (bucket, folder) = text.trim_end_matches('/').split_once('/').unwrap_or((text.trim_end_matches('/'), ""));
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     (!bucket.is_empty() && bucket.bytes().all(is_allowed) && (folder.is_empty() || is_inside(folder)))
-        .then(|| Place::Bucket { scheme, bucket: bucket.into(), folder: folder.into() })
+        .then(|| Location(Place::Bucket { scheme, bucket: bucket.into(), folder: folder.into() }, file))
 }
 
-/// A folder of a web server. The page of a repository at huggingface.co, which people copy from their browser, is that
-/// repository.
-fn web(text: &str) -> Option<Place> {
+/// A folder or a GGUF file of a web server. The page of a repository at huggingface.co, which people copy from their
+/// browser, is that repository.
+fn web(text: &str) -> Option<Location> {
     let mut url = Url::parse(text).ok()?;
-    if url.host_str() == Some("huggingface.co") {
-        let path = url.path().trim_matches('/').to_owned();
-        let (name, revision) = path.split_once("/tree/").map_or((&*path, None), |(name, rest)| (name, Some(rest)));
-        return hugging_face(&revision.map_or(name.into(), |revision| format!("{name}@{revision}")));
+    match (url.host_str(), hub_page(url.path())) {
+        (Some("huggingface.co"), page) | (Some("hf.co"), page @ Some(_)) => return page,
+        _ => {}
     }
-    if !url.path().ends_with('/') {
-        url.set_path(&format!("{}/", url.path()));
-    }
-    url.has_host().then_some(Place::Web(url))
+    let path = url.path().to_owned();
+    let (folder, file) = match path.rsplit_once('/').filter(|(_, file)| is_gguf(file)) {
+        Some((folder, file)) => (folder, Some(percent_decode_str(file).decode_utf8().ok()?.into_owned())),
+        None => (path.strip_suffix('/').unwrap_or(&path), None),
+    };
+    url.set_path(&format!("{folder}/"));
+    let is_plain = file.as_ref().is_none_or(|file| is_inside(file) && !file.contains('/'));
+    (url.has_host() && is_plain).then(|| Location(Place::Web(url), file.map(Choice::File)))
 }
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(choice) = self.gguf() {
+            let place = Self(self.0.clone(), None);
+            return match &self.0 {
+                Place::HuggingFace { .. } => write!(f, "{place}:{choice}"),
+                Place::Web(folder) => {
+                    let mut url = folder.clone();
+                    url.path_segments_mut().map_err(|()| fmt::Error)?.pop_if_empty().push(choice);
+                    write!(f, "{url}")
+                }
+                Place::Bucket { .. } | Place::Folder(_) => {
+                    write!(f, "{}/{choice}", place.to_string().trim_end_matches('/'))
+                }
+            };
+        }
         match &self.0 {
             Place::HuggingFace { name, revision: None } => write!(f, "hf://{name}"),
             Place::HuggingFace { name, revision: Some(revision) } => write!(f, "hf://{name}@{revision}"),
             Place::Bucket { scheme, bucket, folder } if folder.is_empty() => write!(f, "{}://{bucket}", scheme.name()),
-            Place::Bucket { scheme, bucket, folder } => write!(f, "{}://{bucket}/{folder}", scheme.name()),
+            Place::Bucket { scheme, bucket, folder } => {
+                // The slash keeps a folder that is named like a file a folder.
+                write!(f, "{}://{bucket}/{folder}{}", scheme.name(), if is_gguf(folder) { "/" } else { "" })
+            }
             Place::Web(url) => write!(f, "{url}"),
             Place::Folder(path) => write!(f, "{}", path.display()),
         }
@@ -282,6 +373,39 @@ mod tests {
         let json = serde_json::to_string(&pinned).unwrap();
         assert_eq!(json, format!("\"hf://org/name@{commit}\""));
         assert_eq!(serde_json::from_str::<Location>(&json).unwrap(), pinned);
+    }
+
+    #[test]
+    fn a_gguf_model_is_named_as_other_tools_name_it() {
+        let file = "hf://org/name@main:Q8_0/m-Q8_0-00001-of-00002.gguf";
+        for (text, shown, name) in [
+            ("org/name:Q4_K_M", "hf://org/name:Q4_K_M", "org/name:Q4_K_M"),
+            ("hf.co/org/name:UD-Q4_K_XL", "hf://org/name:UD-Q4_K_XL", "org/name:UD-Q4_K_XL"),
+            ("huggingface.co/org/name:latest", "hf://org/name", "org/name"),
+            ("https://hf.co/org/name:q8_0", "hf://org/name:q8_0", "org/name:q8_0"),
+            ("org/name:Q8_0@v2", "hf://org/name@v2:Q8_0", "org/name:Q8_0"),
+            ("org/name.gguf", "hf://org/name.gguf", "org/name.gguf"),
+            ("hf://org/name/model.gguf", "hf://org/name:model.gguf", "org/name"),
+            ("https://huggingface.co/org/name/tree/main/Q8_0", "hf://org/name@main:Q8_0", "org/name:Q8_0"),
+            ("https://huggingface.co/org/name/blob/main/Q8_0/m-Q8_0-00001-of-00002.gguf", file, "org/name:Q8_0"),
+            (
+                "https://hf.co/org/name/resolve/main/Q8_0/m-Q8_0-00001-of-00002.gguf?download=true",
+                file,
+                "org/name:Q8_0",
+            ),
+            ("https://hf.co/org/name/resolve/main", "https://hf.co/org/name/resolve/main/", "main"),
+            ("https://example.org/a/m%201.gguf", "https://example.org/a/m%201.gguf", "m 1"),
+            ("s3://bucket/m-00002-of-00002.gguf", "s3://bucket/m-00002-of-00002.gguf", "m"),
+            ("s3://bucket/folder.gguf/", "s3://bucket/folder.gguf/", "folder.gguf"),
+            ("/srv/m-Q4_0.gguf", "/srv/m-Q4_0.gguf", "m-Q4_0"),
+        ] {
+            let location: Location = text.parse().unwrap();
+            assert_eq!((location.to_string().as_str(), location.model_name().as_str()), (shown, name), "{text}");
+            assert_eq!(shown.parse(), Ok(location), "what is shown can be typed");
+        }
+        for text in ["org/name:", "org/name:../m.gguf", "org/name:a b", "qwen3:8b", "http://host/..%2Fm.gguf"] {
+            assert_eq!(text.parse::<Location>(), Err(LocationError::Unknown(text.into())), "{text}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use crate::environment::Environment;
 use crate::error::{Error, Problem};
 use crate::files::{CONFIG, FILES_MAX, File, INDEX, SINGLE, checked, shards};
+use crate::gguf::{self, Choice};
 use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
 use crate::line::{Body, Line};
@@ -61,6 +62,8 @@ pub struct Repository(Arc<Inner>);
 struct Inner {
     cloud: Cloud,
     location: Location,
+    /// That of the location, or the local file that was opened as its folder.
+    choice: Option<Choice>,
     source: Source,
     files: OnceCell<Vec<File>>,
     /// The state that each file was first read in.
@@ -115,9 +118,12 @@ impl Cloud {
 
     /// Opens a repository. A branch or a tag is resolved to its commit by one request; a commit takes none.
     pub async fn open(&self, location: &Location) -> Result<Repository, Error> {
-        let opened = self.resolve(location).await;
+        let (folder, file) = local_file(location).await.unzip();
+        let choice = file.or_else(|| location.1.clone());
+        let opened = self.resolve(folder.as_ref().unwrap_or(location)).await;
         let (location, source, files) = opened.map_err(|problem| Error::new(location, None, problem))?;
-        let inner = Inner { cloud: self.clone(), location, source, files: OnceCell::new(), states: Mutex::default() };
+        let inner =
+            Inner { cloud: self.clone(), location, choice, source, files: OnceCell::new(), states: Mutex::default() };
         let repository = Repository(Arc::new(inner));
         if let Some(files) = files {
             let files = repository.measured(files).await.map_err(|problem| repository.error(None, problem))?;
@@ -132,9 +138,10 @@ impl Cloud {
         let environment = &self.0.environment;
         let (place, source) = match &location.0 {
             Place::HuggingFace { name, revision } => {
-                let (hub, files) = self.open_hub(name, revision.as_deref().unwrap_or("main")).await?;
+                let (hub, files) =
+                    self.open_hub(name, revision.as_deref().unwrap_or("main"), location.1.as_ref()).await?;
                 let place = Place::HuggingFace { name: name.clone(), revision: Some(hub.commit.clone()) };
-                return Ok((Location(place), Source::Hub(Box::new(hub)), files));
+                return Ok((Location(place, location.1.clone()), Source::Hub(Box::new(hub)), files));
             }
             Place::Bucket { scheme, bucket, folder } => {
                 let connect = self.0.line.limits.connect;
@@ -148,8 +155,15 @@ impl Cloud {
                 (Place::Folder(path), Source::Store(folder))
             }
         };
-        Ok((Location(place), source, None))
+        Ok((Location(place, location.1.clone()), source, None))
     }
+}
+
+/// The folder and the name of a local file. The file itself is not resolved: in the Hugging Face cache it is a link to a blob.
+async fn local_file(location: &Location) -> Option<(Location, Choice)> {
+    let path = std::path::absolute(location.folder()?).ok()?;
+    tokio::fs::metadata(&path).await.ok().filter(std::fs::Metadata::is_file)?;
+    Some((path.parent()?.to_owned().into(), Choice::File(path.file_name()?.to_str()?.to_owned())))
 }
 
 impl Repository {
@@ -167,6 +181,14 @@ impl Repository {
     pub async fn files(&self) -> Result<&[File], Error> {
         let files = self.0.files.get_or_try_init(|| self.list()).await;
         files.map(Vec::as_slice).map_err(|problem| self.error(None, problem))
+    }
+
+    /// The files of the GGUF model that the location means, in order. `None` for a safetensors checkpoint. Without a tag, a
+    /// repository with only GGUF files stands for its one model, or else for a usual 4-bit quantization.
+    pub async fn gguf_files(&self) -> Result<Option<Vec<String>>, Error> {
+        let names = self.files().await?.iter().map(|file| file.name.as_str()).collect();
+        let hint = if self.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
+        gguf::choose(&names, self.0.choice.as_ref()).map_err(|why| self.error(None, Problem::Malformed(why + hint)))
     }
 
     /// What tells the content of a file that was read from any other that was or will be there. `None` where the server does not say.
@@ -260,7 +282,10 @@ impl Repository {
 
     async fn list(&self) -> Result<Vec<File>, Problem> {
         match &self.0.source {
-            Source::Hub(hub) => self.measured(self.0.cloud.describe(&hub.name, &hub.commit).await?.siblings).await,
+            Source::Hub(hub) => {
+                let description = self.0.cloud.describe(&hub.name, &hub.commit, self.0.choice.as_ref()).await?;
+                self.measured(description.siblings).await
+            }
             Source::Store(folder) => {
                 let line = self.line();
                 let files = line.persist(async |_| {
@@ -269,7 +294,10 @@ impl Repository {
                 });
                 checked(files.await?)
             }
-            Source::Web(_) => self.well_known().await,
+            Source::Web(_) => match &self.0.choice {
+                Some(file) => self.found(BTreeSet::new(), gguf::shards(file.as_str()).into_iter().collect()).await,
+                None => self.well_known().await,
+            },
         }
     }
 
@@ -284,7 +312,11 @@ impl Repository {
             Err(Problem::Missing | Problem::Denied { .. }) => BTreeSet::from([SINGLE.to_owned()]),
             Err(problem) => return Err(problem),
         };
-        let needed: BTreeSet<_> = shards.into_iter().chain([CONFIG.to_owned()]).collect();
+        self.found(names, shards.into_iter().chain([CONFIG.to_owned()]).collect()).await
+    }
+
+    /// The `needed` files, and those of `names` that exist.
+    async fn found(&self, names: BTreeSet<String>, needed: BTreeSet<String>) -> Result<Vec<File>, Problem> {
         let files = names.into_iter().map(|name| (name, false)).chain(needed.into_iter().map(|name| (name, true)));
         let files = stream::iter(files).map(|(name, is_needed)| async move {
             match self.length(&name).await {

@@ -66,7 +66,7 @@ impl Repository {
         let downloads: Vec<_> = downloads.collect();
         stream::iter(downloads).buffer_unordered(FILES_AT_ONCE).try_collect::<()>().await?;
         // Until now the revision pointed at its previous snapshot, which stays usable offline.
-        if cache.is_complete(&hub.commit)
+        if cache.is_complete(&hub.commit, self.0.choice.as_ref())
             && let Err(error) = cache.set_commit(&hub.revision, &hub.commit)
         {
             tracing::warn!(%error, "cannot record the revision in the Hugging Face cache");

@@ -7,6 +7,7 @@ use super::{Cloud, Repository, Source};
 use crate::cache::{Cache, usable};
 use crate::environment::Secret;
 use crate::error::{Error, Problem};
+use crate::gguf::Choice;
 use crate::http::{Target, below};
 use crate::hugging_face::{DESCRIPTION_BYTES_MAX, Description, Sibling, description_url, files_url};
 use crate::location::{is_commit, is_inside};
@@ -59,11 +60,12 @@ impl Cloud {
         &self,
         name: &str,
         revision: &str,
+        choice: Option<&Choice>,
     ) -> Result<(HubSource, Option<Vec<Sibling>>), Problem> {
         let (commit, files) = if is_commit(revision) {
             (revision.to_owned(), None)
         } else {
-            let description = self.describe(name, revision).await?;
+            let description = self.describe(name, revision, choice).await?;
             (description.commit().to_owned(), Some(description.siblings))
         };
         let environment = &self.0.environment;
@@ -86,7 +88,12 @@ impl Cloud {
     }
 
     /// The commit and files of a revision: from the Hub, or from the cache if the Hub is off limits or fails.
-    pub(super) async fn describe(&self, name: &str, revision: &str) -> Result<Description, Problem> {
+    pub(super) async fn describe(
+        &self,
+        name: &str,
+        revision: &str,
+        choice: Option<&Choice>,
+    ) -> Result<Description, Problem> {
         let (environment, line) = (&self.0.environment, &self.0.line);
         let cache = Cache::of(environment, name);
         let cached = cache.as_ref().and_then(|cache| Some((cache, cache.commit(revision)?)));
@@ -101,7 +108,7 @@ impl Cloud {
             let body = line.open(self.0.http.get(url, token, None, is_repeat)).await?;
             Description::read(&body.collect(DESCRIPTION_BYTES_MAX).await?)
         };
-        let Some(cached) = cached.filter(|(cache, commit)| cache.is_complete(commit)) else {
+        let Some(cached) = cached.filter(|(cache, commit)| cache.is_complete(commit, choice)) else {
             return line.persist(request).await;
         };
         // With a complete snapshot at hand, retries are not worth the wait.

@@ -1,0 +1,217 @@
+//! Chooses one GGUF model among the files of a repository, by their names alone. Pure.
+//!
+//! A repository usually has one model in many quantizations. Each is a file, or shards named `NAME-00001-of-00003.gguf`,
+//! at the top or in a subfolder.
+
+use crate::files::{INDEX, SINGLE};
+use std::collections::{BTreeMap, BTreeSet};
+
+const EXTENSION: &str = ".gguf";
+/// Taken in this order if no tag is given and there are several models.
+const DEFAULT_TAGS: [&str; 5] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0"];
+/// Words in the names of files that go with a model and are none: vision towers, calibration data and draft heads.
+const COMPANIONS: [&str; 5] = ["mmproj", "imatrix", "mtp-", "eagle3-", "dflash-"];
+const SHARDS_MAX: u32 = 1024;
+/// Most models that an error lists.
+const LISTED_MAX: usize = 40;
+
+/// Which GGUF model of a repository or folder is meant.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Choice {
+    /// A quantization such as `Q4_K_M`, or another part of the file's name.
+    Tag(String),
+    /// A file, or any shard of a split one.
+    File(String),
+}
+
+impl Choice {
+    pub(crate) fn as_str(&self) -> &str {
+        let (Self::Tag(text) | Self::File(text)) = self;
+        text
+    }
+}
+
+/// `name` without its extension, if that is `.gguf`.
+fn without_extension(name: &str) -> Option<&str> {
+    let (stem, extension) = name.split_at_checked(name.len().checked_sub(EXTENSION.len())?)?;
+    extension.eq_ignore_ascii_case(EXTENSION).then_some(stem)
+}
+
+pub(crate) fn is_gguf(name: &str) -> bool {
+    without_extension(name).is_some()
+}
+
+/// What a shard's name begins with, and the number of shards.
+fn split(name: &str) -> Option<(&str, u32)> {
+    let (rest, count) = without_extension(name)?.rsplit_once("-of-")?;
+    let (stem, index) = rest.rsplit_once('-')?;
+    let number = |text: &str| text.parse().ok().filter(|_| text.len() == 5 && !text.starts_with('+'));
+    let (index, count): (u32, u32) = (number(index)?, number(count)?);
+    ((1..=count).contains(&index) && count <= SHARDS_MAX).then_some((stem, count))
+}
+
+/// `name` without its shard numbers and extension.
+pub(crate) fn stem(name: &str) -> &str {
+    split(name).map(|(stem, _)| stem).or_else(|| without_extension(name)).unwrap_or(name)
+}
+
+/// All files of the model that `name` is a file of, in order.
+pub(crate) fn shards(name: &str) -> Vec<String> {
+    let Some((stem, count)) = split(name) else { return vec![name.to_owned()] };
+    let extension = &name[name.len() - EXTENSION.len()..];
+    (1..=count).map(|index| format!("{stem}-{index:05}-of-{count:05}{extension}")).collect()
+}
+
+/// The quantization that a file's or folder's name ends with or contains, such as `Q4_K_M` or `UD-IQ2_XXS`.
+pub(crate) fn tag(name: &str) -> Option<&str> {
+    let stem = stem(name);
+    let is_type = |word: &str| {
+        let word = word.to_ascii_uppercase();
+        let bits = ["Q", "IQ", "TQ", "MXFP", "NVFP"].into_iter().find_map(|prefix| word.strip_prefix(prefix));
+        bits.is_some_and(|bits| bits.starts_with(|c: char| c.is_ascii_digit()))
+            || ["F16", "FP16", "BF16", "F32", "FP32"].contains(&word.as_str())
+    };
+    let starts = stem.rmatch_indices(['-', '.', '_', '/']).map(|(at, _)| at + 1).chain([0]);
+    let words = starts.map(|start| (start, stem[start..].split(['-', '.', '/']).next().unwrap_or_default()));
+    let (start, word) = words.into_iter().find(|(_, word)| is_type(word))?;
+    let prefix = if stem[..start].ends_with("UD-") { "UD-".len() } else { 0 };
+    Some(&stem[start - prefix..start + word.len()])
+}
+
+fn is_model(name: &str) -> bool {
+    let file = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
+    let is_companion = |word: &&str| if word.ends_with('-') { file.starts_with(word) } else { file.contains(word) };
+    is_gguf(name) && !file.starts_with("._") && !COMPANIONS.iter().any(is_companion)
+}
+
+/// The files of the GGUF model that `choice` means among `names`. `None` if nothing is chosen and the names are those of a
+/// safetensors checkpoint, or of no model.
+///
+/// # Errors
+/// What is missing or ambiguous, and what there is.
+pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<Option<Vec<String>>, String> {
+    // One file of each.
+    let models: BTreeMap<_, _> =
+        names.iter().rev().filter(|name| is_model(name)).map(|name| (stem(name), *name)).collect();
+    let models: Vec<&str> = models.into_values().collect();
+    let chosen = match choice {
+        None if models.is_empty() || names.contains(SINGLE) || names.contains(INDEX) => return Ok(None),
+        Some(Choice::File(name)) if names.contains(name.as_str()) => name,
+        Some(_) if models.is_empty() && (names.contains(SINGLE) || names.contains(INDEX)) => {
+            return Err("there are no GGUF files here; name the safetensors checkpoint without a tag or file".into());
+        }
+        Some(_) if models.is_empty() => return Err("there are no GGUF files here".into()),
+        Some(Choice::File(name)) => return Err(format!("there is no file {name}; available: {}", list(&models))),
+        Some(Choice::Tag(wanted)) => match tagged(&models, wanted)[..] {
+            [one] => one,
+            [] => return Err(format!("there is no quantization {wanted}; available: {}", list(&models))),
+            ref several => return Err(format!("{wanted} is ambiguous; choose one of: {}", list(several))),
+        },
+        None => {
+            let mut defaults = DEFAULT_TAGS.iter().map(|tag| tagged(&models, tag));
+            let default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| models.clone());
+            let [one] = default[..] else {
+                let listed = list(&models);
+                return Err(format!(
+                    "there are several GGUF models; choose one, as ORG/NAME:TAG or by its file: {listed}"
+                ));
+            };
+            one
+        }
+    };
+    let shards = shards(chosen);
+    match shards.iter().find(|shard| !names.contains(shard.as_str())) {
+        Some(missing) => Err(format!("the shard {missing} is missing")),
+        None => Ok(Some(shards)),
+    }
+}
+
+/// The models that match `wanted` best.
+fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
+    let is = |text: &str| text.eq_ignore_ascii_case(wanted);
+    let words = |text: &str| format!("-{}-", text.to_ascii_lowercase().replace(['.', '/'], "-"));
+    let rules: [&dyn Fn(&str) -> bool; 4] = [
+        &|name| is(stem(name)) || stem(name).rsplit('/').next().is_some_and(is),
+        &|name| tag(name).is_some_and(is),
+        &|name| words(stem(name)).contains(&words(wanted)),
+        // `MXFP4` for `MXFP4_MOE`.
+        &|name| tag(name).and_then(|tag| tag.to_ascii_uppercase().strip_suffix("_MOE").map(is)) == Some(true),
+    ];
+    let mut found = rules.iter().map(|rule| models.iter().copied().filter(|name| rule(name)).collect::<Vec<_>>());
+    found.find(|found| !found.is_empty()).unwrap_or_default()
+}
+
+/// Each model by its tag, or by its file where the tag does not tell it apart.
+fn list(models: &[&str]) -> String {
+    let label = |name: &&str| tag(name).filter(|tag| tagged(models, tag) == [*name]).unwrap_or(name).to_owned();
+    let mut labels: Vec<_> = models.iter().take(LISTED_MAX).map(label).collect();
+    labels.sort();
+    labels.extend((models.len() > LISTED_MAX).then(|| format!("and {} more", models.len() - LISTED_MAX)));
+    labels.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REPOSITORY: [&str; 11] = [
+        "config.json",
+        "imatrix_unsloth.gguf",
+        "mmproj-F16.gguf",
+        "Qwen3.6-35B-Q4_K_M.gguf",
+        "Qwen3.6-35B-Q4_K_S.gguf",
+        "Qwen3.6-35B-UD-Q4_K_XL.gguf",
+        "Qwen3.6-35B-IQ4_XS.gguf",
+        "BF16/Qwen3.6-35B-BF16-00001-of-00002.gguf",
+        "BF16/Qwen3.6-35B-BF16-00002-of-00002.gguf",
+        "Q8_0/Qwen3.6-35B-Q8_0-00002-of-00002.gguf",
+        "q6_k/model.gguf",
+    ];
+
+    fn chosen(names: &[&str], tag: Option<&str>) -> Result<String, String> {
+        let choice = tag.map(|tag| if is_gguf(tag) { Choice::File(tag.into()) } else { Choice::Tag(tag.into()) });
+        Ok(choose(&names.iter().copied().collect(), choice.as_ref())?.unwrap_or_default().join(" "))
+    }
+
+    #[test]
+    fn a_tag_names_one_model_in_any_case_and_folder() {
+        for (tag, expected) in [
+            (None, REPOSITORY[3].into()),
+            (Some("q4_k_s"), REPOSITORY[4].into()),
+            (Some("UD-Q4_K_XL"), REPOSITORY[5].into()),
+            (Some("Q4_K_XL"), REPOSITORY[5].into()),
+            (Some("Qwen3.6-35B-IQ4_XS"), REPOSITORY[6].into()),
+            (Some("bf16"), REPOSITORY[7..9].join(" ")),
+            (Some(REPOSITORY[8]), REPOSITORY[7..9].join(" ")),
+            (Some("Q6_K"), REPOSITORY[10].into()),
+        ] {
+            assert_eq!(chosen(&REPOSITORY, tag), Ok(expected), "{tag:?}");
+        }
+        assert_eq!(chosen(&["a-UD-Q4_K_M.gguf", "a-Q4_K_M.gguf"], None).unwrap(), "a-Q4_K_M.gguf");
+        assert_eq!(chosen(&["a-MXFP4_MOE.gguf", "a_f16.gguf"], Some("mxfp4")).unwrap(), "a-MXFP4_MOE.gguf");
+    }
+
+    #[test]
+    fn an_error_lists_what_there_is() {
+        let available = "available: BF16, IQ4_XS, Q4_K_M, Q4_K_S, Q8_0, UD-Q4_K_XL, q6_k";
+        for tag in ["Q4_K", "F16", "Q4", "other.gguf"] {
+            let error = chosen(&REPOSITORY, Some(tag)).unwrap_err();
+            assert!(error.contains(tag) && error.ends_with(available), "{error}");
+        }
+        let error = chosen(&REPOSITORY, Some("Q8_0")).unwrap_err();
+        assert!(error.contains("Q8_0-00001-of-00002.gguf is missing"), "{error}");
+        for tag in [None, Some("Q4_0")] {
+            let error = chosen(&["1b.Q4_0.gguf", "3b.Q4_0.gguf"], tag).unwrap_err();
+            assert!(error.ends_with("1b.Q4_0.gguf, 3b.Q4_0.gguf"), "{error}");
+        }
+        assert!(chosen(&[SINGLE], Some("Q4_0")).unwrap_err().contains("without a tag"));
+    }
+
+    #[test]
+    fn safetensors_win_unless_a_tag_is_given() {
+        let both = [SINGLE, "config.json", "model-q2_k.gguf"];
+        assert_eq!(chosen(&both, None).unwrap(), "");
+        assert_eq!(chosen(&both, Some("Q2_K")).unwrap(), both[2]);
+        assert_eq!(chosen(&both[1..], None).unwrap(), both[2]);
+    }
+}
