@@ -82,7 +82,7 @@ async fn errors_name_the_path_and_the_cause() {
     for (line, code, cause) in [
         ("model|inspect|./no/such", 1, "the folder ./no does not exist"),
         ("model|inspect|link", 1, dangling),
-        ("model|inspect|model.gguf", 1, "does not read GGUF"),
+        ("model|inspect|model.gguf", 1, "model.gguf"),
         ("model|inspect|outer", 1, "did you mean the folder outer/inner?"),
         ("model|inspect|outer/inner", 1, r#"hidden_size is "64"; expected a whole number"#),
         ("model|inspect|Q:\\models", 2, "Windows path"),

@@ -10,12 +10,16 @@ use serde::Serialize;
 use crate::{CHUNK_ROWS, footprint::Footprint};
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     folder::ModelFolder,
     layout::TensorSpec,
-    parts::{Part, PartKind, kinds, parts},
+    parts::{Part, PartKind, part_kinds, parts},
     slices::Precision,
-    slicing::part_slices::{PartBytes, part_bytes},
+    slicing::{
+        part_slices::{PartBytes, part_bytes},
+        quantized::{ExactOnly, SourceType},
+        widened_parts,
+    },
 };
 
 /// Bytes of some weights in each form; slices are absent where the weights cannot be sliced.
@@ -89,11 +93,10 @@ impl Inventory {
     /// # Panics
     /// If the range reaches beyond the model's layers.
     pub fn of_range(folder: &ModelFolder, layers: Range<usize>) -> Self {
-        let config = folder.config();
         let (has_exact, lengths) = match folder {
-            ModelFolder::Checkpoint(checkpoint) => (true, parts(checkpoint).iter().map(of_part).collect::<Vec<_>>()),
+            ModelFolder::Checkpoint(checkpoint) => (true, of_parts(folder.spec(), &parts(checkpoint))),
             ModelFolder::Sliced(sliced) => {
-                let exact = exact_bytes(config);
+                let exact = exact_bytes(folder.spec());
                 let part = |(kind, bytes): (&PartKind, PartBytes)| {
                     (kind.clone(), FormBytes { base: Some(bytes.base), refine: Some(bytes.refine), exact: exact[kind] })
                 };
@@ -126,7 +129,7 @@ impl Inventory {
     }
 
     /// What fits `budget_bytes` beside a KV cache of `kv_tokens`, for each precision the trunk may have. Layers with a
-    /// sliding window count as if they kept every token.
+    /// sliding window count as if they kept every token. For recurrent layers, take [`Footprint::state_bytes`] off the budget first.
     pub fn fits(&self, budget_bytes: u64, kv_tokens: usize) -> Vec<Fit> {
         let here = |precision: &Precision| self.has_exact || *precision != Precision::Exact;
         let fit = |trunk| {
@@ -157,19 +160,26 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
     }
 }
 
-fn of_part(part: &Part) -> (PartKind, FormBytes) {
-    let sliced = part_bytes(part).ok();
-    let bytes = FormBytes {
-        base: sliced.map(|bytes| bytes.base),
-        refine: sliced.map(|bytes| bytes.refine),
-        exact: part.data_bytes(),
+/// Weights that are quantized already have Q4 only if that has fewer bits, and never Q8.
+fn of_parts(spec: &ModelSpec, parts: &[Part]) -> Vec<(PartKind, FormBytes)> {
+    let exact_only = ExactOnly::of(spec, parts);
+    let has_q4 = SourceType::of(spec).is_some_and(|source| source.exceeds(Precision::Q4));
+    let of_part = |(part, widened): (&Part, Part)| {
+        let (sliced, is_plain) = (part_bytes(&widened).ok(), !exact_only.includes(part));
+        let bytes = FormBytes {
+            base: sliced.filter(|_| is_plain || has_q4).map(|bytes| bytes.base),
+            refine: sliced.filter(|_| is_plain).map(|bytes| bytes.refine),
+            exact: part.data_bytes(),
+        };
+        (widened.kind, bytes)
     };
-    (part.kind.clone(), bytes)
+    parts.iter().zip(widened_parts(parts.to_vec(), 0)).map(of_part).collect()
 }
 
 /// What each part takes exact, in the type the configuration names.
-fn exact_bytes(config: &ModelConfig) -> BTreeMap<PartKind, u64> {
+fn exact_bytes(spec: &ModelSpec) -> BTreeMap<PartKind, u64> {
+    let config = spec.config();
     let bytes = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>() * config.dtype.size() as u64;
     let part = |(kind, specs): (PartKind, Vec<TensorSpec>)| (kind, specs.iter().map(|spec| bytes(&spec.shape)).sum());
-    kinds(config).into_iter().map(part).collect()
+    part_kinds(spec).into_iter().map(part).collect()
 }

@@ -13,8 +13,9 @@ use serde_json::{Map, json};
 
 use crate::weights::{
     config::ModelSpec,
-    layout::{TensorSpec, published_fused},
+    layout::{ExpertId, TensorSpec, expert_tensors, published_fused},
     matrix::DType,
+    packed::Encoding,
     parts::{Entry, Part, PartKind, TensorRange, frame},
 };
 
@@ -64,13 +65,29 @@ impl Assembly {
     pub fn as_published(spec: &ModelSpec, parts: &[Part], shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
-        for (TensorSpec { name, shape }, pieces) in published_fused(spec) {
-            let pieces: Vec<_> = pieces.filter_map(|piece| tensors.remove(&piece.name)).collect();
-            let Some(dtype) = pieces.first().map(|first| first.tensor.dtype) else { continue };
-            let bytes = pieces.iter().map(|piece| piece.tensor.bytes).sum();
-            let tensor = TensorRange { name: name.clone(), dtype, shape, file: 0, offset: 0, bytes };
-            tensors
-                .insert(name, Placed { tensor, sources: pieces.into_iter().flat_map(|piece| piece.sources).collect() });
+        for (whole, pieces) in published_fused(spec) {
+            let pieces: Vec<_> = pieces.collect();
+            // An MXFP4 tensor is stored as two, whose names have these suffixes.
+            for suffix in ["", "_blocks", "_scales"] {
+                let names = pieces.iter().map(|piece| format!("{}{suffix}", piece.name));
+                let is_there = |name: String| {
+                    tensors.get(&name).is_some_and(|piece| piece.tensor.encoding() != Some(Encoding::FP8))
+                };
+                if pieces.is_empty() || !names.clone().all(is_there) {
+                    continue;
+                }
+                let pieces: Vec<_> = names.filter_map(|name| tensors.remove(&name)).collect();
+                let (name, first) = (format!("{}{suffix}", whole.name), &pieces[0].tensor);
+                let shape = if suffix == "_scales" {
+                    [&[pieces.len()], &first.shape[..]].concat()
+                } else {
+                    whole.shape.clone()
+                };
+                let bytes = pieces.iter().map(|piece| piece.tensor.bytes).sum();
+                let tensor = TensorRange { name: name.clone(), dtype: first.dtype, shape, file: 0, offset: 0, bytes };
+                let sources = pieces.into_iter().flat_map(|piece| piece.sources).collect();
+                tensors.insert(name, Placed { tensor, sources });
+            }
         }
         Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes)
     }
@@ -84,7 +101,7 @@ impl Assembly {
                 1 => "model.safetensors".to_owned(),
                 count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
             };
-            shard.sort_by_cached_key(|placed| (Reverse(width(placed.tensor.dtype)), placed.tensor.name.clone()));
+            shard.sort_by_cached_key(|placed| (Reverse(width(&placed.tensor)), placed.tensor.name.clone()));
             let header = header(&shard);
             let mut offset = header.len() as u64;
             for Placed { tensor, sources } in shard {
@@ -126,7 +143,25 @@ pub fn expected(kind: PartKind, specs: Vec<TensorSpec>, bytes: u64, dtype: impl 
         let bytes = (shape.iter().product::<usize>() * dtype.size()) as u64;
         TensorRange { name, dtype, shape, file: 0, offset: 0, bytes }
     };
-    let mut part = Part { kind, tensors: specs.into_iter().map(range).collect() };
+    laid_out(Part { kind, tensors: specs.into_iter().map(range).collect() }, bytes)
+}
+
+/// The same for an expert whose tensors have the types of those of the expert `like`.
+pub fn expected_like(spec: &ModelSpec, id: ExpertId, bytes: u64, like: &Part) -> Option<Part> {
+    let names: Vec<_> = expert_tensors(spec, like.expert()?).into_iter().zip(expert_tensors(spec, id)).collect();
+    // A stored name may have a suffix, for its encoding or for its scales.
+    let renamed = |tensor: &TensorRange| {
+        let name = names.iter().find_map(|(from, to)| Some(to.name.clone() + tensor.name.strip_prefix(&from.name)?))?;
+        Some(TensorRange { name, ..tensor.clone() })
+    };
+    laid_out(
+        Part { kind: PartKind::Expert(id), tensors: like.tensors.iter().map(renamed).collect::<Option<_>>()? },
+        bytes,
+    )
+}
+
+/// `part` with the offsets that its tensors have in its exact blob, if that is `bytes` bytes long.
+fn laid_out(mut part: Part, bytes: u64) -> Option<Part> {
     let mut offset = part.header().len() as u64;
     for tensor in &mut part.tensors {
         tensor.offset = offset;
@@ -221,11 +256,12 @@ fn shards(tensors: Vec<Placed>, shard_bytes: u64) -> Vec<Vec<Placed>> {
 }
 
 /// In a file, wider types come first.
-fn width(dtype: DType) -> u8 {
-    match dtype {
-        DType::F16 => 0,
-        DType::BF16 => 1,
-        DType::F32 => 2,
+fn width(tensor: &TensorRange) -> u8 {
+    match tensor.dtype {
+        _ if tensor.is_packed() => 0,
+        DType::F16 => 1,
+        DType::BF16 => 2,
+        DType::F32 => 3,
     }
 }
 

@@ -36,7 +36,7 @@ impl LocalModel {
         show: impl FnMut(&Emitted),
     ) -> Result<Generation, LocalError> {
         let prompt = self.text.chat_prompt(&vec![Message::user(prompt)].into())?;
-        self.run(self.sequence(prompt, params)?.starting_text(), show)
+        self.run(self.sequence(prompt, params)?.starting_text().chat_reply(), show)
     }
 
     /// Continues `prompt`; `show` sees every step as it happens.

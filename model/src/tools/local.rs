@@ -8,7 +8,7 @@
 
 mod plan;
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use self::plan::{Memories, Plan};
 use super::text_file::READING_BYTES;
@@ -41,6 +41,7 @@ use coel_weights::{
     layout::{self, ExpertId},
     memory::PAGE,
     slices::Precision,
+    slicing::quantized::Resolved,
     tensors::Tensors,
 };
 
@@ -168,10 +169,17 @@ impl LocalModel {
         let folder = ModelFolder::open(dir)?;
         let config = folder.config();
         let most_tokens = if logit_rows.is_some() { config.max_position_embeddings } else { usize::MAX };
-        let options =
-            &LocalOptions { kv_tokens: options.kv_tokens.map(|tokens| tokens.min(most_tokens)), ..options.clone() };
+        let held = Resolved::new(&folder, options.trunk, options.experts).map_err(|error| LoadError::Io {
+            file: dir.display().to_string(),
+            source: io::Error::new(io::ErrorKind::Unsupported, error),
+        })?;
+        // Commands have printed this one already.
+        held.notice.iter().for_each(|notice| tracing::info!("{notice}"));
+        folder.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
+        let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(most_tokens));
+        let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
-        let text = TextModel::from_paths(folder.config(), folder.files())?;
+        let text = TextModel::from_files(config, &folder.read_files()?.into_iter().collect())?;
         // An adapter's weights are resident already. Their BF16 copy, a third of its bytes, is made on first use.
         let reserved = logit_rows.map_or(0, |rows| READING_BYTES + 4 * (rows * config.vocab_size) as u64)
             + adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);
@@ -394,8 +402,7 @@ fn check_slicing(
     let trunk = inventory.trunk.at(options.trunk).unwrap_or_default();
     let mut least = 0;
     if are_made(folder, options.trunk) {
-        let elements = |spec: &layout::TensorSpec| spec.shape.iter().map(|side| *side as u64).product::<u64>();
-        let largest = layout::trunk(config).iter().map(elements).max().unwrap_or(0) * config.dtype.size() as u64;
+        let largest = folder.trunk(Precision::Exact)?.iter().map(|(_, view)| view.data_bytes()).max().unwrap_or(0);
         least = process + trunk + largest;
     }
     // Beside a GPU only what does not fit the GPU has to have room.

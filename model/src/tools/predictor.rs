@@ -22,6 +22,11 @@ pub const FILE_NAME: &str = "coel.predictor";
 /// Rows that are computed together. Few enough that the experts which count as resident follow the text.
 const BATCH_ROWS: usize = 128;
 
+/// Where the local tools look for the predictor of a model: in its folder, or beside its GGUF file and named after it.
+pub fn default_file(model: &Path) -> PathBuf {
+    if model.is_file() { model.with_extension(FILE_NAME) } else { model.join(FILE_NAME) }
+}
+
 /// The value of `--predictor`: a mode, or a file for the trained predictor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -66,7 +71,7 @@ impl PredictorChoice {
             PredictorMode::Auto => engine.offload_stats().on_disk > 0,
             mode => mode == PredictorMode::Trained,
         };
-        let file = Some(dir.join(FILE_NAME)).filter(|file| may_run && file.exists());
+        let file = Some(default_file(dir)).filter(|file| may_run && file.exists());
         Ok(file.filter(|file| predictor.load(file).inspect_err(|error| tracing::warn!("ignoring {error}")).is_ok()))
     }
 }

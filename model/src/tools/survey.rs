@@ -15,7 +15,6 @@ use std::{collections::BTreeMap, sync::Arc};
 use coel_kernels::{
     DeviceExpert, DeviceWork, DynKernels,
     cpu::{CpuKernels, isa::Isa},
-    kv::KvPrecision,
 };
 use coel_weights::{
     config::{ModelConfig, ModelSpec},
@@ -37,7 +36,7 @@ use crate::{
         forward::{ForwardContext, KvCache},
         outputs::LayerOutputs,
         sums::ExpertSums,
-        trunk::{Trunk, expert_weights},
+        trunk::{Trunk, expert_weights_with_spec},
     },
     system::lower_priority,
 };
@@ -196,7 +195,7 @@ fn run(
     let repeated = tokens.chunks(window).take(1).cycle().take(wires.len());
     for tokens in tokens.chunks(window).chain(repeated) {
         // A batch attends to its own rows in one layer at a time: a fresh cache for each layer never grows.
-        let cache = &mut KvCache::new(kernels, config, 1, window, KvPrecision::F32);
+        let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let chunk = SequenceChunk { tokens: tokens.to_vec(), past: 0, pages: vec![0], wanted: 0 };
         let (batch, step) = ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None }.begin(vec![chunk])?;
         if step == Step::NeedExperts {
@@ -207,16 +206,16 @@ fn run(
         return Ok(found);
     };
     for layer in config.sparse_layers().map(|layer| layer as u16) {
-        let cache = &mut KvCache::new(kernels, config, 1, window, KvPrecision::F32);
+        let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let context = &mut ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None };
-        let outputs = measure(context, config, layer, &batches, wires, source, &mut found)?;
+        let outputs = measure(context, spec, layer, &batches, wires, source, &mut found)?;
         tensors.release();
         tensors.intact()?;
         if !source.go_on(usize::from(layer) + 1, layers) {
             return Err(SurveyError::Stopped);
         }
         for (batch, outputs) in batches.iter_mut().zip(outputs) {
-            let cache = &mut KvCache::new(kernels, config, 1, window, KvPrecision::F32);
+            let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
             ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None }.resume(batch, outputs)?;
         }
     }
@@ -232,16 +231,16 @@ fn run(
 /// are sent as on these `wires`, and are not counted.
 fn measure(
     context: &mut ForwardContext<'_>,
-    config: &ModelConfig,
+    spec: &ModelSpec,
     layer: u16,
     batches: &[Batch],
     wires: &mut [Trial],
     source: &mut dyn SurveySource,
     Calibration { survey, gate_energy, .. }: &mut Calibration,
 ) -> Result<Vec<LayerOutputs>, SurveyError> {
-    let (d, surveyed) = (config.hidden_size, batches.len() - wires.len());
+    let (d, surveyed) = (spec.config().hidden_size, batches.len() - wires.len());
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
-    calls[surveyed..].iter_mut().zip(&mut *wires).for_each(|(call, wire)| wire.send(call, config.num_hidden_layers));
+    calls[surveyed..].iter_mut().zip(&mut *wires).for_each(|(call, wire)| wire.send(call, spec));
     let energies =
         batches[..surveyed].iter().map(|batch| context.residual(batch).chunks_exact(d).map(energy).collect());
     let energies: Vec<Vec<f64>> = energies.collect();
@@ -258,7 +257,7 @@ fn measure(
         let counted = places.partition_point(|(batch, _)| *batch < surveyed);
         let mut compute = |precision, rows: &[f32]| {
             let Some(tensors) = source.expert(id, precision)? else { return Ok(None) };
-            let expert = context.kernels.expert(expert_weights(config, id, &tensors)?);
+            let expert = context.kernels.expert(expert_weights_with_spec(spec, id, &tensors)?);
             let computed = outputs_of(context.kernels, &expert, rows, d);
             tensors.release();
             tensors.intact()?;

@@ -191,7 +191,7 @@ impl Proposal {
             Err(no_chain) => {
                 let (whole, pipeline) = whole()?;
                 let problem = whole.problem.filter(|_| !whole.homes.is_empty());
-                let problem = problem.or_else(|| Some(context.explain(model.id, no_chain.to_string())));
+                let problem = problem.or_else(|| Some(context.explain(model, no_chain.to_string())));
                 Ok((Self { problem, ..whole }, pipeline))
             }
         }
@@ -252,7 +252,7 @@ impl Proposal {
         if proposal.problem.is_some() {
             proposal.problem = why_unobtainable(model, &experts, &candidates)
                 .or(proposal.problem)
-                .map(|why| context.explain(model.id, why));
+                .map(|why| context.explain(model, why));
         }
         Ok(proposal)
     }

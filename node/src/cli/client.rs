@@ -11,10 +11,11 @@ use qrcode::{EcLevel, QrCode};
 
 use super::console::{note, single_line};
 use super::paths;
+use super::provision::served_model;
 use super::{ClientArgs, Failure, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, ask, ask_with_environment};
-use crate::monitor::status::{FullStatus, Status};
+use crate::monitor::status::{Extended, FullStatus};
 use coel_api::service::ModelInfo;
 
 /// How often `coel status --watch` looks.
@@ -152,14 +153,24 @@ fn print_model(model: &ModelInfo, client: &ClientArgs) -> Result<(), Failure> {
 
 /// `coel model ls`.
 pub async fn models(client: ClientArgs) -> Result<(), Failure> {
-    let status: Status = ask(&client.data.dir, &Request::Status, |_, _, _| ()).await?;
+    let status: FullStatus = ask(&client.data.dir, &Request::Status, |_, _, _| ()).await?;
+    let source_type = |model: &ModelInfo| {
+        status.extra.placement.source_type.as_deref().filter(|_| served_model(&status) == Some(model))
+    };
     if client.output.json {
-        return print::json(&status.models);
+        let listed = |model| Extended { base: model, extra: print::Source { source_type: source_type(model) } };
+        return print::json(&status.models.iter().map(listed).collect::<Vec<_>>());
     }
     let placed = |model: &ModelInfo| {
         if status.model.as_ref() == Some(model) { "placed" } else { "registered" }
     };
-    let rows = status.models.iter().map(|model| vec![model.name.clone(), placed(model).into(), model.id.clone()]);
-    writeln!(std::io::stdout(), "{}", print::table(&["model", "state", "id"], 3, rows))?;
+    let mut header = vec!["model", "state", "id"];
+    header.extend(status.extra.placement.source_type.as_ref().map(|_| "weights"));
+    let rows = status.models.iter().map(|model| {
+        let mut row = vec![model.name.clone(), placed(model).into(), model.id.clone()];
+        row.extend(header.get(3).map(|_| source_type(model).unwrap_or("-").to_owned()));
+        row
+    });
+    writeln!(std::io::stdout(), "{}", print::table(&header, header.len(), rows))?;
     Ok(())
 }

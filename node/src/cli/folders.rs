@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use coel_cloud::{Location, LocationError};
+use coel_model::budget::footprint::Footprint;
 use coel_model::budget::inventory::{FormBytes, Inventory};
 use coel_model::tools::synth::SynthSpec;
 use coel_model::weights::checkpoint::folder_of;
@@ -30,13 +31,13 @@ fn remote(model: &Path) -> Result<Option<Location>, Failure> {
     }
 }
 
-/// The directory of a model argument: the path itself, or a Hub repository's snapshot, which is downloaded if necessary.
+/// The directory or GGUF file of a model argument: the path itself, or its copy in a cache, which is downloaded if necessary.
 pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
     let mut dir = folder_of(model).to_owned();
     let Some(location) = remote(model)? else { return Ok(dir) };
-    if !location.is_on_hub() {
+    if !location.is_on_hub() && location.gguf().is_none() {
         return Err(Failure::usage(format!(
-            "{location}: give a folder or a Hub name; `coel model pull` reads other sources"
+            "{location}: give a folder or a Hub name, or the address of a GGUF file; `coel model pull` reads other sources"
         )));
     }
     let mut progress = Progress::new();
@@ -44,6 +45,9 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
         dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
         Ok(())
     })?;
+    if let Some(file) = dir.file_name().filter(|_| location.gguf().is_none() && dir.is_file()) {
+        console::note(format_args!("Using {}; {}:TAG chooses another quantization.", file.display(), location.name()));
+    }
     Ok(dir)
 }
 
@@ -67,7 +71,7 @@ pub fn require_experts(dir: &Path, what: &str) -> Result<(), Failure> {
 /// `coel model inspect`.
 #[derive(Debug, Args)]
 pub struct Inspect {
-    /// A checkpoint or slice directory, a Hub name (ORG/NAME), or a URL as for `model pull`. Only headers are downloaded.
+    /// A checkpoint or slice directory, a GGUF file, a Hub name (ORG/NAME[:TAG]), or a URL as for `model pull`. Only headers are downloaded.
     #[arg(value_name = "MODEL")]
     dir: PathBuf,
     /// Also show how many experts fit this memory budget at each precision.
@@ -93,7 +97,11 @@ struct Inspection {
     moe_intermediate_size: usize,
     max_position_embeddings: usize,
     dtype: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source_type: Option<String>,
     #[serde(flatten)]
+    /// One slot of recurrent state; 0 without recurrent layers.
+    state_bytes_per_sequence: u64,
     inventory: Inventory,
     #[serde(skip_serializing_if = "Option::is_none")]
     budget: Option<Budget>,
@@ -114,6 +122,7 @@ impl Inspect {
     }
 
     fn inspect(&self, folder: &ModelFolder) -> Result<(), Failure> {
+        folder.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
         let config = folder.config();
         let inventory = Inventory::of(folder);
         let kv_tokens = self.kv_tokens;
@@ -132,6 +141,8 @@ impl Inspect {
             moe_intermediate_size: config.moe_intermediate_size,
             max_position_embeddings: config.max_position_embeddings,
             dtype: config.dtype.to_string(),
+            source_type: folder.spec().quantization().map(str::to_owned),
+            state_bytes_per_sequence: Footprint::of_spec(folder.spec()).slot_bytes(),
             inventory,
             budget,
         };
@@ -146,7 +157,7 @@ impl Inspection {
     fn print(&self) -> Result<(), Failure> {
         let mut out = console::stdout();
         let inventory = &self.inventory;
-        writeln!(out, "architecture  {} ({})", self.architecture, self.dtype)?;
+        writeln!(out, "architecture  {} ({})", self.architecture, self.source_type.as_ref().unwrap_or(&self.dtype))?;
         let is_dense = self.sparse_layers == 0;
         if is_dense {
             writeln!(out, "experts       none: a dense model of {} layers", self.num_hidden_layers)?;
@@ -163,6 +174,13 @@ impl Inspection {
             Size(inventory.kv_bytes_per_token),
             self.max_position_embeddings
         )?;
+        if self.state_bytes_per_sequence > 0 {
+            writeln!(
+                out,
+                "state         {} per slot, 3 slots for each concurrent request",
+                Size(self.state_bytes_per_sequence)
+            )?;
+        }
         let size = |bytes: Option<u64>| bytes.map_or("-".to_owned(), |bytes| Size(bytes).to_string());
         let row = |name: &str, bytes: &FormBytes| {
             let forms = [bytes.base, bytes.refine, bytes.at(Precision::Q8), Some(bytes.exact)];
@@ -215,7 +233,7 @@ impl Inspection {
 /// `coel model slice`.
 #[derive(Debug, Args)]
 pub struct Slice {
-    /// A checkpoint directory, or a Hub name (ORG/NAME).
+    /// A checkpoint directory, a GGUF file, or a Hub name (ORG/NAME[:TAG]).
     #[arg(value_name = "MODEL")]
     dir: PathBuf,
     /// The directory to write; must not hold another model. If it has these slices already, corrupt ones are replaced.

@@ -28,9 +28,10 @@ use coel_model::tools::trace::write_trace;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::input::target;
 use coel_model::weights::slices::Precision;
+use coel_model::weights::slicing::quantized::Resolved;
 use serde::Serialize;
 
-use super::console::{ReplyText, stdout};
+use super::console::{ReplyText, note, stdout};
 use super::folders::{model_dir, require_experts};
 use super::policies::{self, Comparison};
 use super::{Failure, Output, print, stdin};
@@ -43,8 +44,8 @@ const SHORT_CONTEXT_TOKENS: usize = 2048;
 /// A model on this machine.
 #[derive(Debug, Args)]
 pub struct LocalArgs {
-    /// A checkpoint directory, slices from `coel model slice`, or a Hub name (ORG/NAME[@REVISION]), which is downloaded to the
-    /// Hugging Face cache.
+    /// A checkpoint directory, a GGUF file, slices from `coel model slice`, or a Hub name (ORG/NAME[@REVISION][:Q4_K_M]), which
+    /// is downloaded to the Hugging Face cache.
     #[arg(long, value_name = "MODEL")]
     model: PathBuf,
     /// A LoRA adapter for the model, as a folder in PEFT's format. It counts against --memory.
@@ -84,6 +85,9 @@ pub struct LocalArgs {
     /// exists, and learns as it runs.
     #[arg(long, value_name = "PREDICTOR", env = "COEL_PREDICTOR", default_value = "lookahead")]
     predictor: PredictorChoice,
+    /// Whether weights that were quantized already are sliced.
+    #[arg(skip)]
+    is_requantized: bool,
 }
 
 fn threads(text: &str) -> Result<usize, String> {
@@ -94,11 +98,28 @@ fn threads(text: &str) -> Result<usize, String> {
 }
 
 impl LocalArgs {
-    /// Replaces a Hub name by its directory in the cache, downloading it if necessary. Call this before opening the model.
+    /// Replaces a Hub name by its directory in the cache, downloading it if necessary, and the precisions by those at
+    /// which a quantized model is held. Call this before opening the model.
     pub fn fetch(&mut self) -> Result<(), Failure> {
         self.device()?;
         self.model = model_dir(&self.model)?;
+        if [self.precision, self.trunk()] != [Precision::Exact; 2] {
+            let folder = ModelFolder::open(&self.model).map_err(LocalError::from)?;
+            let held = Resolved::new(&folder, self.trunk(), self.precision).map_err(Failure::usage)?;
+            held.notice.iter().for_each(|notice| note(format_args!("Warning: {notice}.")));
+            self.precision = held.experts;
+            self.trunk = self.trunk.map(|_| held.trunk).or(Some(held.trunk).filter(|trunk| *trunk != held.experts));
+            self.is_requantized = held.is_requantized;
+        }
         Ok(())
+    }
+
+    /// Adds the type of a quantized model to a JSON object, and whether it is quantized twice.
+    fn describe_source(&self, model: &LocalModel, fields: &mut serde_json::Value) {
+        if let Some((fields, source_type)) = fields.as_object_mut().zip(model.engine.spec().quantization()) {
+            fields.insert("source_type".into(), source_type.into());
+            fields.insert("quantized_twice".into(), self.is_requantized.into());
+        }
     }
 
     /// How exactly experts are held.
@@ -309,7 +330,7 @@ impl Generate {
         };
         shown?;
         if json {
-            return print::json(&serde_json::json!({
+            let mut fields = serde_json::json!({
                 "text": answer.text,
                 "tokens": answer.tokens,
                 "finish_reason": answer.finish.as_str(),
@@ -320,7 +341,9 @@ impl Generate {
                 "batch_invariant": is_batch_invariant(model.engine.class()),
                 "precision": self.local.precision.name(),
                 "trunk": self.local.trunk().name(),
-            }));
+            });
+            self.local.describe_source(&model, &mut fields);
+            return print::json(&fields);
         }
         writeln!(std::io::stdout(), "{}", reply.finish())?;
         Ok(())
@@ -581,6 +604,7 @@ impl Eval {
         otherwise: &str,
     ) -> Result<(), Failure> {
         let mut fields = serde_json::to_value(report)?;
+        self.local.describe_source(model, &mut fields);
         if let (None, Some(fields)) = (passed, fields.as_object_mut()) {
             fields.remove("passed");
         }

@@ -196,9 +196,9 @@ enum Invites {
 
 #[derive(Debug, Subcommand)]
 enum Model {
-    /// Register a local Hugging Face checkpoint. Its files are read in place and must not be moved.
+    /// Register a local Hugging Face checkpoint or GGUF file. Its files are read in place and must not be moved.
     Import {
-        /// Folder with config.json, *.safetensors and tokenizer.json.
+        /// Folder with config.json, *.safetensors and tokenizer.json; or a GGUF file, any shard of a split one, or its folder.
         dir: PathBuf,
         #[command(flatten)]
         client: ClientArgs,
@@ -210,7 +210,8 @@ enum Model {
     ///
     /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place.
     Pull {
-        /// ORG/NAME[@REVISION] or hf://ORG/NAME; an s3://, gs://, az:// or https:// folder; or a local folder.
+        /// ORG/NAME[@REVISION][:TAG] or hf://ORG/NAME, where TAG is a GGUF quantization such as Q4_K_M; an s3://, gs://, az:// or
+        /// https:// folder or .gguf file; or a local one.
         #[arg(value_parser = Location::from_argument)]
         location: Location,
         #[command(flatten)]

@@ -73,7 +73,7 @@ pub(super) fn for_node(path: &Path) -> Result<PathBuf, Failure> {
     }
 }
 
-/// The checkpoint folder that `path` names, as a node can be told it.
+/// The checkpoint folder or GGUF file that `path` names, as a node can be told it.
 pub(super) fn checkpoint_for_node(path: &Path) -> Result<PathBuf, Failure> {
     let dir = folder_of(path);
     let failure: fn(_) -> Failure = match fs::metadata(dir) {

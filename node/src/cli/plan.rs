@@ -10,7 +10,7 @@ use coel_model::weights::input::text;
 use coel_store::{Bounds, Precision, Split};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::console::single_line;
+use super::console::{note, single_line};
 use super::folders::open_headers;
 use super::paths::FileForNode;
 use super::{ClientArgs, Failure, print};
@@ -126,6 +126,7 @@ impl Plan {
             print::relabel_plan(&mut plan.base.base, &mut plan.extra.pipeline, &labels);
             plan.base.extra.relabel(&labels);
             show(&plan, &plan.extra.pipeline)?;
+            print::source_type(&mut std::io::stdout(), plan.base.extra.source_type.as_deref())?;
             if plan.layers == 0 && plan.extra.pipeline.stages.is_empty() {
                 return Ok(());
             }
@@ -137,13 +138,21 @@ impl Plan {
         }
         let trace = self.trace.as_deref().map(RouteTrace::read).transpose().map_err(Failure::usage)?;
         let sizes = ModelSizes::of_folder(&open_headers(Path::new(model)).await?);
+        for Machine { name, limits, .. } in &machines {
+            if let Err(unmet) = sizes.check_precisions(limits) {
+                note(format_args!("Warning: node {} would ignore {unmet}.", single_line(name)));
+            }
+        }
+        let source_type = sizes.spec().quantization();
         let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
         let planned = Proposal::for_machines_with_stages(model, &sizes, &machines, trace.as_ref(), answers, split);
         let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
         if self.client.output.json {
-            return print::json(&Extended { base: proposal, extra: Stages { pipeline } });
+            let plan = Extended { base: proposal, extra: Stages { pipeline } };
+            return print::json(&Extended { base: plan, extra: print::Source { source_type } });
         }
         show(&proposal, &pipeline)?;
+        print::source_type(&mut std::io::stdout(), source_type)?;
         for Machine { name, limits, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
             let precision = sizes.trunk_precision(limits, limits.disk_bytes, machines.len());
             let (mut out, shown) = (std::io::stdout(), single_line(name));

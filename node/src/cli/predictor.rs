@@ -7,7 +7,9 @@ use clap::{Args, Subcommand, value_parser};
 use coel_model::offload::trained::PredictorMode;
 use coel_model::tools::generate::LocalModel;
 use coel_model::tools::popularity::WINDOW_TOKENS;
-use coel_model::tools::predictor::{DecodeFigures, FILE_NAME, RecallReport, passages, run_texts, time_decode, train};
+use coel_model::tools::predictor::{
+    DecodeFigures, FILE_NAME, RecallReport, default_file, passages, run_texts, time_decode, train,
+};
 use coel_model::tools::text_file;
 use coel_model::weights::input::target;
 use serde_json::json;
@@ -119,7 +121,7 @@ impl Train {
         text_file::check(&self.validation)?;
         self.texts.check()?;
         let Texts { local, text, output } = &self.texts;
-        let out = self.out.clone().unwrap_or_else(|| local.dir().join(FILE_NAME));
+        let out = self.out.clone().unwrap_or_else(|| default_file(local.dir()));
         target::check_file(&out, &[text.as_slice(), &self.validation].concat())?;
         let model = local.open_for_texts(Some(WINDOW_TOKENS), 0, true)?;
         let predictor = model.engine.predictor();

@@ -57,6 +57,18 @@ pub fn placement_details(out: &mut impl Write, details: &PlacementDetails) -> Re
     Ok(load_and_moves(out, details, now_ms())?)
 }
 
+/// The JSON field that says what exact means for a quantized model.
+#[derive(serde::Serialize)]
+pub(super) struct Source<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_type: Option<&'a str>,
+}
+
+/// The line that says what exact means for a quantized model.
+pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>) -> std::io::Result<()> {
+    source_type.map_or(Ok(()), |name| writeln!(out, "weights   {} (exact means as in the source)", single_line(name)))
+}
+
 fn load_and_moves(out: &mut impl Write, details: &PlacementDetails, now_ms: u64) -> std::io::Result<()> {
     for allowance in &details.allowances {
         if let Some(load) = allowance.describe() {
@@ -91,6 +103,7 @@ fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Fai
     let model = status.model.as_ref().or(status.models.first()).map_or("none", |model| model.name.as_str());
     writeln!(out, "mesh      {}", status.mesh)?;
     writeln!(out, "model     {}", single_line(model))?;
+    source_type(out, details.source_type.as_deref())?;
     for adapter in adapters {
         let loaded: u64 = adapter.versions.iter().map(|version| version.loaded_bytes).sum();
         let loaded = if loaded > 0 { format!(", {} loaded here", Size(loaded)) } else { String::new() };

@@ -72,10 +72,13 @@ impl WantedModel {
             Self::Remote(location)
                 if location.is_on_hub() && served.name.parse().is_ok_and(|name: Location| name.is_on_hub()) =>
             {
-                match (location.name().eq_ignore_ascii_case(&served.name), location.to_string().contains('@')) {
+                let repository = served.name.split(':').next().unwrap_or_default();
+                // Other tags may mean the same file, and no tag may mean any of them.
+                let is_same = location.to_string().trim_start_matches("hf://").eq_ignore_ascii_case(&served.name);
+                match (location.name().eq_ignore_ascii_case(repository), is_same) {
                     (false, _) => Match::Different,
-                    (true, false) => Match::Same,
-                    (true, true) => Match::Unknown,
+                    (true, true) => Match::Same,
+                    (true, false) => Match::Unknown,
                 }
             }
             Self::Remote(_) | Self::Folder(_) => Match::Unknown,
@@ -175,7 +178,7 @@ async fn send(data: &Path, request: &Request) -> Result<ModelInfo, Failure> {
 
 fn unknown_model(name: &str) -> Failure {
     Failure::usage(format!(
-        "unknown model '{name}': expected a checkpoint folder, a Hugging Face name (ORG/NAME) or a URL"
+        "unknown model '{name}': expected a checkpoint folder, a GGUF file, a Hugging Face name (ORG/NAME) or a URL"
     ))
 }
 
@@ -258,6 +261,10 @@ mod tests {
             ("org/other", "org/model", Match::Different),
             ("other", "org/model", Match::Different),
             ("org/model@v2", "org/model", Match::Unknown),
+            ("hf.co/org/model:q4_k_m", "org/model:Q4_K_M", Match::Same),
+            ("org/model:Q8_0", "org/model:Q4_K_M", Match::Unknown),
+            ("org/model", "org/model:Q4_K_M", Match::Unknown),
+            ("org/other:Q4_K_M", "org/model:Q4_K_M", Match::Different),
             ("org/model", "renamed", Match::Unknown),
             ("s3://bucket/model", "model", Match::Unknown),
             ("src", "src", Match::Unknown),

@@ -11,7 +11,7 @@ use crate::config::{DataArgs, StartArgs};
 /// `coel run`.
 #[derive(Debug, Args)]
 pub struct Run {
-    /// A checkpoint folder, a Hugging Face name such as ORG/NAME[@REVISION], or another location that `coel model pull` accepts.
+    /// A checkpoint folder, a GGUF file, a Hugging Face name such as ORG/NAME[@REVISION][:Q4_K_M], or another location that `coel model pull` accepts.
     model: String,
     #[command(flatten)]
     chat: ChatArgs,

@@ -32,7 +32,7 @@ pub struct Up {
     /// Create a mesh with this node as its first member.
     #[arg(long)]
     pub new: bool,
-    /// Serve this model: a checkpoint folder, or a Hugging Face name such as ORG/NAME[@REVISION].
+    /// Serve this model: a checkpoint folder, a GGUF file, or a Hugging Face name such as ORG/NAME[@REVISION][:Q4_K_M].
     ///
     /// Downloads it unless the mesh has it. Creates a mesh if the data folder is empty, and uses the running node if there is one.
     #[arg(long, env = "COEL_MODEL", value_name = "MODEL")]

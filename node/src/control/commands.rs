@@ -403,6 +403,9 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     check_quorum(view)?;
     settings::check_has_experts(view, settings::DENSE_PRECISION)?;
     settings::check_not_frozen(view, bounds, preference)?;
+    if let Some(model) = view.facts().model {
+        model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
+    }
     once_known(view, |facts| view.context().can_hold(facts, bounds)).await?;
     propose(view, Command::Precisions { bounds, preference }).await
 }

@@ -12,6 +12,7 @@ use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::part_slices::{PartBytes, part_bytes};
+use coel_model::weights::slicing::quantized::ExactOnly;
 use coel_model::weights::slicing::source::{SourceError, SourceFiles};
 use coel_model::weights::slicing::writer::{Kept, Made, PartError, SliceSink, slice_parts};
 use coel_model::weights::slicing::{Digest, ReadAt};
@@ -115,7 +116,8 @@ impl<'a> Cut<'a> {
         let source = SourceFiles::open(checkpoint.weight_files())?;
         let parts = parts(checkpoint);
         let keys = source.part_keys(&parts);
-        let sizes = parts.iter().map(|part| part_bytes(part).ok()).collect();
+        let exact_only = ExactOnly::of(checkpoint.spec(), &parts);
+        let sizes = parts.iter().map(|part| part_bytes(part).ok().filter(|_| !exact_only.includes(part))).collect();
         Ok(Self { checkpoint, source, keys, sizes, parts, blobs, folder })
     }
 

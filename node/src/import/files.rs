@@ -2,12 +2,11 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use coel_model::text::model::TextModel;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::config::ModelConfig;
-use coel_model::weights::input::{fault, text};
+use coel_model::weights::input::text;
 use coel_model::weights::model_files::is_extra;
 use coel_store::ModelDetails;
 use tracing::warn;
@@ -19,10 +18,8 @@ pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
 /// An extra file that the log cannot carry is left out, so that every node works from the same files.
 pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, String> {
-    let read = |path: &Path| std::fs::read(path).map_err(|error| fault::explain(path, &error));
     let (mut files, mut room) = (Files::new(), ModelDetails::FILE_BYTES_MAX);
-    for (name, path) in checkpoint.files() {
-        let mut bytes = read(&path)?;
+    for (name, mut bytes) in checkpoint.read_files().map_err(|error| error.to_string())? {
         if is_extra(&name) {
             // The log carries UTF-8 only. The other files keep their bytes, because the model's id depends on them.
             if let Ok(Cow::Owned(decoded)) = text::decode(&bytes) {

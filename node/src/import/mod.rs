@@ -10,6 +10,7 @@ mod cut;
 mod files;
 pub mod pull;
 pub mod restore;
+mod source;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,10 +20,9 @@ use coel_model::text::model::TextModel;
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
 use coel_model::tools::survey;
 use coel_model::tools::survey::{Calibration, Survey, SurveyError, SurveySource};
-use coel_model::weights::checkpoint::{Checkpoint, folder_of};
+use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::error::LoadError;
-use coel_model::weights::hub_cache;
 use coel_model::weights::input::fault;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::memory::Buffer;
@@ -40,6 +40,7 @@ use tracing::{info, instrument, warn};
 
 pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
+pub use source::default_name;
 
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
@@ -93,7 +94,7 @@ impl Importer {
     }
 }
 
-/// Imports `dir` under `name`; without one, under the name that the mesh knows the model by, or under the directory's.
+/// Imports `dir`, a folder or a GGUF file, under `name`; without one, under the name that the mesh knows the model by, or under the directory's.
 ///
 /// # Errors
 /// In words: what is wrong with the checkpoint, the budget or the mesh, and what to do.
@@ -104,17 +105,12 @@ pub async fn import(
     name: Option<String>,
     mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    let dir = std::fs::canonicalize(folder_of(dir)).map_err(|error| fault::explain(dir, &error))?;
+    let dir = source::canonical(dir).map_err(|error| fault::explain(dir, &error))?;
     if dir.to_str().is_none() {
         return Err(format!("{dir:?}: a node needs a path that is valid UTF-8; rename the folder"));
     }
-    let folder = || dir.file_name().map(|folder| folder.to_string_lossy().into_owned());
-    let called = name
-        .clone()
-        .or_else(|| hub_cache::repository(&dir))
-        .or_else(folder)
-        .filter(|name| !name.is_empty())
-        .ok_or("give the model a --name")?;
+    let called =
+        name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or("give the model a --name")?;
     // Before hours of cutting what could not be registered.
     importer.view.quorum_lost().map_or(Ok(()), Err)?;
     let source = dir.display().to_string();
@@ -270,6 +266,9 @@ fn cut(
     progress: Progress<'_>,
 ) -> Result<Assembled, String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
+    if served.is_none() {
+        source::check_precision(importer, checkpoint)?;
+    }
     let files = read_files(checkpoint)?;
     // Faults of these are reported before hours of cutting.
     load_text(checkpoint.config(), &files, served.is_some())?;

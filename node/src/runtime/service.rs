@@ -100,6 +100,10 @@ impl Service for Generator {
         self.requests.max_model_len(model)
     }
 
+    fn source_type(&self, model: &str) -> Option<String> {
+        self.requests.source_type(model)
+    }
+
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
         self.requests.submit(request).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
     }

@@ -16,6 +16,8 @@ use crate::system::process::HUB_VARIABLES;
 
 /// What a node reads of a weight file's header, at most, for common checkpoints.
 const HEADER_BYTES: u64 = 1 << 20;
+/// The same for a GGUF file, whose header has the tokenizer.
+const GGUF_HEADER_BYTES: u64 = 32 << 20;
 
 /// A remote checkpoint whose headers have been read.
 pub(crate) struct Remote(CloudCheckpoint);
@@ -69,6 +71,7 @@ impl Remote {
     pub(crate) fn download_limit(&self, nodes: usize) -> u64 {
         let per_node = self.0.files().iter().map(|file| match file.name.ends_with(".safetensors") {
             true => HEADER_BYTES,
+            false if self.0.headers().is_gguf() => GGUF_HEADER_BYTES.min(file.bytes),
             false => file.bytes,
         });
         // A stored copy of tied embeddings is compared with them.

@@ -14,7 +14,6 @@ use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
 use coel_model::nn::wire_costs::{WireCosts, WireSetting};
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::hub_cache;
 use coel_node::cli::console::{self, ReplyText, note, note_part};
 use coel_node::runtime::signals::Stop;
 use coel_store::{Bounds, Split};
@@ -86,7 +85,7 @@ struct Args {
     /// The prompt.
     #[arg(long, value_name = "TEXT", default_value = "What is the capital of France?")]
     question: String,
-    /// A checkpoint folder, or a Hub name (ORG/NAME[@REVISION]) or URL that the nodes pull together. Files in the Hugging Face
+    /// A checkpoint folder or GGUF file, or a Hub name (ORG/NAME[@REVISION][:TAG]) or URL that the nodes pull together. Files in the Hugging Face
     /// cache are used in place [default: the bundled model].
     #[arg(long, value_name = "MODEL")]
     model: Option<PathBuf>,
@@ -232,11 +231,7 @@ impl Args {
     }
 
     fn job(&self) -> Job {
-        let name = |dir: &Path| {
-            let dir = coel_model::weights::checkpoint::folder_of(dir).canonicalize().unwrap_or_else(|_| dir.to_owned());
-            let folder = || dir.file_name().map_or_else(|| "model".into(), |name| name.to_string_lossy().into_owned());
-            hub_cache::repository(&dir).unwrap_or_else(folder)
-        };
+        let name = |dir: &Path| coel_node::import::default_name(dir).unwrap_or_else(|| "model".into());
         Job {
             nodes: usize::from(self.nodes),
             percent: self.budget,
@@ -409,7 +404,7 @@ async fn prepare(args: &Args, progress: &mut Progress) -> Result<(Job, Option<Re
     let Some(location) = remote::location(&job.model)? else {
         return Ok((Job { model: remote::folder(Some(&job.model), progress).await?, ..job }, None));
     };
-    let model_name = location.name().to_owned();
+    let model_name = location.model_name();
     // These import a private copy of a folder.
     if args.fault.is_some() || args.agreement.is_some() {
         let model = remote::folder(Some(&job.model), progress).await?;

@@ -125,6 +125,9 @@ fn copy_sharded(checkpoint: &Checkpoint, to: &Path) -> Result<()> {
     for (name, path) in checkpoint.files() {
         copy_file(&path, &to.join(name))?;
     }
+    for (name, content) in checkpoint.generated_files() {
+        fs::write(to.join(name), content).with_context(|| format!("cannot write {name}"))?;
+    }
     let victim = victim(checkpoint.dir())?;
     let (lone, rest): (Vec<_>, Vec<_>) = parts(checkpoint).into_iter().partition(|part| part.expert() == Some(victim));
     let mut map = Map::new();

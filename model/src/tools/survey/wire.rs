@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use coel_kernels::DynKernels;
+use coel_weights::config::ModelSpec;
 use half::bf16;
 
 use crate::{
@@ -50,7 +51,8 @@ impl Trial {
     }
 
     /// Changes a call as a home does before it sends it.
-    pub(super) fn send(&mut self, call: &mut ExpertCall, layers: usize) {
+    pub(super) fn send(&mut self, call: &mut ExpertCall, spec: &ModelSpec) {
+        let layers = spec.layers().len();
         let (rows, first_scored) = (call.routes.len(), self.first_scored(call.routes.len()));
         // The last layer computes no experts for a prompt in any case.
         let prompt =
@@ -60,12 +62,12 @@ impl Trial {
             // With every expert remote, few rows would be light enough, and the divergence would read too low.
             let (is_remote, mut remote) = (|expert: u16| expert.is_multiple_of(2), call.clone());
             remote.retain(is_remote);
-            self.reduced = ReducedCall::new(&mut remote, &mut Vec::new(), &spans, layers);
+            self.reduced = ReducedCall::new(&mut remote, &mut Vec::new(), &spans, spec);
             for (routes, sent) in call.routes.iter_mut().zip(&remote.routes) {
                 routes.retain(|route| !is_remote(route.expert) || !sent.is_empty());
             }
         } else {
-            self.reduced = ReducedCall::new(call, &mut Vec::new(), &spans, layers);
+            self.reduced = ReducedCall::new(call, &mut Vec::new(), &spans, spec);
         }
         for (counts, _) in &self.reduced.spans {
             self.rows[0] += first_scored as u64 + 1;

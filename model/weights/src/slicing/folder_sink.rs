@@ -11,7 +11,7 @@ use std::{
     convert::Infallible,
     fs::{self, File},
     io::{self, Write},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use serde_json::{Value, json};
@@ -19,8 +19,10 @@ use serde_json::{Value, json};
 use super::{
     checksums::checksum_of_file,
     part_slices::part_bytes,
+    quantized::SourceType,
     sliced_folder::{PartFiles, SLICES, SliceFile, SlicesFile, file_name},
     source::{ReadAt, SourceError, SourceFiles},
+    widened::{Widened, widened_parts},
     writer::{Kept, Made, PartError, SliceSink, slice_parts},
 };
 use crate::{
@@ -29,7 +31,7 @@ use crate::{
     error::LoadError,
     input::{self, fault, target},
     parts::{Part, PartKind, parts},
-    slices::{FORMAT, SliceError},
+    slices::{FORMAT, Precision, SliceError},
 };
 
 /// What is being sliced; there until the folder is complete.
@@ -69,17 +71,34 @@ pub struct Material<'a, S: ?Sized> {
     pub origin: Value,
 }
 
-/// Slices the checkpoint `dir` into the folder `out`. `progress` gets bytes of weights done, and of how many.
+/// Slices the checkpoint `dir` into the folder `out`. `progress` gets bytes of weights done, and of how many. A quantized
+/// checkpoint is sliced with a warning if Q4 has fewer bits, and is refused otherwise.
 ///
 /// # Errors
 /// [`SlicingError`]; after one, the same call goes on where it stopped.
 pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) -> Result<(), SlicingError> {
     // Open maps the weights, but only their headers are read through the mapping.
     let checkpoint = Checkpoint::open(dir)?;
-    let source = SourceFiles::open(checkpoint.weight_files())?;
-    let read = |(name, path): (String, PathBuf)| Ok((name, fs::read(&path).map_err(io_error(&path))?));
-    let files = checkpoint.files().into_iter().map(read).collect::<Result<_, SlicingError>>()?;
-    let (parts, origin) = (parts(&checkpoint), source.origin());
+    let refuse = |why: String| Err(io_error(dir)(io::Error::new(io::ErrorKind::Unsupported, why)));
+    match SourceType::of(checkpoint.spec()) {
+        Some(source) if source.exceeds(Precision::Q4) => tracing::warn!("{}", source.quantized_twice(Precision::Q4)),
+        Some(source) => {
+            return refuse(format!(
+                "its weights are {source} already, so slices would quantize them twice and be no smaller; use it as it \
+                 is, which also works with --memory, or slice the model's original BF16 checkpoint"
+            ));
+        }
+        None if !checkpoint.spec().has_sliceable_experts() => {
+            return refuse(
+                "its experts are stored in a form that has no slices; use it as it is, or a GGUF of it".into(),
+            );
+        }
+        None => {}
+    }
+    let opened = SourceFiles::open(checkpoint.weight_files())?;
+    let parts = widened_parts(parts(&checkpoint), checkpoint.weight_files().len());
+    let source = Widened::new(&checkpoint, &opened, &parts);
+    let (files, origin) = (checkpoint.read_files()?, opened.origin());
     write_slices(&Material { parts: &parts, source: &source, files, origin }, out, progress)
 }
 

@@ -150,7 +150,10 @@ impl Piece {
 /// # Errors
 /// [`SliceError::NotFinite`], or a source that cannot be read.
 pub fn check_part(part: &Part, source: &(impl ReadAt + ?Sized)) -> Result<(), SliceError> {
-    part.tensors.iter().try_for_each(|tensor| copy(tensor, source, &mut std::io::sink()))
+    part.tensors
+        .iter()
+        .filter(|tensor| !tensor.is_packed())
+        .try_for_each(|tensor| copy(tensor, source, &mut std::io::sink()))
 }
 
 /// The tensors of one slice of a part, in file order.
@@ -227,8 +230,11 @@ fn copy(tensor: &TensorRange, source: &(impl ReadAt + ?Sized), into: &mut impl W
     Ok(())
 }
 
-/// Refuses weights that are not finite among `bytes`, which lie `offset` bytes into `tensor`.
+/// Refuses weights that are not finite among `bytes`, which lie `offset` bytes into `tensor`. Packed ones are not decoded.
 pub(super) fn check_finite(tensor: &TensorRange, offset: u64, bytes: &[u8]) -> Result<(), SliceError> {
+    if tensor.is_packed() {
+        return Ok(());
+    }
     let Some(index) = first_not_finite(tensor.dtype, bytes) else { return Ok(()) };
     let index = offset as usize / tensor.dtype.size() + index;
     let columns = tensor.shape.last().copied().unwrap_or(1).max(1);

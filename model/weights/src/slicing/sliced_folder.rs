@@ -22,7 +22,7 @@ use crate::{
     input::json,
     layout::{self, ExpertId},
     memory::WeightBytes,
-    parts::{PartKind, kinds},
+    parts::{PartKind, part_kinds},
     slices::{FORMAT, PartBlobs, Precision, Slice},
     tensors::Tensors,
 };
@@ -108,7 +108,7 @@ impl SlicedFolder {
         let mut listed: BTreeMap<String, PartFiles> =
             listed.parts.into_iter().map(|part| (part.part.clone(), part)).collect();
         let mut parts = BTreeMap::new();
-        for (kind, _) in kinds(spec.config()) {
+        for (kind, _) in part_kinds(&spec) {
             let name = kind.to_string();
             let part = listed.remove(&name).ok_or_else(|| wrong(format!("it lacks the part {name}")))?;
             for slice in [&part.base, &part.refine] {

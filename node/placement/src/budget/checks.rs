@@ -47,6 +47,7 @@ impl ModelSizes {
             true => format!(
                 "{error}. The model is dense: its trunk is all of it, and is not split between nodes under --split experts"
             ),
+            false if self.exact_only.trunk => error.to_string() + &self.quantized_remedy(),
             false => error.to_string(),
         }
     }

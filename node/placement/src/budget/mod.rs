@@ -10,6 +10,7 @@ mod checks;
 pub(crate) mod layers;
 mod limits;
 mod offer;
+mod quantized;
 pub(crate) mod speed_report;
 mod stage_offer;
 
@@ -27,9 +28,11 @@ use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, ExpertId, Manifest, Precision, Slices};
 use coel_weights::config::{LayerSpec, ModelConfig, ModelSpec};
 use coel_weights::folder::ModelFolder;
+use coel_weights::layout::layer_tensors;
 use coel_weights::memory::PAGE;
 use coel_weights::parts::{Part, PartKind, parts};
 use coel_weights::slicing::part_slices::part_bytes;
+use coel_weights::slicing::quantized::ExactOnly;
 use serde::Serialize;
 
 use crate::ids;
@@ -38,6 +41,7 @@ pub use checks::TooSmall;
 pub use coel_store::Holdings;
 pub use limits::Limits;
 pub use offer::Offer;
+pub use quantized::Unmet;
 pub use stage_offer::{DeviceOffer, StageOffer};
 
 /// Generations a node computes at once. A KV pool of more full contexts is never used.
@@ -77,9 +81,9 @@ impl SizeByPrecision {
     }
 
     /// The bytes of a checkpoint's part once it is cut into blobs.
-    fn of_part(part: &Part) -> Self {
+    fn of_part(part: &Part, exact_only: ExactOnly) -> Self {
         let exact = part.header().len() as u64 + part.data_bytes();
-        let slices = part_bytes(part).ok();
+        let slices = part_bytes(part).ok().filter(|_| !exact_only.includes(part));
         Self { bytes: [slices.map(|s| s.base), slices.map(|s| s.base + s.refine), Some(exact)] }
     }
 
@@ -142,6 +146,9 @@ pub struct ModelSizes {
     shared_widths: Vec<usize>,
     /// Bytes of the layers without their routed experts, as in the checkpoint or nearest to it.
     layers_bytes: u64,
+    /// Mean bytes of an exact weight of the layers.
+    weight_bytes: f64,
+    exact_only: ExactOnly,
     footprint: Footprint,
 }
 
@@ -162,7 +169,7 @@ impl ModelSizes {
             sizes.add_trunk(&part.name, SizeByPrecision::of(&part.slices));
         }
         sizes.experts = manifest.experts.iter().map(|(&id, slices)| (id, SizeByPrecision::of(slices))).collect();
-        sizes
+        sizes.with_weight_bytes().with_exact_only()
     }
 
     /// The sizes of a model folder, as its parts would be registered; its files do not count.
@@ -170,7 +177,9 @@ impl ModelSizes {
         let mut sizes = Self::empty(folder.spec(), 0..folder.spec().layers().len());
         let parts: Vec<(PartKind, SizeByPrecision)> = match folder {
             ModelFolder::Checkpoint(checkpoint) => {
-                parts(checkpoint).iter().map(|part| (part.kind.clone(), SizeByPrecision::of_part(part))).collect()
+                let parts = parts(checkpoint);
+                let exact_only = ExactOnly::of(folder.spec(), &parts);
+                parts.iter().map(|part| (part.kind.clone(), SizeByPrecision::of_part(part, exact_only))).collect()
             }
             ModelFolder::Sliced(sliced) => {
                 let each = sliced.parts().map(|(kind, bytes)| {
@@ -188,7 +197,23 @@ impl ModelSizes {
                 }
             }
         }
-        sizes
+        sizes.with_weight_bytes().with_exact_only()
+    }
+
+    /// Derives the size of a quantized weight from that of the layers, because `config.json` does not give it.
+    fn with_weight_bytes(mut self) -> Self {
+        if self.spec.quantization().is_some() && self.layers_bytes > 0 {
+            let tensors = (0..self.spec.layers().len()).flat_map(|layer| layer_tensors(&self.spec, layer));
+            let weights: f64 =
+                tensors.map(|(_, tensor)| tensor.shape.iter().map(|side| *side as f64).product::<f64>()).sum();
+            self.weight_bytes = self.layers_bytes as f64 / weights.max(1.0);
+        }
+        self
+    }
+
+    /// Mean bytes of an exact weight of the layers' trunk.
+    pub(crate) fn weight_bytes(&self) -> f64 {
+        self.weight_bytes
     }
 
     /// The sizes for a node that runs only these layers of the model.
@@ -197,7 +222,8 @@ impl ModelSizes {
     /// If the range reaches beyond the model's layers.
     #[must_use]
     pub fn of_range(&self, layers: Range<usize>) -> Self {
-        let mut sizes = Self { files_bytes: self.files_bytes, ..Self::empty(&self.spec, layers.clone()) };
+        let Self { files_bytes, weight_bytes, exact_only, .. } = *self;
+        let mut sizes = Self { files_bytes, weight_bytes, exact_only, ..Self::empty(&self.spec, layers.clone()) };
         for (name, bytes) in &self.trunk {
             if range_needs(&self.spec, &layers, &PartKind::Trunk { name: name.clone() }) {
                 sizes.add_trunk(name, *bytes);
@@ -242,6 +268,8 @@ impl ModelSizes {
             block_width: measured_blocks(spec).intermediate_size,
             shared_widths: sparse.map(|experts| experts.shared_width.unwrap_or(0)).collect(),
             layers_bytes: 0,
+            weight_bytes: config.dtype.size() as f64,
+            exact_only: ExactOnly::default(),
             footprint: Footprint::of_range(spec, layers),
         }
     }
@@ -287,8 +315,9 @@ impl ModelSizes {
     /// feed-forward blocks.
     pub fn trunk_experts(&self) -> f64 {
         let block_bytes = match self.largest_expert_bytes(Precision::Exact) {
-            0 => self.block_weights() * self.spec.config().dtype.size() as u64,
-            bytes => bytes,
+            // The trunk of a quantized model may have more bits than its experts.
+            bytes if bytes > 0 && self.spec.quantization().is_none() => bytes,
+            _ => (self.block_weights() as f64 * self.weight_bytes) as u64,
         };
         let all = self.layers_bytes as f64 / block_bytes.max(1) as f64;
         (all - self.shared_widths.len() as f64 * self.shared_experts()).max(0.0)
@@ -364,7 +393,11 @@ impl ModelSizes {
 
     /// The precisions at which a node accepts the trunk. For a dense model, `--precision` applies unless `--trunk` narrows them.
     pub fn trunk_bounds(&self, limits: &Limits) -> Bounds {
-        if self.is_dense() && limits.trunk == Bounds::AUTO { limits.experts } else { limits.trunk }
+        match self.is_dense() && limits.trunk == Bounds::AUTO {
+            _ if self.exact_only.trunk => Bounds::only(Precision::Exact),
+            true => limits.experts,
+            false => limits.trunk,
+        }
     }
 
     /// Whether the trunk exists at this precision.
@@ -464,7 +497,7 @@ impl ModelSizes {
     /// Bytes of experts that a node with this offer may hold in memory, and bytes that it may be given if it pages (0 where it
     /// cannot), while the mesh wants these precisions. What the mesh wants and the node does not accept, the node has no room for.
     pub fn offered_room(&self, offer: &Offer, has_all: bool, wanted: Bounds) -> (u64, u64) {
-        let Some(accepts) = offer.accepts.and(wanted) else { return (0, 0) };
+        let Some(accepts) = self.expert_bounds(offer.accepts, wanted) else { return (0, 0) };
         let (memory, disk) = (self.offered_memory(offer).unwrap_or(0), self.offered_disk(offer, has_all));
         // What is in memory is on the disk too.
         let in_memory = disk.map_or(memory, |disk| memory.min(disk));

@@ -42,6 +42,32 @@ fn limits() -> Limits {
 }
 
 #[test]
+fn a_quantized_model_is_planned_at_its_own_size_whatever_the_bounds() {
+    let config = std::fs::read_to_string(fixture().join("config.json")).unwrap();
+    let fp8 = r#"{"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},"#;
+    let exact = |bytes| Slices::exact_only(BlobEntry { bytes, ..BlobEntry::default() });
+    let manifest = Manifest {
+        format: FORMAT,
+        architecture: "Test".into(),
+        files: Vec::new(),
+        trunk: vec![PartEntry { name: "head".into(), slices: exact(1000) }],
+        experts: (0..4).map(|index| (ExpertId::new(0, index), exact(80))).collect(),
+    };
+    let sizes = ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(&config.replacen('{', fp8, 1)).unwrap());
+    let [q4, q8] = [Precision::Q4, Precision::Q8].map(Bounds::only);
+    let limits =
+        Limits { memory_bytes: sizes.fixed_bytes(16, Precision::Exact) + 320, experts: q4, trunk: q4, ..limits() };
+    assert_eq!(sizes.trunk_precision(&limits, None, 1), Precision::Exact);
+    let machines = [crate::Machine { name: "a".into(), limits, bytes_s: None, ping_us: None, link_bytes_s: None }];
+    let outlook = crate::Outlook::for_machines("m", &sizes, &machines).unwrap();
+    assert!(outlook.exact == 1.0 && outlook.tokens_s > 0.0, "{outlook:?}");
+    assert!(matches!(sizes.check_precisions(&limits), Err(Unmet::TooCoarse(why)) if why.contains("FP8")));
+    assert_eq!([q8, Bounds::AUTO].map(|bounds| sizes.of_host(0..1).check_expert_bounds(bounds)), [Ok(()), Ok(())]);
+    assert!(sizes.of_host(0..1).check_expert_bounds(q4).is_err());
+    assert_eq!(self::sizes().check_precisions(&limits), Ok(()), "slices keep any bounds");
+}
+
+#[test]
 fn a_disk_holds_what_everybody_keeps_and_room_for_an_exchange_before_experts() {
     let sizes = sizes();
     assert_eq!(sizes.offered_disk(&offer(None, Precision::Q4), false), None, "no bound, and no paging");

@@ -46,9 +46,10 @@ impl MeshContext {
         frozen::restrict(experts, self.extensions.frozen_for(id), state.precisions)
     }
 
-    /// `why` some experts have no place, with a hint if the assignment is frozen.
-    pub(crate) fn explain(&self, id: ModelId, why: String) -> String {
-        if self.extensions.frozen_for(id).is_some() { why + frozen::REMEDY } else { why }
+    /// `why` some experts have no place, with a hint if the model is quantized or the assignment is frozen.
+    pub(crate) fn explain(&self, model: &ModelFacts, why: String) -> String {
+        let why = why + &model.sizes.quantized_remedy();
+        if self.extensions.frozen_for(model.id).is_some() { why + frozen::REMEDY } else { why }
     }
 
     /// A warning if the plan departs from a frozen assignment, which happens when no member can provide those weights.

@@ -48,7 +48,7 @@ pub(crate) fn devices_of(
         kv_tokens: offer.kv_tokens as usize,
         kv: offer.kv.unwrap_or(KvPrecision::F32),
         trunk: stage_offer.trunk,
-        accepts: offer.accepts.and(precisions),
+        accepts: sizes.expert_bounds(offer.accepts, precisions),
         whole_trunk: offer.trunk.filter(|_| index == 0),
     });
     each.collect()

@@ -202,7 +202,7 @@ impl MeshFacts {
             match context.stage_input(self, model, &resources, &loss, &self.reports).decide() {
                 Ok(Decision { mode: Mode::Staged(_), .. }) => return Ok(()),
                 Err(why) if candidates.is_empty() => {
-                    return Err(Unplaceable::Short(context.explain(model.id, why.to_string())));
+                    return Err(Unplaceable::Short(context.explain(model, why.to_string())));
                 }
                 _ => {}
             }
@@ -213,7 +213,7 @@ impl MeshFacts {
         let planned = plan(&experts, &candidates, &Current::new(), &loss);
         planned.map(drop).map_err(|shortfall| {
             let why = why_unobtainable(model, &experts, &candidates);
-            Unplaceable::Short(context.explain(model.id, why.unwrap_or_else(|| shortfall.to_string())))
+            Unplaceable::Short(context.explain(model, why.unwrap_or_else(|| shortfall.to_string())))
         })
     }
 }
@@ -278,7 +278,7 @@ pub(crate) fn candidate(
         node,
         expert_bytes_max,
         page_bytes_max,
-        accepts: offer.accepts.and(precisions).unwrap_or(offer.accepts),
+        accepts: sizes.expert_bounds(offer.accepts, precisions).unwrap_or(offer.accepts),
     }
 }
 

@@ -50,7 +50,7 @@ impl Choices {
             let offer = Offer { disk_bytes, ..sizes.offer(limits, trunk) };
             (trunk, sizes.offered_room(&offer, false, wanted).0)
         };
-        let accepts = limits.experts.and(wanted);
+        let accepts = sizes.expert_bounds(limits.experts, wanted);
         Self {
             trunks: [lowest].into_iter().chain(accepted.filter(fits)).map(room).collect(),
             accepts,

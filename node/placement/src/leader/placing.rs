@@ -216,7 +216,7 @@ impl Leader {
             Err(shortfall) => {
                 let why = why_unobtainable(model, experts, candidates).unwrap_or_else(|| shortfall.to_string());
                 let reason = reason(&shortfall.partial);
-                return Some(Err((context.explain(model.id, why), loads.shed(&shortfall.partial, &input), reason)));
+                return Some(Err((context.explain(model, why), loads.shed(&shortfall.partial, &input), reason)));
             }
         };
         let (plan, reason) = (loads.shed(&full, &input), reason(&full));

@@ -182,7 +182,7 @@ impl Staging {
                 Ok(Mode::Whole) => Aim::Experts,
                 // The expert planner says what is missing, and keeps a partial placement true.
                 Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
-                Err(no_chain) => Aim::Problem(context.explain(model.id, no_chain.to_string())),
+                Err(no_chain) => Aim::Problem(context.explain(model, no_chain.to_string())),
             };
             let reason = match &self.target {
                 _ if facts.placement_of(model.id).is_none() => Reason::Mesh(Cause::FirstPlacement),
@@ -243,7 +243,7 @@ fn without_stages(
         }
         Err(shortfall) => {
             let why = why_unobtainable(model, experts, &candidates).unwrap_or_else(|| shortfall.to_string());
-            Aim::Problem(context.explain(model.id, format!("the stages stay, because without them {why}")))
+            Aim::Problem(context.explain(model, format!("the stages stay, because without them {why}")))
         }
     }
 }

@@ -116,7 +116,7 @@ impl Proposal {
         };
         match input.clone().levelled().decide().map(|decision| decision.mode) {
             Ok(Mode::Staged(plan)) => Ok(describe(&input, &plan, &Layout::default(), |node| nodes[&node].name.clone())),
-            Err(no_chain) if homes.is_empty() => Err(no_chain.to_string()),
+            Err(no_chain) if homes.is_empty() => Err(no_chain.to_string() + &sizes.quantized_remedy()),
             _ => whole(&homes),
         }
     }

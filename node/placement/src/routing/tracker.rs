@@ -60,7 +60,7 @@ impl RoutingTracker {
         let (registered, model) = facts.served().filter(|_| facts.leads())?;
         let accepts = facts.members.iter().filter_map(|(&node, member)| {
             let own = member.offer.as_ref()?.accepts;
-            Some((node, own.and(facts.state.precisions).unwrap_or(own)))
+            Some((node, model.sizes.expert_bounds(own, facts.state.precisions).unwrap_or(own)))
         });
         let inputs = Inputs {
             registered,

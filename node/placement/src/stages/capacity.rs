@@ -368,9 +368,9 @@ impl<'a> Planner<'a> {
     pub fn trunk_loss(&self, layers: &Range<usize>, trunk: Precision) -> f64 {
         let read = |layers: &Range<usize>| self.layers.read_bytes(layers, Precision::Exact) as f64;
         let sizes = self.input.sizes;
-        let active = match sizes.pairs_per_token() * sizes.block_weights() * sizes.spec().config().dtype.size() as u64 {
+        let active = match sizes.pairs_per_token() * sizes.block_weights() {
             0 => read(&self.all()).max(1.0),
-            bytes => bytes as f64,
+            weights => weights as f64 * sizes.weight_bytes(),
         };
         TRUNK_SENSITIVITY * relative_loss(trunk) * read(layers) / active
     }

@@ -146,8 +146,7 @@ impl Planner<'_> {
     pub fn work(&self, stage: &Fitted, peers: &[(usize, f64)]) -> Work {
         let (Fitted { device, layers, trunk, fill, excess }, sizes) = (stage, self.input.sizes);
         let speed = &self.input.speeds[*device];
-        let weights =
-            self.layers.layer_bytes(layers, Precision::Exact) as f64 / sizes.spec().config().dtype.size() as f64;
+        let weights = self.layers.layer_bytes(layers, Precision::Exact) as f64 / sizes.weight_bytes();
         let (experts, remote) =
             (self.expert_work(*device, layers, *fill), peers.iter().map(|(_, share)| share).sum::<f64>());
         let mut work = Work {

@@ -7,19 +7,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use coel_cloud::{File, Reader, Repository};
+use coel_cloud::{File, Location, Reader, Repository};
 use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX, weight_files};
 use coel_model::weights::error::LoadError;
+use coel_model::weights::gguf::{Header, HeaderError};
 use coel_model::weights::input::fault;
 use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::FORMAT;
+use coel_model::weights::slicing::quantized::ExactOnly;
 use coel_model::weights::tensors::{HEADER_BYTES_MAX, TensorView};
 use coel_store::PartKey;
-use tokio::io::AsyncWriteExt;
+
+use coel_base::system::run_blocking;
 
 /// Longest file that describes a model: the largest tokenizers have some 40 MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -46,8 +50,11 @@ pub enum CloudError {
 /// An open checkpoint in the cloud.
 pub struct CloudCheckpoint {
     repository: Repository,
+    /// Pinned to a commit, and to the first file of a GGUF model.
+    location: Location,
     checkpoint: Checkpoint,
     parts: Vec<Part>,
+    exact_only: ExactOnly,
     /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
     weight_files: Vec<String>,
     /// What the content of each is known by, today and tomorrow; one of this opening where the server tells nothing apart.
@@ -73,7 +80,7 @@ pub(super) fn is_model_file(name: &str) -> bool {
     FILES.contains(&name) || name == INDEX || is_extra(name)
 }
 
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_ {
+pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_ {
     move |source| CloudError::Io { path: path.to_owned(), source }
 }
 
@@ -98,14 +105,17 @@ impl CloudCheckpoint {
     }
 
     async fn open_with(repository: Repository, folder: &Path, wanted: fn(&str) -> bool) -> Result<Self, CloudError> {
-        let location = repository.location().to_string();
+        let gguf = repository.gguf_files().await?;
+        let first = gguf.as_ref().and_then(|files| files.first()).cloned();
+        let location =
+            first.as_ref().map_or(repository.location().clone(), |name| repository.location().with_gguf(name));
         let bytes: BTreeMap<&str, u64> =
             repository.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
         match tokio::fs::remove_dir_all(folder).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
             _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
         }
-        let wanted: Vec<&str> = bytes.keys().copied().filter(|name| wanted(name)).collect();
+        let wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
         for name in wanted {
             let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
             let path = folder.join(name);
@@ -114,27 +124,47 @@ impl CloudCheckpoint {
         }
         let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
         let malformed = |error: LoadError| CloudError::Checkpoint {
-            location: location.clone(),
+            location: location.to_string(),
             why: in_the_cloud(&error, folder) + hint,
         };
-        let weight_files = weight_files(folder, |name| bytes.contains_key(name)).map_err(malformed)?;
+        let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
+        let weight_files = weight_files.map_err(malformed)?;
         for name in &weight_files {
             // A shard that is not there is found missing below.
             if let Some(&bytes) = bytes.get(name.as_str()) {
-                read_header(&repository, name, bytes, folder).await?;
+                let pieces = match first {
+                    Some(_) => read_gguf_header(&repository, name, bytes).await?,
+                    None => vec![(0, read_header(&repository, name, bytes).await?)],
+                };
+                let (path, shown) = (folder.join(name), folder.join(name));
+                run_blocking(move || write_sparse(&path, &pieces, bytes)).await.map_err(io_error(&shown))?;
             }
         }
-        let checkpoint = Checkpoint::open_headers(folder).map_err(malformed)?;
+        let path = first.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
+        let checkpoint = run_blocking(move || Checkpoint::open_headers(&path)).await.map_err(malformed)?;
         let parts = parts(&checkpoint);
+        let exact_only = ExactOnly::of(checkpoint.spec(), &parts);
         let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
         let states = weight_files.iter().map(state).collect();
         let mut cached = Vec::new();
         for name in &weight_files {
             cached.push(repository.cached(name).await?);
         }
-        let belongs = |file: &&File| is_model_file(&file.name) || weight_files.contains(&file.name);
+        let belongs =
+            |file: &&File| (first.is_none() && is_model_file(&file.name)) || weight_files.contains(&file.name);
         let files = repository.files().await?.iter().filter(belongs).cloned().collect();
-        Ok(Self { repository, checkpoint, parts, weight_files, states, cached, files, _folder: None })
+        Ok(Self {
+            repository,
+            location,
+            checkpoint,
+            parts,
+            exact_only,
+            weight_files,
+            states,
+            cached,
+            files,
+            _folder: None,
+        })
     }
 
     /// The files that belong to the model, weights included.
@@ -157,8 +187,18 @@ impl CloudCheckpoint {
     }
 
     /// Where it lies, pinned to the state that was opened.
-    pub fn location(&self) -> &coel_cloud::Location {
-        self.repository.location()
+    pub fn location(&self) -> &Location {
+        &self.location
+    }
+
+    /// Which of its parts get no slices.
+    pub(crate) fn exact_only(&self) -> ExactOnly {
+        self.exact_only
+    }
+
+    /// Where its first file is in the repository, if it is a GGUF model.
+    pub(super) fn gguf_file(&self) -> Option<&str> {
+        self.weight_files.first().filter(|_| self.checkpoint.is_gguf()).map(String::as_str)
     }
 
     /// The checkpoint, whose weights are holes.
@@ -222,12 +262,16 @@ impl CloudCheckpoint {
         PartReader { from: self, pieces: pieces(part, range), reader: None }
     }
 
-    /// Bytes of a file that is not weights.
+    /// Bytes of a file that is not weights. Those of a GGUF model are made from its header.
     ///
     /// # Errors
     /// [`coel_cloud::Error`].
     pub async fn read_file(&self, name: &str, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
-        self.repository.read(name, range).await
+        let Some((_, content)) = self.checkpoint.generated_files().iter().find(|(made, _)| made == name) else {
+            return self.repository.read(name, range).await;
+        };
+        // If it has become shorter, the download finds that it is not what the manifest says.
+        Ok(Bytes::copy_from_slice(content.get(range.start as usize..range.end as usize).unwrap_or_default()))
     }
 
     /// The bytes of a part's exact blob in `range`, in one piece.
@@ -250,8 +294,8 @@ fn in_the_cloud(error: &LoadError, folder: &Path) -> String {
     error.to_string().replace(&format!("{folder}/"), "").replace(&folder, "it")
 }
 
-/// Reads the header of a weight file, and makes a file here that has it, and a hole for the rest.
-async fn read_header(repository: &Repository, name: &str, bytes: u64, folder: &Path) -> Result<(), CloudError> {
+/// Reads the header of a safetensors file of `bytes` bytes.
+async fn read_header(repository: &Repository, name: &str, bytes: u64) -> Result<Vec<u8>, CloudError> {
     let mut header = repository.read(name, 0..bytes.min(HEADER_BYTES)).await?.to_vec();
     let claimed = header.first_chunk().map_or(0, |length| u64::from_le_bytes(*length)).min(HEADER_BYTES_MAX as u64);
     let end = (8 + claimed).min(bytes);
@@ -260,14 +304,38 @@ async fn read_header(repository: &Repository, name: &str, bytes: u64, folder: &P
         header.extend_from_slice(&rest);
     }
     header.truncate(end as usize);
-    let path = folder.join(name);
-    let write = async {
-        let mut file = tokio::fs::File::create(&path).await?;
-        file.write_all(&header).await?;
-        file.flush().await?;
-        file.set_len(bytes).await
+    Ok(header)
+}
+
+/// Reads what it takes to open a GGUF file, as pieces with their offsets. Its header does not say how long it is.
+async fn read_gguf_header(repository: &Repository, name: &str, bytes: u64) -> Result<Vec<(u64, Vec<u8>)>, CloudError> {
+    let (mut prefix, mut end) = (Vec::new(), bytes.min(HEADER_BYTES));
+    let small_ranges = loop {
+        let start = prefix.len() as u64;
+        prefix.extend_from_slice(&repository.read(name, start..end).await?);
+        let parsed;
+        (parsed, prefix) =
+            run_blocking(move || (Header::parse(&prefix, bytes).map(|header| header.small_ranges()), prefix)).await;
+        match parsed {
+            Ok(ranges) => break ranges,
+            Err(HeaderError::Incomplete { needed }) if end < bytes => end = needed.max(end + end / 2).min(bytes),
+            // Opening the file reports what is wrong with it.
+            Err(_) => break Vec::new(),
+        }
     };
-    write.await.map_err(io_error(&path))
+    let mut pieces = vec![(0, prefix)];
+    for range in small_ranges {
+        pieces.push((range.start, repository.read(name, range).await?.into()));
+    }
+    Ok(pieces)
+}
+
+/// Makes a file of `bytes` bytes that has these pieces, and holes for the rest.
+fn write_sparse(path: &Path, pieces: &[(u64, Vec<u8>)], bytes: u64) -> io::Result<()> {
+    std::fs::create_dir_all(path.parent().unwrap_or(path))?;
+    let file = std::fs::File::create(path)?;
+    pieces.iter().try_for_each(|(offset, piece)| file.write_all_at(piece, *offset))?;
+    file.set_len(bytes)
 }
 
 /// Where some bytes of a part's exact blob are.

@@ -6,6 +6,7 @@
 //! nothing: the download does.
 
 pub mod checkpoint;
+mod copy;
 mod seen;
 pub mod standalone;
 

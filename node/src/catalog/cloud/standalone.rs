@@ -7,6 +7,7 @@ use coel_cloud::{Cloud, Environment, Limits, Location, Wait, Waits};
 use coel_model::weights::checkpoint::INDEX;
 
 use super::checkpoint::{CloudCheckpoint, CloudError};
+use super::copy;
 
 /// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the result is
 /// dropped.
@@ -27,13 +28,22 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
 /// The snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after the headers have
 /// shown that the model is supported. `progress` gets the bytes done and their total.
 ///
+/// For a GGUF model it is the path of its first file. One that is not on the Hub is copied to coel's own cache.
+///
 /// # Errors
 /// [`CloudError`]. What was downloaded is kept.
 pub async fn download(location: &Location, progress: impl FnMut(u64, u64) + Send) -> Result<PathBuf, CloudError> {
     let checkpoint = headers(location).await?;
     let names: Vec<_> = checkpoint.files().iter().map(|file| file.name.clone()).collect();
     let repository = checkpoint.repository();
-    Ok(showing(repository.waits(), repository.download(&names, progress)).await?)
+    if checkpoint.gguf_file().is_some() && !location.is_on_hub() {
+        let downloads =
+            copy::folder().ok_or(CloudError::Settings("there is no cache folder; set XDG_CACHE_HOME".into()))?;
+        let folder = showing(repository.waits(), copy::download(&checkpoint, &downloads, progress)).await?;
+        return Ok(folder.join(checkpoint.headers().dir().file_name().unwrap_or_default()));
+    }
+    let snapshot = showing(repository.waits(), repository.download(&names, progress)).await?;
+    Ok(checkpoint.gguf_file().map(|file| snapshot.join(file)).unwrap_or(snapshot))
 }
 
 /// Runs `work`, and prints its waits on stderr unless the log does.

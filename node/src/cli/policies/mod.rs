@@ -77,6 +77,11 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     super::folders::require_experts(local.dir(), "--policies")?;
     let mut progress = Progress::new();
     let folder = ModelFolder::open(local.dir())?;
+    if let Some(source_type) = folder.spec().quantization() {
+        return Err(Failure::usage(format!(
+            "--policies compares slices, and the model's weights are {source_type} already; use its original BF16 checkpoint"
+        )));
+    }
     let measured = measure(&folder, local.threads(), &mut progress)?;
     let mut bench = Bench::new(local, &folder, compared)?;
     let mut rows = vec![bench.exact()?];
@@ -235,7 +240,7 @@ impl<'a> Bench<'a> {
 /// Popularity and sensitivity on the built-in text, as an import measures them.
 fn measure(folder: &ModelFolder, threads: usize, progress: &mut Progress) -> Result<Measured, Failure> {
     let config = folder.config();
-    let text = TextModel::from_paths(config, folder.files())?;
+    let text = TextModel::from_files(config, &folder.read_files()?.into_iter().collect())?;
     let tokens = text.tokenizer.encode(CALIBRATION_TEXT, true)?;
     let trunk = folder.trunk(Precision::Exact)?;
     let mut experts = Folder { folder, progress };

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use coel_model::tools::assembly::{Assembly, INDEX, expected, pieces};
-use coel_model::weights::config::{ModelConfig, ModelSpec};
+use coel_model::tools::assembly::{Assembly, INDEX, expected, expected_like, pieces};
+use coel_model::weights::config::ModelSpec;
 use coel_model::weights::input::{self, target};
 use coel_model::weights::matrix::DType;
 use coel_model::weights::model_files::is_extra;
-use coel_model::weights::parts::{Part, PartKind, kinds};
+use coel_model::weights::parts::{Part, PartKind, part_kinds};
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Slice, free_disk_bytes, replace_file};
 
 use super::{Did, FetchFrom, Report, Step, Stock, Talk};
@@ -54,7 +54,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let mut types = Types::new(spec.config().dtype);
     // Once more where a part turns out to have other types than those that were expected of it.
     let target = loop {
-        let parts = headers(stock, spec.config(), &weights, &mut types).await?;
+        let parts = headers(stock, &spec, &weights, &mut types).await?;
         let (folder, files) = (dir.to_owned(), files.clone());
         let assembly = Assembly::as_published(&spec, &parts, shard_bytes);
         let opened = run_blocking(move || Target::open(&folder, parts, assembly, &files)).await?;
@@ -113,11 +113,13 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), Strin
 struct Types {
     known: BTreeMap<String, DType>,
     default: DType,
+    /// An expert of each layer. In a quantized model, types differ from layer to layer.
+    experts: BTreeMap<u16, Part>,
 }
 
 impl Types {
     fn new(default: DType) -> Self {
-        Self { known: BTreeMap::new(), default }
+        Self { known: BTreeMap::new(), default, experts: BTreeMap::new() }
     }
 
     /// The name without its numbers.
@@ -127,6 +129,9 @@ impl Types {
 
     fn learn(&mut self, part: &Part) {
         self.known.extend(part.tensors.iter().map(|tensor| (Self::kind(&tensor.name), tensor.dtype)));
+        if let Some(id) = part.expert() {
+            self.experts.entry(id.layer).or_insert_with(|| part.clone());
+        }
     }
 
     fn of(&self, name: &str) -> DType {
@@ -137,7 +142,7 @@ impl Types {
 /// The parts with their tensors: read where they lie here, expected elsewhere. What cannot be as expected is fetched.
 async fn headers(
     stock: &Stock,
-    config: &Arc<ModelConfig>,
+    spec: &ModelSpec,
     weights: &[&ModelPart<'_>],
     types: &mut Types,
 ) -> Result<Vec<Part>, String> {
@@ -146,11 +151,16 @@ async fn headers(
         parts.push(header(stock, part).await?);
     }
     parts.iter().flatten().for_each(|part| types.learn(part));
-    let mut specs: BTreeMap<PartKind, _> = kinds(config).into_iter().collect();
+    let mut specs: BTreeMap<PartKind, _> = part_kinds(spec).into_iter().collect();
     for (found, part) in parts.iter_mut().zip(weights).filter(|(found, _)| found.is_none()) {
         let (kind, _) = stock.slices(&part.name).ok_or("the manifest contradicts itself")?;
         let specs = specs.remove(&kind).ok_or_else(|| format!("config.json knows no part {}", part.name))?;
-        *found = expected(kind, specs, part.exact().bytes, |name| types.of(name));
+        let bytes = part.exact().bytes;
+        *found = match kind {
+            _ if spec.quantization().is_none() => expected(kind, specs, bytes, |name| types.of(name)),
+            PartKind::Expert(id) => types.experts.get(&id.layer).and_then(|like| expected_like(spec, id, bytes, like)),
+            PartKind::Trunk { .. } => None,
+        };
         if found.is_none() {
             get(stock, part).await?;
             *found = header(stock, part).await?;

@@ -28,11 +28,12 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use coel_cloud::Location;
-use coel_store::{Deployment, Precision, Slice};
+use coel_store::{Bounds, Deployment, Precision, Slice};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Reply;
+use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 
 pub(crate) use listing::FullListing;
@@ -259,6 +260,11 @@ pub(crate) async fn run_deployed(
             return serde_json::to_value(listing).map_err(|error| error.to_string());
         }
         Task::Fetch { which, precision, from } => {
+            if let Some((running, precision)) = stock.running.as_ref().zip(precision)
+                && let Err(Unmet::TooPrecise(why)) = running.meta.sizes.check_expert_bounds(Bounds::only(precision))
+            {
+                return Err(why);
+            }
             let chosen = which.choose_for(&stock.manifest, &shares.own(stock), precision)?;
             let report = fetching::fetch(stock, &shares, &chosen, from, talk).await?;
             match precision.filter(|_| report.fault.is_none()) {

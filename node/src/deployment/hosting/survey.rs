@@ -48,6 +48,9 @@ impl Hosting {
         meta: &ModelMeta,
         name: &str,
     ) -> Result<Survey, Setback> {
+        if let Err(unmet) = meta.sizes.check_precisions(&self.node.limits) {
+            warn!("ignoring {unmet}");
+        }
         let (mut devices, mut whole) = (Vec::new(), Err(String::new()));
         for (index, mut request) in (0..).zip(self.settings.requests()) {
             if index > 0 {

@@ -19,7 +19,6 @@ use std::time::Duration;
 use coel_cloud::{Location, Wait};
 use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId};
 use coel_model::text::model::TextModel;
-use coel_model::weights::hub_cache;
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_model::weights::tensors::Tensors;
@@ -34,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, instrument, warn};
 
 use super::cut::{are_parts_of, slices_in};
+use super::source::{check_precision, default_name};
 use super::{
     Calibration, ImportProgress, Importer, Served, another_model, assemble, load_text, read_files, register,
     registration, served, surveyed,
@@ -99,8 +99,11 @@ pub async fn pull(
     {
         return Ok(ModelInfo { id: meta.id.to_string(), name: name.clone() });
     }
-    let called = name.clone().or_else(|| hub_cache::repository(location.folder()?));
-    let called = called.unwrap_or_else(|| location.name().to_owned());
+    let called = name.clone().or_else(|| default_name(location.folder()?));
+    let called = called.unwrap_or_else(|| location.model_name());
+    if served.is_none() {
+        check_precision(importer, checkpoint.headers())?;
+    }
     let files = read_files(checkpoint.headers())?;
     // Faults of these are reported before hours of pulling.
     let text = load_text(checkpoint.headers().config(), &files, served.is_some());
@@ -124,6 +127,10 @@ pub async fn pull(
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");
     let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
     let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
+    if let Some(file) = checkpoint.location().gguf().filter(|file| location.gguf() != Some(file)) {
+        let name = file.rsplit('/').next().unwrap_or(file).replace(',', " ");
+        what = what.replacen("weights", &format!("weights of {name}"), 1);
+    }
     if !changed.is_empty() {
         warn!(files = changed, "changed there since the last pull; their weights are pulled again");
         what = format!("pulling weights again for {changed} which changed, bytes");

@@ -71,7 +71,8 @@ impl PartPuller {
 
     /// Whether this node takes on all parts that its Hugging Face cache has: it must have disk space for their slices.
     pub(super) fn takes_cached(&self, checkpoint: &CloudCheckpoint) -> bool {
-        self.room_bytes().is_none_or(|room| room >= checkpoint.parts().iter().map(Part::data_bytes).sum::<u64>())
+        let sliced = checkpoint.parts().iter().filter(|part| !checkpoint.exact_only().includes(part));
+        self.room_bytes().is_none_or(|room| room >= sliced.map(Part::data_bytes).sum::<u64>())
     }
 
     /// The parts that this node need not download, by their index: those pulled before, and those in the Hugging Face cache.
@@ -106,7 +107,7 @@ impl PartPuller {
     ) -> Result<Slices, PullError> {
         let part = &checkpoint.parts()[index];
         let (key, bytes) = (checkpoint.part_key(part), part.header().len() as u64 + part.data_bytes());
-        let blobs = self.blobs.clone();
+        let (blobs, is_sliced) = (self.blobs.clone(), !checkpoint.exact_only().includes(part));
         if let Some(slices) = run_blocking(move || blobs.noted(&key)).await? {
             came(bytes);
             return Ok(slices);
@@ -114,7 +115,7 @@ impl PartPuller {
         // If the cache was cleared meanwhile, the part is downloaded.
         if let Some(cached) = checkpoint.cached_files(part).and_then(|paths| CachedPart::open(part, &paths).ok()) {
             let (_turn, blobs) = (self.slicing.acquire().await, self.blobs.clone());
-            let slices = run_blocking(move || cached.keep(&blobs, key)).await?;
+            let slices = run_blocking(move || cached.keep(&blobs, key, is_sliced)).await?;
             came(bytes);
             return Ok(slices);
         }
@@ -140,7 +141,7 @@ impl PartPuller {
         let (blobs, kind) = (self.blobs.clone(), part.kind.clone());
         run_blocking(move || {
             let exact = blobs.keep_draft(draft)?;
-            keep_sliced(&blobs, kind, key, exact)
+            keep_sliced(&blobs, kind, key, exact, is_sliced)
         })
         .await
     }
@@ -166,10 +167,10 @@ impl CachedPart {
     }
 
     /// Hashes and slices the part, and keeps its exact blob as a reference to the files.
-    fn keep(self, blobs: &Blobs, key: PartKey) -> Result<Slices, PullError> {
+    fn keep(self, blobs: &Blobs, key: PartKey, is_sliced: bool) -> Result<Slices, PullError> {
         let exact =
             self.hash().map_err(|source| LoadError::Io { file: format!("{} in the cache", self.part.kind), source })?;
-        let slices = slice(blobs, &self.part, &self.files[..])?;
+        let slices = slice(blobs, &self.part, &self.files[..], is_sliced)?;
         let mut kept = blobs.keep(vec![NewPart { key, exact: (exact, self.segments), slices }])?;
         Ok(kept.pop().expect("one part was kept"))
     }
@@ -189,19 +190,25 @@ impl CachedPart {
 }
 
 /// Makes the slices of a part whose exact blob lies here, and notes them.
-fn keep_sliced(blobs: &Blobs, kind: PartKind, key: PartKey, exact: BlobEntry) -> Result<Slices, PullError> {
+fn keep_sliced(
+    blobs: &Blobs,
+    kind: PartKind,
+    key: PartKey,
+    exact: BlobEntry,
+    is_sliced: bool,
+) -> Result<Slices, PullError> {
     let source = ExactBlob::open(blobs, &exact)?;
     let part = source.part(kind)?;
-    let slices = slice(blobs, &part, &source)?;
+    let slices = slice(blobs, &part, &source, is_sliced)?;
     let lies_in = blobs.lies_in(&exact)?;
     let mut kept = blobs.keep(vec![NewPart { key, exact: (exact, lies_in), slices }])?;
     Ok(kept.pop().expect("one part was kept"))
 }
 
 /// The slices of a part, made now; none where it can only be held exactly.
-fn slice(blobs: &Blobs, part: &Part, source: &(impl ReadAt + ?Sized)) -> Result<NewSlices, PullError> {
+fn slice(blobs: &Blobs, part: &Part, source: &(impl ReadAt + ?Sized), is_sliced: bool) -> Result<NewSlices, PullError> {
     let failed = |source| PullError::Slice { part: part.kind.clone(), source };
-    if part_bytes(part).is_ok() {
+    if is_sliced && part_bytes(part).is_ok() {
         let mut made = [blobs.draft()?, blobs.draft()?];
         let [base, refine] = &mut made;
         match write_part(part, source, base, refine) {

@@ -31,6 +31,9 @@ pub struct PlacementDetails {
     pub moves: Vec<MoveStatus>,
     /// Replicas changed since the mesh was created, by cause.
     pub move_totals: BTreeMap<String, u64>,
+    /// The type of a model that was quantized before it was imported, such as `Q4_K_M`. Exact weights have this type.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_type: Option<String>,
 }
 
 impl Default for PlacementDetails {
@@ -41,6 +44,7 @@ impl Default for PlacementDetails {
             allowances: Vec::new(),
             moves: Vec::new(),
             move_totals: BTreeMap::new(),
+            source_type: None,
         }
     }
 }
@@ -114,6 +118,7 @@ impl PlacementDetails {
             replicas_wanted: extensions.replicas(),
             precision_frozen: served.is_some_and(|model| extensions.frozen_for(model).is_some()),
             allowances: allowances.collect(),
+            source_type: served.and_then(|model| Some(view.model_meta(model)?.sizes.spec().quantization()?.to_owned())),
             moves: extensions.moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
             move_totals: extensions
                 .move_totals

@@ -170,6 +170,7 @@ impl StatusView {
         let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("nothing can be agreed: {why}"));
         let labels = state.labels();
         let releases = other_releases.iter().filter_map(|(node, other)| Some(other.warning(labels.get(*node)?)));
+        let unmet = self.registry.find(|meta| meta.sizes.check_precisions(&self.limits).err());
         fault
             .into_iter()
             .chain(blocked)
@@ -181,6 +182,7 @@ impl StatusView {
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))
             .chain(distrusted)
+            .chain(unmet.map(|unmet| format!("ignoring {unmet}")))
             .collect()
     }
 

@@ -1,0 +1,74 @@
+//! A checkpoint whose packed tensors read as F32, so that they can be sliced like any other.
+
+use std::io;
+
+use super::source::{ReadAt, SourceError, SourceFiles};
+use crate::{
+    checkpoint::Checkpoint,
+    matrix::DType,
+    parts::{Part, TensorRange},
+};
+
+/// What the scales of an FP8 matrix have behind its name.
+const SCALES: &str = "_scale_inv";
+const F32_BYTES: usize = DType::F32.size();
+
+/// `parts` with F32 tensors in place of packed ones. These are in files of their own, numbered from `first_file` on.
+pub fn widened_parts(mut parts: Vec<Part>, first_file: usize) -> Vec<Part> {
+    let mut files = first_file..;
+    for part in parts.iter_mut().filter(|part| part.is_packed()) {
+        part.tensors.retain(|tensor| !tensor.name.ends_with(SCALES));
+        for (tensor, file) in part.tensors.iter_mut().filter(|tensor| tensor.is_packed()).zip(&mut files) {
+            let (name, shape) = (tensor.plain_name().to_owned(), tensor.shape.clone());
+            let bytes = shape.iter().map(|side| *side as u64).product::<u64>() * F32_BYTES as u64;
+            *tensor = TensorRange { name, dtype: DType::F32, shape, file, offset: 0, bytes };
+        }
+    }
+    parts
+}
+
+/// The files of [`widened_parts`].
+pub(super) struct Widened<'a> {
+    checkpoint: &'a Checkpoint,
+    files: &'a SourceFiles,
+    /// The tensor of each file that follows the checkpoint's own.
+    packed: Vec<&'a TensorRange>,
+}
+
+impl<'a> Widened<'a> {
+    pub(super) fn new(checkpoint: &'a Checkpoint, files: &'a SourceFiles, parts: &'a [Part]) -> Self {
+        let tensors = parts.iter().flat_map(|part| &part.tensors);
+        let packed = tensors.filter(|tensor| tensor.file >= checkpoint.weight_files().len()).collect();
+        Self { checkpoint, files, packed }
+    }
+}
+
+impl ReadAt for Widened<'_> {
+    fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        let Some(index) = file.checked_sub(self.checkpoint.weight_files().len()) else {
+            return self.files.read_at(file, offset, into);
+        };
+        let end = offset + into.len() as u64;
+        let tensor = self.packed.get(index).filter(|tensor| end <= tensor.bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let tensors = self.checkpoint.tensors();
+        let matrix = tensors.matrix(&tensor.name, &tensor.shape).map_err(io::Error::other)?;
+        let (mut row, first) = (vec![0.0; matrix.cols()], offset as usize / F32_BYTES);
+        for (at, value) in (first..).zip(into.as_chunks_mut::<F32_BYTES>().0) {
+            if at == first || at.is_multiple_of(row.len()) {
+                matrix.widen_row(at / row.len(), &mut row);
+            }
+            *value = row[at % row.len()].to_le_bytes();
+        }
+        let view = tensors.get(&tensor.name).ok_or(io::ErrorKind::NotFound)?;
+        if end == tensor.bytes {
+            view.release();
+        }
+        view.intact().map_err(io::Error::other)
+    }
+
+    fn check_unchanged(&self, file: usize) -> Result<(), SourceError> {
+        let own = self.checkpoint.weight_files().len();
+        let mut files = if file < own { file..file + 1 } else { 0..own };
+        files.try_for_each(|file| self.files.check_unchanged(file))
+    }
+}

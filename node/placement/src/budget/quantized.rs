@@ -1,0 +1,99 @@
+//! The precisions at which a mesh holds a model that is quantized already: exact, whatever the bounds say.
+//!
+//! A manifest cannot depend on a node's settings, so it lists no slices of such weights and a mesh never quantizes twice.
+
+use coel_store::{Bounds, Precision};
+use coel_weights::slicing::quantized::{ExactOnly, SourceType};
+
+use super::{Limits, ModelSizes};
+use crate::ids;
+
+/// Why bounds cannot be kept for a quantized model.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Unmet {
+    /// They ask for more bits than it has.
+    #[error("{0}")]
+    TooPrecise(String),
+    /// They ask for fewer.
+    #[error("{0}")]
+    TooCoarse(String),
+}
+
+impl ModelSizes {
+    /// Notes which weights have no slices because of the checkpoint's form.
+    pub(super) fn with_exact_only(mut self) -> Self {
+        let is_quantized = self.spec.quantization().is_some();
+        let has_slices = self.experts.values().any(|bytes| bytes.bytes(Precision::Q4).is_some());
+        self.exact_only = ExactOnly::default();
+        self.exact_only.trunk = is_quantized && !self.has_trunk_at(Precision::Q4);
+        self.exact_only.experts =
+            (is_quantized || !self.spec.has_sliceable_experts()) && !has_slices && !self.is_dense();
+        self
+    }
+
+    /// The precisions at which a node that accepts its `own` may hold experts while the mesh has these `wanted`.
+    pub(crate) fn expert_bounds(&self, own: Bounds, wanted: Bounds) -> Option<Bounds> {
+        if self.exact_only.experts { Some(Bounds::only(Precision::Exact)) } else { own.and(wanted) }
+    }
+
+    /// What to add to advice that suggests a lower precision; empty unless the model has none.
+    pub(crate) fn quantized_remedy(&self) -> String {
+        let source = SourceType::of(&self.spec).filter(|_| self.exact_only.experts || self.exact_only.trunk);
+        let remedy = |source| {
+            format!(
+                ". The model's weights are {source} and are held as they are; for a lower precision, pull a smaller quantization"
+            )
+        };
+        source.map(remedy).unwrap_or_default()
+    }
+
+    /// Checks that the experts can be held within `bounds`, where a quantized type counts by its bits.
+    ///
+    /// # Errors
+    /// [`Unmet`]. The experts are held as they are all the same.
+    pub fn check_expert_bounds(&self, bounds: Bounds) -> Result<(), Unmet> {
+        if self.exact_only.experts { self.check_bounds(bounds) } else { Ok(()) }
+    }
+
+    /// The same for a node's `--precision` and `--trunk`, whose flag the message names.
+    ///
+    /// # Errors
+    /// [`Unmet`].
+    pub fn check_precisions(&self, limits: &Limits) -> Result<(), Unmet> {
+        let (trunk_flag, trunk) = match self.is_dense() && limits.trunk == Bounds::AUTO {
+            true => ("--precision", limits.experts),
+            false => ("--trunk", limits.trunk),
+        };
+        let asked =
+            [(self.exact_only.experts, "--precision", limits.experts), (self.exact_only.trunk, trunk_flag, trunk)];
+        asked.into_iter().filter(|(applies, ..)| *applies).try_for_each(|(_, flag, bounds)| {
+            self.check_bounds(bounds).map_err(|unmet| match unmet {
+                Unmet::TooPrecise(why) => Unmet::TooPrecise(format!("{flag} {bounds}: {why}")),
+                Unmet::TooCoarse(why) => Unmet::TooCoarse(format!("{flag} {bounds}: {why}")),
+            })
+        })
+    }
+
+    fn check_bounds(&self, bounds: Bounds) -> Result<(), Unmet> {
+        let (source, highest) = (SourceType::of(&self.spec), ids::to_model_precision(bounds.highest()));
+        let Some(source) = source else {
+            let why =
+                "the experts of this checkpoint have no slices, and are held as they are; pull a GGUF of the model";
+            return if bounds.has(Precision::Exact) { Ok(()) } else { Err(Unmet::TooCoarse(why.into())) };
+        };
+        // Q4 is the lowest bound that can be written, so in a range it means "no bound".
+        if bounds.lowest() > Precision::Q4 || bounds.highest() == Precision::Q4 {
+            source
+                .resolve(ids::to_model_precision(bounds.lowest()))
+                .map_err(|error| Unmet::TooPrecise(error.to_string()))?;
+        }
+        if source.exceeds(highest) {
+            return Err(Unmet::TooCoarse(format!(
+                "the model's weights are {source}, and a mesh holds them as they are, because {highest} would quantize them \
+                 twice; for fewer bits, pull a Q4_K_M GGUF of the model (ORG/NAME:Q4_K_M) or its original BF16 checkpoint"
+            )));
+        }
+        Ok(())
+    }
+}

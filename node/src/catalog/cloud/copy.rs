@@ -1,0 +1,63 @@
+//! A local copy of a GGUF model from a web server or a bucket, for commands that run without a node.
+//!
+//! A file gets its name once it is complete, and an interrupted download resumes. The copy is replaced if the server says that
+//! the model has changed, or cannot tell.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use coel_base::system::run_blocking;
+
+use super::checkpoint::{CloudCheckpoint, CloudError, io_error};
+
+/// The file that says which state of the model the others are of.
+const STATE: &str = "state.json";
+
+/// `$XDG_CACHE_HOME/coel/downloads`.
+pub(super) fn folder() -> Option<PathBuf> {
+    let path = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+    Some(path("XDG_CACHE_HOME").or_else(|| Some(path("HOME")?.join(".cache")))?.join("coel/downloads"))
+}
+
+/// Copies what is missing of the checkpoint's files to a folder in `downloads`, and returns that folder.
+pub(super) async fn download(
+    checkpoint: &CloudCheckpoint,
+    downloads: &Path,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<PathBuf, CloudError> {
+    let dir = downloads.join(&blake3::hash(checkpoint.location().to_string().as_bytes()).to_hex()[..16]);
+    let locked = dir.clone();
+    let lock = run_blocking(move || {
+        let folder = fs::create_dir_all(&locked).and_then(|()| File::open(&locked))?;
+        // Some network shares have no locks.
+        let _ = folder.lock();
+        Ok(folder)
+    });
+    let _lock = lock.await.map_err(io_error(&dir))?;
+    let (state, note) = (serde_json::json!(checkpoint.states()).to_string(), dir.join(STATE));
+    if fs::read_to_string(&note).ok().as_ref() != Some(&state) {
+        let remove = |entry: std::io::Result<fs::DirEntry>| fs::remove_file(entry?.path());
+        fs::read_dir(&dir).and_then(|mut entries| entries.try_for_each(remove)).map_err(io_error(&dir))?;
+        fs::write(&note, state).map_err(io_error(&note))?;
+    }
+    let path = |name: &str| dir.join(name.rsplit('/').next().unwrap_or(name));
+    let missing: Vec<_> = checkpoint.files().iter().filter(|file| !path(&file.name).exists()).collect();
+    let (mut done, total) = (0, missing.iter().map(|file| file.bytes).sum());
+    for file in missing {
+        let partial = path(&format!("{}.partial", file.name));
+        let mut to = File::options().append(true).create(true).open(&partial).map_err(io_error(&partial))?;
+        let begun = to.metadata().map_err(io_error(&partial))?.len();
+        done += begun;
+        if begun < file.bytes {
+            let mut reader = checkpoint.repository().stream(&file.name, begun..file.bytes);
+            while let Some(piece) = reader.next().await? {
+                to.write_all(&piece).map_err(io_error(&partial))?;
+                done += piece.len() as u64;
+                progress(done, total);
+            }
+        }
+        to.sync_all().and_then(|()| fs::rename(&partial, path(&file.name))).map_err(io_error(&partial))?;
+    }
+    Ok(dir)
+}

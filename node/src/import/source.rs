@@ -1,0 +1,51 @@
+//! What an import and a pull both find out about a checkpoint before they read its weights.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use coel_cloud::Location;
+use coel_model::weights::checkpoint::{Checkpoint, folder_of};
+use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::hub_cache;
+use tracing::warn;
+
+use super::Importer;
+use crate::budget::{ModelSizes, Unmet};
+
+/// The real path of a checkpoint. A GGUF file keeps its name: in the Hugging Face cache it is a link to a blob, and its
+/// shards are found by that name.
+pub(super) fn canonical(path: &Path) -> io::Result<PathBuf> {
+    let path = std::path::absolute(folder_of(path))?;
+    match path.parent().zip(path.file_name()).filter(|_| path.is_file()) {
+        Some((folder, name)) => Ok(folder.canonicalize()?.join(name)),
+        None => path.canonicalize(),
+    }
+}
+
+/// What a model in a folder or a GGUF file of this machine is called unless it is given a name.
+pub fn default_name(path: &Path) -> Option<String> {
+    let path = canonical(path).unwrap_or_else(|_| path.to_owned());
+    let own = path.file_name().map(|name| name.to_string_lossy().into_owned());
+    if !path.is_file() {
+        return hub_cache::repository(&path).or(own);
+    }
+    // A quantization may have a subfolder.
+    let cached = path.ancestors().skip(1).take(2).find_map(|snapshot| {
+        let repository: Location = format!("hf://{}", hub_cache::repository(snapshot)?).parse().ok()?;
+        Some(repository.with_gguf(path.strip_prefix(snapshot).ok()?.to_str()?))
+    });
+    Some(cached.unwrap_or_else(|| path.into()).model_name())
+}
+
+/// Refuses a checkpoint that has less precision than this node or the mesh asks for, and logs what else the user should know.
+pub(super) fn check_precision(importer: &Importer, checkpoint: &Checkpoint) -> Result<(), String> {
+    let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
+    let wanted = importer.view.state().precisions;
+    match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
+        (Err(Unmet::TooPrecise(why)), _) => return Err(why),
+        (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
+        _ => {}
+    }
+    checkpoint.notices().iter().for_each(|notice| warn!("{notice}"));
+    Ok(())
+}

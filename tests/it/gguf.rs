@@ -1,0 +1,141 @@
+//! Quantized GGUF files as users meet them: by path and by tag, on one machine and in a mesh. The Hub is a mock on loopback.
+
+use std::path::{Path, PathBuf};
+
+use coel_cloud::testing::Hub;
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::packed::Encoding;
+use coel_store::Precision;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::precision::{all_serve, manifest};
+use crate::support::{Ended, QUESTION, coel_at, fixture, launcher, run, spec, turn, unloaded, until};
+
+const REPOSITORY: &str = "coel/tiny-GGUF";
+const Q4: &str = "tiny-Q4_0.gguf";
+const Q8: &str = "Q8_0/tiny-Q8_0-00001-of-00002.gguf";
+
+/// A repository with the bundled model as [`Q4`] and as [`Q8`], and the Hub that serves it.
+struct Published {
+    folder: TempDir,
+    hub: Hub,
+}
+
+impl Published {
+    async fn new() -> Self {
+        let (folder, checkpoint) = (tempfile::tempdir().unwrap(), Checkpoint::open(&fixture()).unwrap());
+        let files = folder.path().join("files");
+        std::fs::create_dir_all(files.join("Q8_0")).unwrap();
+        let converted = |encoding| {
+            let is_packed = |name: &str, shape: &[usize]| shape.len() > 1 && !name.contains("ffn_gate_inp");
+            checkpoint.to_gguf(|name, shape| is_packed(name, shape).then_some(encoding)).unwrap()
+        };
+        converted(Encoding::Q4_0).write(&files.join(Q4)).unwrap();
+        converted(Encoding::Q8_0).write_split(&files.join("Q8_0"), "tiny-Q8_0", 2).unwrap();
+        std::fs::write(files.join("mmproj-F16.gguf"), "not a model").unwrap();
+        Self { hub: Hub::start(REPOSITORY, files).await.unwrap(), folder }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join("files").join(name)
+    }
+
+    /// `coel ARGS` beside the repository's folder, with caches of its own.
+    async fn coel(&self, args: &[&str]) -> Ended {
+        let mut command = unloaded(args);
+        command.current_dir(self.folder.path()).env("HF_ENDPOINT", self.hub.endpoint());
+        command.env("HF_HOME", "hf").env("HF_HUB_CACHE", "hf/hub").env("XDG_CACHE_HOME", "cache");
+        run(command).await
+    }
+
+    async fn generate(&self, model: &str, flags: &[&str]) -> Ended {
+        let args =
+            ["generate", "--model", model, "--device", "cpu", "--chat", "--max-tokens", "12", "--json", QUESTION];
+        self.coel(&[&args, flags].concat()).await
+    }
+
+    fn node(&self, name: &str) -> NodeSpec {
+        NodeSpec { env: vec![("HF_ENDPOINT".into(), self.hub.endpoint().into())], ..spec(name) }
+    }
+}
+
+#[track_caller]
+fn json(ended: &Ended) -> Value {
+    serde_json::from_str(ended.printed()).unwrap()
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+#[tokio::test]
+async fn local_tools_take_files_and_tags_and_say_what_precisions_mean() {
+    let _turn = turn().await;
+    let published = Published::new().await;
+    let by_path = json(&published.generate(text(&published.path(Q4)), &[]).await);
+    assert!(by_path["text"].as_str().unwrap().contains("Paris"), "{by_path}");
+    assert_eq!((&by_path["source_type"], &by_path["quantized_twice"]), (&"Q4_0".into(), &false.into()));
+
+    let untagged = published.generate(REPOSITORY, &[]).await;
+    assert!(json(&untagged) == by_path && untagged.stderr.contains(Q4), "{untagged:?}");
+    let sent = published.hub.bytes_sent();
+    assert!(sent < published.path(Q4).metadata().unwrap().len() + (2 << 20), "only one quantization is downloaded");
+    let as_is = published.generate(&format!("hf.co/{REPOSITORY}:q4_0"), &["--precision", "q4"]).await;
+    assert!(json(&as_is) == by_path && as_is.stderr.contains("used as they are"), "{as_is:?}");
+    assert!(published.hub.bytes_sent() - sent < 64 << 10, "it is in the cache");
+
+    let too_precise = published.generate(text(&published.path(Q4)), &["--precision", "q8"]).await;
+    too_precise.refused(2, &["are Q4_0", "pull a Q8_0 GGUF"]);
+    published.generate(&format!("{REPOSITORY}:Q5_K_M"), &[]).await.refused(1, &["Q5_K_M", "available: Q4_0, Q8_0"]);
+    published.coel(&["model", "slice", text(&published.path(Q4)), "refused"]).await.refused(1, &["Q4_0 already"]);
+
+    let url = format!("{}/{Q8}", published.hub.web().trim_end_matches('/'));
+    let twice = published.generate(&url, &["--precision", "q4"]).await;
+    assert!(json(&twice)["quantized_twice"] == true && twice.stderr.contains("twice"), "{twice:?}");
+    let sliced = published.coel(&["model", "slice", text(&published.path("Q8_0")), "slices"]).await;
+    assert!(sliced.printed().is_empty() && sliced.stderr.contains("twice"), "{sliced:?}");
+    assert_eq!(json(&published.generate("slices", &["--precision", "q4"]).await), json(&twice));
+
+    let inspected = json(&published.coel(&["model", "inspect", &format!("{REPOSITORY}:Q8_0"), "--json"]).await);
+    let bytes = |form: &str| inspected["experts"][form].as_u64();
+    assert!(inspected["source_type"] == "Q8_0" && bytes("refine").is_none(), "{inspected}");
+    assert_eq!(bytes("exact"), Some(6 * 24 * 3 * 96 * 256 / 32 * 34));
+}
+
+#[tokio::test]
+async fn a_mesh_pulls_serves_verifies_and_exports_a_split_file_as_it_is() {
+    let _turn = turn().await;
+    let published = Published::new().await;
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(published.node("a")).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    // Slices would be half the size, and this node asks for them in vain.
+    let frugal = NodeSpec { flags: vec!["--precision".into(), "q4".into()], ..published.node("b") };
+    mesh.join(vec![frugal], &invite).await.unwrap();
+    until(&mut mesh, 0, "both are there", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;
+    let (a, b) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
+
+    let name = format!("{REPOSITORY}:Q8_0");
+    let pulled = json(&coel_at(&a, ["model", "pull", &name, "--json"]).await);
+    assert_eq!(pulled["name"], name);
+    let status = until(&mut mesh, 1, "both serve", |status| all_serve(status, 2) && status.readiness.ready).await;
+    assert!(status.placement.values().flatten().all(|replica| replica.precision == Precision::Exact));
+    assert!(status.warnings.iter().any(|warning| warning.contains("--precision q4") && warning.contains("Q8_0")));
+    let manifest = manifest(&mesh, &status);
+    assert_eq!(manifest.blobs().count(), manifest.files.len() + manifest.trunk.len() + manifest.experts.len());
+    assert!(coel_at(&b, ["chat", QUESTION]).await.printed().contains("Paris"));
+    assert_eq!(json(&coel_at(&b, ["model", "ls", "--json"]).await)[0]["source_type"], "Q8_0");
+    coel_at(&a, ["model", "precision", "q4"]).await.refused(1, &["Q8_0", "twice", "Q4_K_M"]);
+    coel_at(&b, ["weights", "verify"]).await.printed();
+
+    let exported = published.folder.path().join("exported");
+    coel_at(&b, ["weights", "export", text(&exported)]).await.printed();
+    // The id is a hash of every weight.
+    for source in [exported, published.path(&Q8.replace("00001-of", "00002-of"))] {
+        assert_eq!(json(&coel_at(&a, ["model", "import", text(&source), "--json"]).await), pulled, "{source:?}");
+    }
+    coel_at(&a, ["model", "pull", &format!("{REPOSITORY}:Q4_0")]).await.refused(1, &["serves one model only"]);
+}
