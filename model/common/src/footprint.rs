@@ -7,22 +7,24 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use coel_kernels::{kv::KvPrecision, speed::TokenExperts};
 use coel_weights::{
-    config::{Attention, CacheKind, FeedForward, LayerSpec, ModelConfig, ModelSpec},
+    config::{CacheKind, FeedForward, LayerSpec, Mixer, ModelConfig, ModelSpec},
     layout,
     matrix::DType,
 };
 
-use crate::{PAGE_TOKENS, window::Window};
+use crate::{PAGE_TOKENS, slots::StateSlots, window::Window};
 
 /// Byte counts of one model at one element type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Footprint {
-    /// All weights but the routed experts'.
+    /// All weights but the routed experts'. Both sizes are upper bounds for a quantized checkpoint.
     pub trunk_bytes: u64,
     /// One routed expert; 0 for a dense model.
     pub expert_bytes: u64,
-    /// Key and value heads of one token, summed over the layers of each cache kind and head length.
+    /// Key, value and latent heads of one token, summed over the layers of each cache kind and head length.
     kv_heads: BTreeMap<(CacheKind, usize), u64>,
+    /// The state of one sequence in all recurrent layers.
+    slot_bytes: u64,
     /// The output row that is saved with each token's keys and values; 0 if the range ends the model.
     saved_row_bytes: u64,
     /// f32 values held per row while a chunk is computed.
@@ -56,11 +58,14 @@ impl Footprint {
         for (layer, attention) in layers.iter().filter_map(|layer| Some((layer, layer.attention()?))) {
             *kv_heads.entry((layer.cache, attention.head_dim)).or_default() += 2 * attention.kv_heads as u64;
         }
+        for latent in layers.iter().filter_map(LayerSpec::latent) {
+            *kv_heads.entry((CacheKind::Latent, latent.row_width())).or_default() += 1;
+        }
         // All layers use the same buffers, so each is sized for the layer that needs the most.
         let most = |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
         let d = config.hidden_size as u64;
-        let queries = most(&|layer| layer.attention().map(Attention::q_width));
-        let attention = 2 * d + most(&|layer| layer.attention().map(attention_values));
+        let queries = most(&|layer| Some(mixer_width(layer)));
+        let attention = 2 * d + most(&|layer| Some(mixer_values(layer)));
         // An engine serves expert calls of any layer, not only of its own.
         let routed = || spec.layers().iter().filter_map(LayerSpec::experts);
         let top_k = routed().map(|experts| experts.router.top_k).max().unwrap_or(0) as u64;
@@ -74,6 +79,7 @@ impl Footprint {
             trunk_bytes: trunk * element_bytes,
             expert_bytes: 3 * d * expert_width * element_bytes,
             kv_heads,
+            slot_bytes: layers.iter().map(|layer| 4 * layer.state_per_sequence() as u64).sum(),
             saved_row_bytes: if saves_rows { 4 * d } else { 0 },
             row_values: 2 * d + attention.max(feed_forward),
             fixed_values: 8 * d.max(widest).max(queries)
@@ -83,7 +89,7 @@ impl Footprint {
     }
 
     /// Keys and values of one token over all layers, and its [saved row](Self::saved_row_bytes). With sliding windows, a pool
-    /// takes less than this per token: see [`kv_bytes`](Self::kv_bytes).
+    /// takes less than this per token, and with recurrent layers more: see [`kv_bytes`](Self::kv_bytes).
     pub fn kv_bytes_per_token(&self, precision: KvPrecision) -> u64 {
         self.kv_sum(precision, |_| 1) + self.saved_row_bytes
     }
@@ -94,14 +100,26 @@ impl Footprint {
         self.saved_row_bytes
     }
 
-    /// The KV cache of an engine that holds `tokens`, in whole pages, with its [saved rows](Self::saved_row_bytes). Layers with a
-    /// sliding window have a smaller pool.
+    /// One [slot](StateSlots) of recurrent state; 0 without recurrent layers.
+    pub fn slot_bytes(&self) -> u64 {
+        self.slot_bytes
+    }
+
+    /// All slots of recurrent state that go with a KV cache of `tokens`.
+    pub fn state_bytes(&self, tokens: usize) -> u64 {
+        let slots = StateSlots::for_tokens(tokens.div_ceil(PAGE_TOKENS).saturating_mul(PAGE_TOKENS));
+        self.slot_bytes.saturating_mul(slots.total() as u64)
+    }
+
+    /// The KV cache of an engine that holds `tokens`, in whole pages, with its [saved rows](Self::saved_row_bytes) and
+    /// [recurrent state](Self::state_bytes). Layers with a sliding window have a smaller pool.
     pub fn kv_bytes(&self, precision: KvPrecision, tokens: usize) -> u64 {
         let pages = tokens.div_ceil(PAGE_TOKENS);
         let pool_pages =
             |kind: CacheKind| kind.window().map_or(pages, |window| Window::new(window, PAGE_TOKENS).pool_pages(pages));
         let saved = self.saved_row_bytes.saturating_mul(pages.saturating_mul(PAGE_TOKENS) as u64);
-        self.kv_sum(precision, |kind| pool_pages(kind).saturating_mul(PAGE_TOKENS)).saturating_add(saved)
+        let paged = self.kv_sum(precision, |kind| pool_pages(kind).saturating_mul(PAGE_TOKENS));
+        paged.saturating_add(saved).saturating_add(self.state_bytes(tokens))
     }
 
     /// The most tokens, in whole pages, whose [KV cache](Self::kv_bytes) fits `bytes`.
@@ -114,9 +132,10 @@ impl Footprint {
         fitting * PAGE_TOKENS
     }
 
-    /// Keys and values that attention reads for one token, in a sequence of `context` tokens.
+    /// Keys, values and recurrent state that are read for one token, in a sequence of `context` tokens.
     pub fn kv_bytes_read(&self, precision: KvPrecision, context: usize) -> u64 {
-        self.kv_sum(precision, |kind| kind.window().map_or(context, |window| window.min(context)))
+        let paged = self.kv_sum(precision, |kind| kind.window().map_or(context, |window| window.min(context)));
+        paged.saturating_add(self.slot_bytes)
     }
 
     /// Keys and values over all layers, given the number of tokens for each cache kind.
@@ -142,12 +161,35 @@ pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
         Some(widest) => (experts().count(), widest.router.top_k, widest.width),
         None => (layers.len(), 1, layers.iter().filter_map(dense_width).max().unwrap_or(0)),
     };
-    TokenExperts { layers, per_layer, hidden_size: config.hidden_size, intermediate_size, dtype: config.dtype }
+    // A GGUF file's config says F32, whose blocks would take eight times the memory of the real ones.
+    let dtype = if spec.quantization().is_some() { DType::BF16 } else { config.dtype };
+    TokenExperts { layers, per_layer, hidden_size: config.hidden_size, intermediate_size, dtype }
 }
 
-/// f32 values of a row's queries, keys, values and attention output.
-fn attention_values(attention: &Attention) -> usize {
-    2 * attention.q_width() + 4 * attention.kv_width() + attention.head_dim
+/// The widest input of a matrix in a layer's mixer, besides the hidden row.
+fn mixer_width(layer: &LayerSpec) -> usize {
+    match &layer.mixer {
+        Mixer::Attention(attention) => attention.q_width(),
+        Mixer::Latent(latent) => latent.value_width().max(latent.query_rank.unwrap_or(0)),
+        Mixer::DeltaNet(net) => net.value_width(),
+        _ => 0,
+    }
+}
+
+/// f32 values that a row has in a layer's mixer: its projections, their intermediate forms, and the heads' output.
+fn mixer_values(layer: &LayerSpec) -> usize {
+    match &layer.mixer {
+        Mixer::Attention(attention) => {
+            let queries = if attention.output_gate { 4 } else { 2 };
+            queries * attention.q_width() + 4 * attention.kv_width() + attention.head_dim
+        }
+        Mixer::Latent(latent) => {
+            let projected = 2 * (latent.query_rank.unwrap_or(0) + latent.q_width() + latent.row_width());
+            projected + 3 * latent.heads * latent.row_width() + latent.value_width()
+        }
+        Mixer::DeltaNet(net) => 2 * net.conv_width() + 3 * net.value_width() + 4 * net.value_heads,
+        _ => 0,
+    }
 }
 
 fn dense_width(layer: &LayerSpec) -> Option<usize> {

@@ -2,7 +2,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | [`footprint`], [`inventory`], [`window`], [`ledger`] | the memory that a range of layers needs, and that an engine uses |
+//! | [`footprint`], [`inventory`], [`window`], [`slots`], [`ledger`] | the memory that a range of layers needs, and that an engine uses |
 //! | [`router`], [`routed`], [`trace`] | the experts chosen for a row, their counts, and recordings of them |
 //! | [`sums`], [`rounding`], [`codec`] | fixed-point expert sums, and the precision and encoding of expert calls |
 //!
@@ -15,6 +15,7 @@ pub mod ledger;
 pub mod rounding;
 pub mod routed;
 pub mod router;
+pub mod slots;
 pub mod sums;
 pub mod trace;
 pub mod window;

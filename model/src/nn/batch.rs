@@ -2,8 +2,8 @@
 //!
 //! Owns [`SequenceChunk`] (tokens of one session, and the pages their keys and values lie on) and [`Batch`], plain state
 //! that [`forward`](super::forward) computes on. A batch of at most [`CHUNK_ROWS`] rows bounds buffers and frames. The
-//! invariant: a batch that is dropped has changed nothing but cache positions behind the `past` of its chunks. It does
-//! not know where an expert is, nor which sessions its chunks belong to.
+//! invariant: a batch that is dropped has changed nothing but cache positions behind the `past` of its chunks, and
+//! state slots that are not committed. It does not know where an expert is, nor which sessions its chunks belong to.
 
 use std::sync::Arc;
 

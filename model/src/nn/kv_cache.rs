@@ -1,15 +1,18 @@
 //! The caches of a range of layers on a device.
 //!
-//! Layers with the same [`CacheKind`] and shape share one [`DeviceCache`]. A session has one page table for full attention and one
-//! for each window size. Which session has which page is decided in [`serve`](crate::serve).
+//! Layers with the same [`CacheKind`] and shape share one [`DeviceCache`]. A session has one page table for full and latent
+//! attention, one for each window size, and two slots for recurrent layers. Which session has which is decided in
+//! [`serve`](crate::serve).
 
 use std::ops::Range;
 
+use coel_common::slots::StateSlots;
 use coel_kernels::{
     DeviceCache, DynKernels,
     kv::{CacheShape, KvPrecision, Span},
+    recurrent::{DeltaShape, StateShape},
 };
-use coel_weights::config::{CacheKind, ModelConfig, ModelSpec};
+use coel_weights::config::{CacheKind, LayerSpec, Mixer, ModelConfig, ModelSpec};
 
 use super::{
     batch::{DecodeError, SequenceChunk},
@@ -17,14 +20,52 @@ use super::{
 };
 
 /// A chunk's page table for each of [`CachePlan::windows`]. Entries before the window are placeholders, which attention never reads.
+///
+/// With recurrent layers, one more table follows: the slot that the chunk reads, and the slot that it writes.
 pub(crate) type WindowPages = Vec<Vec<u32>>;
+
+/// For a chunk without slots of its own. It starts a sequence, and so reads none.
+const ONLY_SLOT: [u32; 2] = [0, 0];
 
 /// Layers that share a device cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Group {
-    /// An index into [`CachePlan::windows`], or `None` for the full page table.
-    window: Option<usize>,
-    shape: CacheShape,
+enum Group {
+    /// `window` is an index into [`CachePlan::windows`], or `None` for the full page table.
+    KeysAndValues {
+        window: Option<usize>,
+        shape: CacheShape,
+    },
+    Latent(CacheShape),
+    Recurrent(StateShape),
+}
+
+impl Group {
+    fn layers(&mut self) -> &mut usize {
+        match self {
+            Self::KeysAndValues { shape, .. } | Self::Latent(shape) => &mut shape.layers,
+            Self::Recurrent(shape) => &mut shape.layers,
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        let rows = |shape: &CacheShape| {
+            let token = shape.layers * shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
+            token as u64 * (shape.pages * shape.page_tokens) as u64
+        };
+        match self {
+            Self::KeysAndValues { shape, .. } => 2 * rows(shape),
+            Self::Latent(shape) => rows(shape),
+            Self::Recurrent(shape) => shape.slot_bytes() * shape.slots as u64,
+        }
+    }
+
+    fn allocate(&self, kernels: &dyn DynKernels) -> DeviceCache {
+        match *self {
+            Self::KeysAndValues { shape, .. } => kernels.cache(shape),
+            Self::Latent(shape) => kernels.latent_cache(shape),
+            Self::Recurrent(shape) => kernels.state_cache(shape),
+        }
+    }
 }
 
 /// The device caches that a range of layers needs.
@@ -33,6 +74,8 @@ pub(crate) struct CachePlan {
     /// Of the full pool, which exists as page numbers even if no layer stores anything in it.
     pages: usize,
     page_tokens: usize,
+    /// Of each recurrent group.
+    state_slots: usize,
     windows: Vec<Window>,
     groups: Vec<Group>,
     first_layer: usize,
@@ -49,7 +92,8 @@ fn intern<T: PartialEq>(items: &mut Vec<T>, item: T) -> usize {
 }
 
 impl CachePlan {
-    /// Layers with full attention get `pages` pages, and the others [fewer](Window::pool_pages).
+    /// Layers with full or latent attention get `pages` pages, those with a window [fewer](Window::pool_pages), and recurrent
+    /// layers the [slots](StateSlots) that go with that.
     pub(crate) fn new(
         spec: &ModelSpec,
         layers: Range<usize>,
@@ -57,25 +101,57 @@ impl CachePlan {
         page_tokens: usize,
         precision: KvPrecision,
     ) -> Self {
-        let (mut windows, mut groups) = (Vec::new(), Vec::new());
-        let of_layers = spec.layers()[layers.clone()].iter().map(|layer| {
-            let attention = layer.attention().expect("attention is the only mixer");
-            let (heads, kv_heads, head_dim) = (attention.heads, attention.kv_heads, attention.head_dim);
-            let window = match layer.cache {
-                CacheKind::Window(tokens) => Some(Window::new(tokens, page_tokens)),
-                _ => None,
-            };
+        let state_slots = StateSlots::for_tokens(pages * page_tokens).total();
+        let plan = Self { first_layer: layers.start, ..Self::empty(pages, page_tokens, state_slots) };
+        plan.with_layers(&spec.layers()[layers], precision, CacheKind::window)
+    }
+
+    fn empty(pages: usize, page_tokens: usize, state_slots: usize) -> Self {
+        let (windows, groups, first_layer, slots) = Default::default();
+        Self { pages, page_tokens, state_slots, windows, groups, first_layer, slots }
+    }
+
+    /// `window` tells which layers get the smaller pool of a window.
+    fn with_layers(
+        mut self,
+        layers: &[LayerSpec],
+        precision: KvPrecision,
+        window: impl Fn(CacheKind) -> Option<usize>,
+    ) -> Self {
+        let (pages, page_tokens) = (self.pages, self.page_tokens);
+        let of_layers = layers.iter().map(|layer| {
+            let window = window(layer.cache).map(|tokens| Window::new(tokens, page_tokens));
             let pages = window.map_or(pages, |window| window.pool_pages(pages));
-            let shape = CacheShape { layers: 0, pages, page_tokens, heads, kv_heads, head_dim, precision };
-            intern(&mut groups, Group { window: window.map(|window| intern(&mut windows, window)), shape })
+            let shape = |heads, kv_heads, head_dim| CacheShape {
+                layers: 0,
+                pages,
+                page_tokens,
+                heads,
+                kv_heads,
+                head_dim,
+                precision,
+            };
+            let group = match &layer.mixer {
+                Mixer::Attention(attention) => Group::KeysAndValues {
+                    window: window.map(|window| intern(&mut self.windows, window)),
+                    shape: shape(attention.heads, attention.kv_heads, attention.head_dim),
+                },
+                Mixer::Latent(latent) => Group::Latent(shape(latent.heads, 1, latent.row_width())),
+                Mixer::DeltaNet(net) => {
+                    let delta =
+                        DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
+                    Group::Recurrent(StateShape::new(0, self.state_slots, delta))
+                }
+                mixer => unreachable!("no cache is defined for {mixer:?}"),
+            };
+            intern(&mut self.groups, group)
         });
-        let of_layers: Vec<usize> = of_layers.collect();
-        let slots = of_layers.into_iter().map(|group| {
-            groups[group].shape.layers += 1;
-            (group, groups[group].shape.layers - 1)
-        });
-        let slots = slots.collect();
-        Self { pages, page_tokens, windows, groups, first_layer: layers.start, slots }
+        for group in of_layers.collect::<Vec<_>>() {
+            let layers = self.groups[group].layers();
+            self.slots.push((group, *layers));
+            *layers += 1;
+        }
+        self
     }
 
     /// The distinct windows of the layers. Each has a pool of pages.
@@ -83,17 +159,18 @@ impl CachePlan {
         &self.windows
     }
 
+    /// Whether any layer is recurrent.
+    pub(crate) fn has_state(&self) -> bool {
+        self.groups.iter().any(|group| matches!(group, Group::Recurrent(_)))
+    }
+
     /// The memory of all caches.
     pub(crate) fn bytes(&self) -> u64 {
-        let each = self.groups.iter().map(|Group { shape, .. }| {
-            let token = 2 * shape.layers * shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
-            token as u64 * (shape.pages * shape.page_tokens) as u64
-        });
-        each.sum()
+        self.groups.iter().map(Group::bytes).sum()
     }
 }
 
-/// The keys and values of all sessions of a device.
+/// The keys, values and recurrent state of all sessions of a device.
 pub struct KvCache {
     plan: CachePlan,
     /// One for each group of the plan.
@@ -102,6 +179,9 @@ pub struct KvCache {
 
 impl KvCache {
     /// An empty cache of `pages` pages, all reserved now. Every layer uses [`SequenceChunk::pages`], with or without a window.
+    ///
+    /// It serves only models whose layers all have the attention that `config` describes. Others need an
+    /// [`Engine`](crate::serve::engine::Engine).
     pub fn new(
         kernels: &dyn DynKernels,
         config: &ModelConfig,
@@ -118,20 +198,28 @@ impl KvCache {
             head_dim: config.head_dim,
             precision,
         };
-        let (groups, slots) = (vec![Group { window: None, shape }], (0..shape.layers).map(|slot| (0, slot)).collect());
-        Self::with_plan(kernels, CachePlan { pages, page_tokens, windows: Vec::new(), groups, first_layer: 0, slots })
+        let groups = vec![Group::KeysAndValues { window: None, shape }];
+        let slots = (0..shape.layers).map(|slot| (0, slot)).collect();
+        Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(pages, page_tokens, 0) })
+    }
+
+    /// An unrounded cache for a model of any family, and for a batch of one chunk that has a whole sequence of at most `tokens`
+    /// on page 0.
+    pub(crate) fn for_one_chunk(kernels: &dyn DynKernels, spec: &ModelSpec, tokens: usize) -> Self {
+        Self::with_plan(kernels, CachePlan::empty(1, tokens, 1).with_layers(spec.layers(), KvPrecision::F32, |_| None))
     }
 
     pub(crate) fn with_plan(kernels: &dyn DynKernels, plan: CachePlan) -> Self {
-        Self { memory: plan.groups.iter().map(|group| kernels.cache(group.shape)).collect(), plan }
+        Self { memory: plan.groups.iter().map(|group| group.allocate(kernels)).collect(), plan }
     }
 
     /// The positions that a chunk's pages can hold.
     pub(super) fn capacity(&self, chunk: &SequenceChunk, windows: &WindowPages) -> usize {
-        windows.iter().map(Vec::len).fold(chunk.pages.len(), usize::min) * self.plan.page_tokens
+        let tables = windows.iter().take(self.plan.windows.len());
+        tables.map(Vec::len).fold(chunk.pages.len(), usize::min) * self.plan.page_tokens
     }
 
-    /// Checks that all pages of a chunk exist. GPU kernels rely on this.
+    /// Checks that all pages and slots of a chunk exist. GPU kernels rely on this.
     pub(super) fn check_pages(&self, chunk: &SequenceChunk, windows: &WindowPages) -> Result<(), DecodeError> {
         let plan = &self.plan;
         let check = |table: &[u32], pages: usize| match table.iter().find(|page| **page as usize >= pages) {
@@ -139,10 +227,20 @@ impl KvCache {
             None => Ok(()),
         };
         check(&chunk.pages, plan.pages)?;
+        if plan.has_state() {
+            let slots = self.state_slots(windows);
+            assert!(chunk.past == 0 || slots[0] != slots[1], "a step must not overwrite the state that it reads");
+            check(slots, plan.state_slots)?;
+        }
         plan.windows.iter().zip(windows).try_for_each(|(window, table)| check(table, window.pool_pages(plan.pages)))
     }
 
-    /// The device cache that holds `layer`, the layer's index in it, and where the rows of `chunks` are in it.
+    fn state_slots<'a>(&self, windows: &'a WindowPages) -> &'a [u32] {
+        windows.get(self.plan.windows.len()).map_or(&ONLY_SLOT, Vec::as_slice)
+    }
+
+    /// The device cache that holds `layer`, the layer's index in it, and where the rows of `chunks` are in it. In a recurrent
+    /// layer, a span's two pages are the slot to read, unless `past` is 0, and the slot to write.
     pub(super) fn layer<'a>(
         &mut self,
         layer: usize,
@@ -150,11 +248,15 @@ impl KvCache {
         windows: &'a [WindowPages],
     ) -> (&mut DeviceCache, usize, Vec<Span<'a>>) {
         let (group, slot) = self.plan.slots[layer - self.plan.first_layer];
-        let window = self.plan.groups[group].window;
         let spans = chunks.iter().zip(windows).map(|(chunk, windows)| {
-            let pages = window.map_or(&chunk.pages, |window| &windows[window]);
+            let pages = match self.plan.groups[group] {
+                Group::KeysAndValues { window: Some(window), .. } => &windows[window],
+                Group::KeysAndValues { window: None, .. } | Group::Latent(_) => &chunk.pages,
+                Group::Recurrent(_) => self.state_slots(windows),
+            };
             Span { rows: chunk.tokens.len(), past: chunk.past, pages }
         });
-        (&mut self.memory[group], slot, spans.collect())
+        let spans = spans.collect();
+        (&mut self.memory[group], slot, spans)
     }
 }

@@ -16,6 +16,8 @@
 //! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. A long request trades its
 //! oldest pages for new ones after every batch. If none is free, it waits or preempts like any session that grows.
 //!
+//! With recurrent layers, a session also needs slots to enter, and keeps them as long as its pages (`state_pool`).
+//!
 //! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself (`stages`).
 //!
 //! Invariants: a page is written by one session, and not once it is cached; a session keeps its pages while a batch has
@@ -27,8 +29,9 @@ use super::{
     jobs::{Origin, Terms},
     lineage::Lineage,
     pages::{Pages, pages_for},
-    pools::{Pools, Shortage, Tables},
+    pools::{Found, Pools, Shortage, Tables},
     scheduler::{RequestId, SessionId},
+    state_pool::Forks,
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
@@ -119,6 +122,8 @@ struct Sequence {
     priority: u64,
     /// The length that its prompt will reach, if that arrives in several requests.
     expected: usize,
+    /// The most of its tokens that it has [found](Found::matching) on cached pages.
+    matching: usize,
     /// Of the input of the request that it took last.
     upstream: Lineage,
     /// See [`Terms::cache_end`].
@@ -154,6 +159,10 @@ impl Sequence {
         self.cache_end.map_or(tokens, |end| end.min(tokens))
     }
 
+    fn forks(&self) -> Forks {
+        Forks { cached: self.matching, prompt_end: self.tokens.len().max(self.expected) }
+    }
+
     fn has_pages(&self) -> bool {
         !self.table.pages().is_empty()
     }
@@ -183,6 +192,11 @@ impl Admission {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
         let (evicted, sequences) = Default::default();
         Self { pages, role: Role::Whole, evicted, sequences, changed: false, releases: 1, preempted: 0 }
+    }
+
+    /// With slots for recurrent layers, if there are any.
+    pub(crate) fn with_state(self, has_state: bool) -> Self {
+        Self { pages: self.pages.with_state(has_state), ..self }
     }
 
     /// The pool of the layers with full attention.
@@ -322,16 +336,28 @@ impl Admission {
         changes
     }
 
+    /// How many of a session's next `rows` a batch should take. Recurrent state can be saved only where a chunk ends.
+    pub(crate) fn chunk_rows(&self, session: SessionId, rows: usize) -> usize {
+        let sequence = &self.sequences[&session];
+        let is_scored = sequence.request.as_ref().is_some_and(|request| request.every_row);
+        if is_scored || sequence.upstream == Lineage::UNCACHEABLE || sequence.tail == Tail::Mixed {
+            return rows;
+        }
+        let (end, length) = (sequence.stored + rows, sequence.tokens.len());
+        self.pages.chunk_end(&sequence.table, end, length, sequence.forks()) - sequence.stored
+    }
+
     /// The next `rows` rows of a session, which is in a batch from now on.
     pub fn take_rows(&mut self, session: SessionId, rows: usize) -> Rows {
         let sequence = self.sequences.get_mut(&session).expect("a session with a request");
         sequence.in_batch = true;
         let (past, end) = (sequence.stored, sequence.stored + rows);
-        let tokens = sequence.tokens[past..end].to_vec();
+        let (tokens, forks) = (sequence.tokens[past..end].to_vec(), sequence.forks());
+        self.pages.begin(&mut sequence.table, past..end, forks);
         Rows { tokens, past, pages: sequence.table.pages().to_vec(), last: end == sequence.tokens.len() }
     }
 
-    /// The window pages for the rows that were just [taken](Self::take_rows).
+    /// The window pages and state slots for the rows that were just [taken](Self::take_rows).
     pub(crate) fn window_pages(&self, session: SessionId) -> WindowPages {
         self.sequences[&session].table.window_pages()
     }
@@ -341,10 +367,10 @@ impl Admission {
         self.sequences.get(&session).is_some_and(Sequence::waits)
     }
 
-    /// The youngest session that holds pages without computing and has to yield them, if a request waits for a window pool alone, or
-    /// with `any_pool` for whichever pool. No session yields to a request of a later priority.
+    /// The youngest session that holds pages without computing and has to yield them, if a request waits for window pages or state slots
+    /// alone, or with `any_pool` for whichever pool. No session yields to a request of a later priority.
     pub(crate) fn idle_blocker(&self, any_pool: bool) -> Option<SessionId> {
-        let counts = |shortage| any_pool || shortage == Shortage::Window;
+        let counts = |shortage| any_pool || shortage != Shortage::Full;
         let ranked = || self.sequences.iter().map(|(id, sequence)| ((sequence.priority, *id), sequence));
         let blocked = ranked().filter(|(_, sequence)| sequence.waits() && sequence.shortage.is_some_and(counts));
         let oldest = blocked.map(|(rank, _)| rank).min()?;
@@ -391,6 +417,7 @@ impl Admission {
                 sequence.tail = Tail::Empty;
             }
         }
+        self.pages.commit(&mut sequence.table, sequence.stored);
         if sequence.stored == sequence.tokens.len() {
             // The window slides with the next request, so that rows of this batch can be rolled back for free.
             sequence.request.take_if(|request| request.started);
@@ -438,21 +465,13 @@ impl Admission {
     /// Forgets all but the first `past` tokens of a session. Fewer may remain stored.
     fn truncate(&mut self, sequence: &mut Sequence, past: usize) {
         let page_tokens = self.pages.page_tokens();
-        let whole = past / page_tokens;
         if sequence.stored > past {
-            // Of an advance that was given up. A cached page is not written again: its rows are computed anew on another one.
-            let rewritten = !self.pages.is_cached(&sequence.table, whole);
-            let (kept, stored) = match rewritten {
-                // The window has moved on. The session enters again, with whatever is still cached.
-                _ if !self.pages.reaches_back_to(&sequence.table, past) => (0, 0),
-                true => (whole + 1, past),
-                false => (whole, whole * page_tokens),
-            };
-            self.pages.cut(&mut sequence.table, kept);
-            sequence.stored = stored;
+            // If a window or recurrent state has moved on, nothing is left. The session enters again, with whatever is cached.
+            sequence.stored = self.pages.roll_back(&mut sequence.table, past);
             self.note_release();
         }
-        sequence.arrangements.truncate(whole);
+        let kept = if sequence.has_pages() { sequence.stored } else { past };
+        sequence.arrangements.truncate(kept / page_tokens);
         if sequence.stored == sequence.arrangements.len() * page_tokens {
             // Nothing is left of what was computed after the cached pages.
             sequence.tail = Tail::Empty;
@@ -502,8 +521,8 @@ impl Admission {
         let reusable = sequence.cacheable(if request.every_row { request.past } else { length - 1 });
         let (key, is_resumed) = (sequence.upstream.page_key(arrangement), sequence.has_pages());
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
-        let (mut table, origin) = match is_resumed {
-            true => (mem::take(&mut sequence.table), Origin::default()),
+        let Found { tables: mut table, origin, matching } = match is_resumed {
+            true => Found { tables: mem::take(&mut sequence.table), ..Found::default() },
             false => self.pages.find(&sequence.tokens[..reusable], known),
         };
         let found = table.pages().len();
@@ -518,7 +537,7 @@ impl Admission {
             return None;
         }
         sequence.arrangements.resize(found, key);
-        sequence.only_cached = false;
+        (sequence.only_cached, sequence.matching) = (false, matching.max(sequence.matching));
         (sequence.table, sequence.stored, sequence.tail, sequence.passes) =
             (table, found * page_tokens, Tail::Empty, 0);
         for id in earlier {

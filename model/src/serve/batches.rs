@@ -43,7 +43,7 @@ const PROMPT_ROWS_BESIDE: usize = 64;
 /// Rows that prompts leave free where batches overlap.
 const DECODE_ROWS_KEPT: usize = 32;
 /// After this long without a batch, an idle session loses its pages to a request that might otherwise wait for ever. Sessions that
-/// fit the full pool together may not fit a window's, and one caller may own them all. In a chain of engines, two sessions can each
+/// fit the full pool together may not fit a window's or the state slots, and one caller may own them all. In a chain of engines, two sessions can each
 /// hold the pages that the other waits for. A session that decodes is back much sooner.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
 
@@ -100,11 +100,12 @@ impl Batches {
             _ => Role::Later,
         };
         let options = &state.options;
-        let admission = Admission::with_windows(options.kv_tokens, options.page_tokens, state.cache_plan().windows());
+        let plan = state.cache_plan();
+        let admission = Admission::with_windows(options.kv_tokens, options.page_tokens, plan.windows());
         let rows = options.rows_max.clamp(1, CHUNK_ROWS);
         let limits = Limits { rows, prompt_rows_beside: PROMPT_ROWS_BESIDE.min(rows), decode_rows_kept: 0 };
         Self {
-            admission: admission.with_role(role),
+            admission: admission.with_state(plan.has_state()).with_role(role),
             scheduler: Scheduler::new(limits),
             requests: BTreeMap::new(),
             in_flight: VecDeque::new(),
@@ -217,8 +218,12 @@ impl Batches {
         self.scheduler.set_pipeline(self.state.pipeline_depth(), self.state.layers().start == 0);
         self.admit(executor);
         match self.scheduler.next(clock()) {
-            Decision::Run(chunks) => {
+            Decision::Run(mut chunks) => {
                 self.blocked_since = None;
+                for chunk in &mut chunks {
+                    let rows = self.admission.chunk_rows(self.requests[&chunk.request].session, chunk.rows);
+                    self.scheduler.shorten(chunk, rows);
+                }
                 self.launch(executor, &chunks, clock);
                 Turn::Again
             }

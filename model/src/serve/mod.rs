@@ -9,7 +9,7 @@
 //! | `batches` | requests of sessions, from their start to their answer |
 //! | [`admission`], [`scheduler`] | which sessions have pages; which rows form the next batch |
 //! | `saved_rows`, `lineage` | a stage's output rows; what computed them |
-//! | `pools` | the pages of full attention and of each sliding window |
+//! | `pools`, `state_pool` | the pages of full attention and of each sliding window; the slots of recurrent layers |
 //! | `remote_calls` | expert calls of peers |
 //! | `executor` | all tensors of the device: runs a batch through a layer |
 //! | `batch` | a batch in flight: plain state |
@@ -45,10 +45,11 @@ pub mod session;
 pub mod setup;
 pub mod stage;
 mod state;
+mod state_pool;
 mod watchdog;
 mod worker;
 
-pub use coel_common::{ledger, routed};
+pub use coel_common::{ledger, routed, slots};
 
 pub use self::jobs::{Advanced, Origin, Routes};
 

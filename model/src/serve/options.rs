@@ -8,6 +8,7 @@ use crate::{nn::batch::CHUNK_ROWS, offload::predict::Predictor, serve::pages::PA
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
     /// Tokens of KV cache all sessions together may reserve; rounded up to whole pages. Sliding-window layers store fewer.
+    /// It also sets the [slots](coel_common::slots::StateSlots) of recurrent layers.
     pub kv_tokens: usize,
     /// How exactly keys and values are stored; as they are computed unless something else is asked for.
     pub kv: KvPrecision,

@@ -10,7 +10,7 @@
 //! hashes can give a sequence another's past. What lies on a page, and where, is the kernels' business.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
 };
 
@@ -70,6 +70,8 @@ pub struct Pages<T> {
     /// Cached pages in no table, by when they were last in one.
     unused: BTreeMap<u64, u32>,
     by_contents: HashMap<Arc<Contents>, u32>,
+    /// The numbers of all cached pages.
+    numbers: HashSet<u64>,
     /// Counts pages that were cached or given back.
     clock: u64,
 }
@@ -85,7 +87,8 @@ impl<T> Pages<T> {
         let total = pages_for(tokens, page_tokens);
         let free = (0..u32::try_from(total).expect("a pool of less than 2^32 pages")).rev().collect();
         let pages = (0..total).map(|_| Page { tables: 0, cached: None }).collect();
-        Self { page_tokens, pages, free, unused: BTreeMap::new(), by_contents: HashMap::new(), clock: 0 }
+        let (unused, by_contents, numbers) = Default::default();
+        Self { page_tokens, pages, free, unused, by_contents, numbers, clock: 0 }
     }
 
     pub fn page_tokens(&self) -> usize {
@@ -175,6 +178,7 @@ impl<T> Pages<T> {
         }
         self.clock += 1;
         self.by_contents.insert(contents.clone(), page);
+        self.numbers.insert(self.clock);
         self.pages[page as usize].cached = Some(Cached { number: self.clock, contents, note, unused: 0 });
     }
 
@@ -203,6 +207,11 @@ impl<T> Pages<T> {
     pub(super) fn cached(&self, table: &PageTable, index: usize) -> (u64, &T) {
         let cached = self.pages[table.0[index] as usize].cached.as_ref().expect("the page is cached");
         (cached.number, &cached.note)
+    }
+
+    /// Whether a page still has this [key](Self::cached).
+    pub(super) fn is_current(&self, key: u64) -> bool {
+        self.numbers.contains(&key)
     }
 
     pub(super) fn has_key(&self, key: u64) -> bool {
@@ -234,6 +243,7 @@ impl<T> Pages<T> {
         let (_, page) = self.unused.pop_first().expect("a page is available");
         let cached = self.pages[page as usize].cached.take().expect("unused pages are cached");
         self.by_contents.remove(&cached.contents);
+        self.numbers.remove(&cached.number);
         page
     }
 }

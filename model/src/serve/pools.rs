@@ -1,14 +1,18 @@
-//! The page pools of an engine: one for full attention, and one for each sliding window.
+//! The pools of an engine: pages for full attention and for each sliding window, and slots for recurrent layers.
 //!
 //! The full pool has a page for every position of a session, and identifies prefixes for all pools: a window page is cached under
 //! the full page of the same positions. In a window pool, a session holds only the pages from the start of its window onwards, and
-//! at most [`Window::session_pages`]. A prefix is a hit only if the window pages at its end are still cached.
+//! at most [`Window::session_pages`]. A prefix is a hit only if the window pages at its end are still cached, and
+//! recurrent layers have a [snapshot](super::state_pool) there.
 
-use std::iter;
+use std::{iter, ops::Range};
+
+use coel_common::slots::StateSlots;
 
 use super::{
     jobs::Origin,
     pages::{PageTable, Pages},
+    state_pool::{Forks, StatePool, StateTable},
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
@@ -35,6 +39,8 @@ pub(super) struct Tables {
     full: PageTable,
     /// Empty while the session has no pages.
     windows: Vec<WindowTable>,
+    /// Set while the session has pages, if the engine has recurrent layers.
+    state: Option<StateTable>,
 }
 
 impl Tables {
@@ -47,8 +53,18 @@ impl Tables {
         let padded = |table: &WindowTable| {
             iter::repeat_n(PLACEHOLDER, table.first).chain(table.held.pages().iter().copied()).collect()
         };
-        self.windows.iter().map(padded).collect()
+        self.windows.iter().map(padded).chain(self.state.as_ref().map(|state| state.slots().to_vec())).collect()
     }
+}
+
+/// A prefix in the cache.
+#[derive(Debug, Default)]
+pub(super) struct Found {
+    pub(super) tables: Tables,
+    /// What computed it.
+    pub(super) origin: Origin,
+    /// The tokens that the full pool has. The prefix is shorter if another pool lacks them.
+    pub(super) matching: usize,
 }
 
 /// The pool that has too few pages.
@@ -57,12 +73,15 @@ pub(super) enum Shortage {
     Full,
     /// The full pool has enough.
     Window,
+    /// Every session that the slots of recurrent state allow is running.
+    Slots,
 }
 
 #[derive(Debug)]
 pub(super) struct Pools {
     full: Pages<Origin>,
     windows: Vec<WindowPool>,
+    state: Option<StatePool>,
 }
 
 impl Pools {
@@ -72,12 +91,19 @@ impl Pools {
             let tokens = window.pool_pages(full.total()) * page_tokens;
             WindowPool { window, pages: Pages::for_tokens(tokens, page_tokens) }
         };
-        Self { windows: windows.into_iter().map(pool).collect(), full }
+        Self { windows: windows.into_iter().map(pool).collect(), full, state: None }
     }
 
-    /// Empty pools for the same windows.
+    /// With slots for recurrent layers, if there are any.
+    pub(super) fn with_state(self, has_state: bool) -> Self {
+        let size = StateSlots::for_tokens(self.full.total() * self.page_tokens());
+        Self { state: has_state.then(|| StatePool::new(size, self.page_tokens())), ..self }
+    }
+
+    /// Empty pools for the same layers.
     pub(super) fn resized(&self, tokens: usize) -> Self {
-        Self::new(tokens, self.page_tokens(), self.windows.iter().map(|pool| pool.window))
+        let windows = self.windows.iter().map(|pool| pool.window);
+        Self::new(tokens, self.page_tokens(), windows).with_state(self.state.is_some())
     }
 
     pub(super) fn full(&self) -> &Pages<Origin> {
@@ -94,7 +120,14 @@ impl Pools {
         self.windows.iter().map(|pool| pool.pages.used()).collect()
     }
 
-    /// Grows the full table to at least `wanted` pages, and each window table as far along as it may go. Changes nothing on error.
+    /// The slots of recurrent state that sessions hold.
+    #[cfg(test)]
+    pub(super) fn slots_used(&self) -> usize {
+        self.state.as_ref().map_or(0, StatePool::used)
+    }
+
+    /// Grows the full table to at least `wanted` pages, and each window table as far along as it may go. Reserves the slots of
+    /// recurrent state. Changes nothing on error.
     pub(super) fn grow(&mut self, tables: &mut Tables, wanted: usize) -> Result<(), Shortage> {
         let end = wanted.max(tables.pages().len());
         if end - tables.pages().len() > self.full.available() {
@@ -106,6 +139,12 @@ impl Pools {
         };
         if self.windows.iter().zip(&tables.windows).any(is_short) {
             return Err(Shortage::Window);
+        }
+        if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
+            if !table.is_running() && !pool.has_space() {
+                return Err(Shortage::Slots);
+            }
+            pool.start(table);
         }
         self.full.grow(&mut tables.full, end);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
@@ -132,12 +171,34 @@ impl Pools {
         released
     }
 
-    /// Whether the session still has all pages that a row at `position` sees.
-    pub(super) fn reaches_back_to(&self, tables: &Tables, position: usize) -> bool {
-        self.windows.iter().zip(&tables.windows).all(|(pool, table)| table.first <= pool.window.first_page(position))
+    /// Forgets the positions from `limit` on, and as many before as it must. Returns how many are left.
+    pub(super) fn roll_back(&mut self, tables: &mut Tables, limit: usize) -> usize {
+        let Some(position) = self.reachable(tables, limit) else {
+            self.cut(tables, 0);
+            return 0;
+        };
+        if let (Some(pool), Some(table)) = (&self.state, &mut tables.state) {
+            pool.roll_back(table, position);
+        }
+        let whole = position / self.page_tokens();
+        self.cut(tables, whole + usize::from(!self.is_cached(tables, whole)));
+        position
     }
 
-    /// Gives back all pages from the `kept`-th on. Unless `kept` is 0, the tables must [reach back](Self::reaches_back_to) to it.
+    /// The last position up to `limit` from which the session can continue with what it holds.
+    fn reachable(&self, tables: &Tables, limit: usize) -> Option<usize> {
+        let state_at = |limit| tables.state.as_ref().map_or(Some(limit), |state| state.reachable(limit));
+        let mut position = state_at(limit)?;
+        // A cached page is not written again: its rows are computed anew on another one.
+        if self.is_cached(tables, position / self.page_tokens()) {
+            position -= position % self.page_tokens();
+        }
+        let mut windows = self.windows.iter().zip(&tables.windows);
+        let has_windows = windows.all(|(pool, table)| table.first <= pool.window.first_page(position));
+        (has_windows && state_at(position) == Some(position)).then_some(position)
+    }
+
+    /// Gives back all pages from the `kept`-th on. Only [`roll_back`](Self::roll_back) keeps any.
     pub(super) fn cut(&mut self, tables: &mut Tables, kept: usize) {
         self.full.cut(&mut tables.full, kept);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
@@ -145,6 +206,32 @@ impl Pools {
         }
         if kept == 0 {
             tables.windows.clear();
+            if let (Some(pool), Some(table)) = (&mut self.state, tables.state.take()) {
+                pool.release(table);
+            }
+        }
+    }
+
+    /// See [`StatePool::chunk_end`].
+    pub(super) fn chunk_end(&self, tables: &Tables, end: usize, length: usize, forks: Forks) -> usize {
+        let state = self.state.as_ref().zip(tables.state.as_ref());
+        state.map_or(end, |(pool, table)| pool.chunk_end(table, end, length, forks))
+    }
+
+    /// A batch is about to compute the session's `rows`.
+    pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, forks: Forks) {
+        if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
+            pool.begin(table, rows, forks, |key| self.full.is_current(key));
+        }
+    }
+
+    /// The session's batch has computed its rows up to `position`, and its pages are [cached](Self::cache) as far as they can be.
+    pub(super) fn commit(&mut self, tables: &mut Tables, position: usize) {
+        let page_tokens = self.page_tokens();
+        if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
+            let last = (position - 1) / page_tokens;
+            let ends_cached = position.is_multiple_of(page_tokens) && self.full.is_cached(&tables.full, last);
+            pool.commit(table, position, ends_cached.then(|| self.full.cached(&tables.full, last).0));
         }
     }
 
@@ -158,31 +245,35 @@ impl Pools {
     }
 
     /// Whether the session's `index`-th pages are cached, and so must not be written.
-    pub(super) fn is_cached(&self, tables: &Tables, index: usize) -> bool {
+    fn is_cached(&self, tables: &Tables, index: usize) -> bool {
         self.full.is_cached(&tables.full, index)
     }
 
-    /// The cached pages of the longest prefix of `tokens` from which a session can continue, and what computed them.
-    pub(super) fn find(&mut self, tokens: &[u32], arrangement: impl Fn(usize) -> u64) -> (Tables, Origin) {
+    /// The cached pages of the longest prefix of `tokens` from which a session can continue.
+    pub(super) fn find(&mut self, tokens: &[u32], arrangement: impl Fn(usize) -> u64) -> Found {
         let mut full = self.full.find(tokens, arrangement, |_| {});
         let keys: Vec<u64> = (0..full.pages().len()).map(|index| self.full.cached(&full, index).0).collect();
         let page_tokens = self.page_tokens();
         let seen = |pool: &WindowPool, found: usize| pool.window.first_page(found * page_tokens)..found;
         let mut found = keys.len();
-        // Every shorter prefix that includes a missing page sees it too.
-        while let Some(missing) =
-            self.windows.iter().find_map(|pool| seen(pool, found).rfind(|index| !pool.pages.has_key(keys[*index])))
-        {
+        loop {
+            if let Some(pool) = &self.state {
+                found = keys[..found].iter().rposition(|key| pool.offers(*key)).map_or(0, |last| last + 1);
+            }
+            // Every shorter prefix that includes a missing page sees it too.
+            let missing = |pool: &WindowPool| seen(pool, found).rfind(|index| !pool.pages.has_key(keys[*index]));
+            let Some(missing) = self.windows.iter().find_map(missing) else { break };
             found = missing;
         }
+        let state = self.state.as_mut().map(|pool| pool.find(&keys[..found]));
         self.full.cut(&mut full, found);
         let windows = self.windows.iter_mut().map(|pool| {
             let seen = seen(pool, found);
             WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]) }
         });
-        let tables = Tables { full, windows: windows.collect() };
+        let tables = Tables { full, windows: windows.collect(), state };
         let origin = self.origin(&tables, found);
-        (tables, origin)
+        Found { tables, origin, matching: keys.len() * page_tokens }
     }
 
     /// What computed a session's first `count` pages, which are cached.

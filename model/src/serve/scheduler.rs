@@ -267,6 +267,14 @@ impl Scheduler {
         Decision::Run(chunks)
     }
 
+    /// Reduces a chunk of the batch that was just formed to `rows`.
+    pub(crate) fn shorten(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
+        assert!((1..=chunk.rows).contains(&rows), "a chunk keeps some of its rows");
+        chunk.rows = rows;
+        let batched = self.in_flight.iter_mut().filter(|batched| batched.chunk.request == chunk.request);
+        batched.for_each(|batched| batched.chunk = *chunk);
+    }
+
     /// A batch that took `took` has ended well. Returns the requests that are done.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let patience = (took / 2).clamp(PATIENCE_MIN, PATIENCE_MAX);

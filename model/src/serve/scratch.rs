@@ -2,7 +2,7 @@
 
 use coel_gpu::pools::Pools;
 use coel_weights::{
-    config::{FeedForward, ModelSpec},
+    config::{FeedForward, Mixer, ModelSpec},
     layout,
 };
 
@@ -92,10 +92,29 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let mut buffers = vec![input(config.hidden_size); ROW_BUFFERS];
     buffers.extend([per_row(2 * width), input(width), per_row(outputs * config.hidden_size)]);
     buffers.push(floats(LOGIT_ROWS * config.vocab_size));
-    if let Some(attention) = layer.attention() {
-        let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
-        buffers.push(per_row(attention.heads * (attention.head_dim + 2)).saturating_mul(runs).min(ATTENTION_MAX));
-        buffers.push(per_row((attention.heads + 2 * attention.kv_heads) * attention.head_dim));
+    let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
+    let partial = |heads: usize, kv_heads: usize, values: usize| {
+        // The rows that fill groups of eight queries are computed together, even beyond the bound.
+        let (row, together) =
+            (floats(heads * (values + 2)).saturating_mul(runs), 8 >> (heads / kv_heads).trailing_zeros().min(3));
+        row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(together))
+    };
+    match &layer.mixer {
+        Mixer::Attention(attention) => {
+            buffers.push(partial(attention.heads, attention.kv_heads, attention.head_dim));
+            buffers.push(per_row((attention.heads + 2 * attention.kv_heads) * attention.head_dim));
+            buffers.extend(attention.output_gate.then(|| [input(attention.q_width()); 2]).into_iter().flatten());
+        }
+        Mixer::Latent(latent) => {
+            buffers.extend([partial(latent.heads, 1, latent.kv_rank), input(latent.value_width())]);
+            buffers.extend([per_row(latent.q_width()); 2]);
+            buffers.extend([input(latent.heads * latent.row_width()); 3]);
+        }
+        Mixer::DeltaNet(net) => {
+            buffers.extend([per_row(net.conv_width() + net.value_width()); 2]);
+            buffers.extend([input(net.value_width()); 2]);
+        }
+        _ => {}
     }
     buffers
 }

@@ -124,7 +124,8 @@ impl Session {
         self.request(tokens, want, true).await
     }
 
-    /// Forgets all but the first `used` tokens.
+    /// Forgets all but the first `used` tokens. With recurrent layers, the next advance recomputes from the last state that is
+    /// left before them.
     pub fn truncate(&mut self, used: usize) -> Result<(), EngineError> {
         if used > self.used {
             return Err(DecodeError::Truncate { wanted: used, used: self.used }.into());

@@ -119,8 +119,8 @@ impl StageSession {
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     ///
     /// # Errors
-    /// [`StageError::Evicted`] if a stage that takes rows was preempted, or if `position` is inside a cached page or behind a
-    /// sliding window. [`EngineError::Call`] if the input is not what the stage takes.
+    /// [`StageError::Evicted`] if a stage that takes rows was preempted, or if `position` is inside a cached page, behind a
+    /// sliding window, or one at which recurrent layers have no state. [`EngineError::Call`] if the input is not what the stage takes.
     pub async fn run(
         &mut self,
         position: usize,

@@ -20,13 +20,13 @@ use coel_model::{
     },
 };
 
-use self::route::Route;
+pub use self::route::Route;
 use crate::{families::family, gpu, part_blobs::blob};
 
 mod route;
 
 /// Engines for consecutive ranges of layers.
-struct Chain(Vec<Engine>);
+pub struct Chain(pub Vec<Engine>);
 
 fn options(kv_tokens: usize) -> EngineOptions {
     EngineOptions { kv_tokens, page_tokens: 4, threads: 1, ..EngineOptions::default() }
@@ -38,7 +38,13 @@ impl Chain {
         Self::on(Device::Cpu, ExecutorKind::Tuned, checkpoint, splits, &options(kv_tokens))
     }
 
-    fn on(device: Device, kind: ExecutorKind, model: &Checkpoint, splits: &[usize], options: &EngineOptions) -> Self {
+    pub fn on(
+        device: Device,
+        kind: ExecutorKind,
+        model: &Checkpoint,
+        splits: &[usize],
+        options: &EngineOptions,
+    ) -> Self {
         let bounds = [&[0], splits, &[model.spec().layers().len()]].concat();
         let engines = bounds.windows(2).map(|pair| {
             let setup = EngineSetup::default().with_executor(kind).with_layers(pair[0]..pair[1]);
@@ -49,7 +55,7 @@ impl Chain {
         Self(engines.collect())
     }
 
-    fn open(&self) -> Route {
+    pub fn open(&self) -> Route {
         Route::open(&self.0, 128, 0)
     }
 
@@ -64,7 +70,7 @@ impl Chain {
     }
 
     /// The result of `work`, and the rows that each engine computed for it.
-    fn counting<T>(&self, work: impl FnOnce() -> T) -> (T, Vec<u64>) {
+    pub fn counting<T>(&self, work: impl FnOnce() -> T) -> (T, Vec<u64>) {
         let before: Vec<u64> = self.0.iter().map(|engine| engine.activity().rows).collect();
         let result = work();
         (result, self.0.iter().zip(before).map(|(engine, before)| engine.activity().rows - before).collect())
@@ -76,7 +82,7 @@ impl Chain {
     }
 }
 
-fn advance(route: &mut Route, position: usize, tokens: &[u32], want: Want) -> Vec<f32> {
+pub fn advance(route: &mut Route, position: usize, tokens: &[u32], want: Want) -> Vec<f32> {
     block_on(route.advance(position, tokens, want, async || {}))
 }
 
@@ -99,7 +105,7 @@ fn open(name: &str) -> Checkpoint {
     Checkpoint::open(&family(name)).unwrap()
 }
 
-fn every_boundary(checkpoint: &Checkpoint) -> Vec<usize> {
+pub fn every_boundary(checkpoint: &Checkpoint) -> Vec<usize> {
     (1..checkpoint.spec().layers().len()).collect()
 }
 
@@ -119,7 +125,9 @@ fn any_split_of_any_family_has_the_bits_of_one_engine() {
             assert!(chain.converse(1) == expected, "{folder:?} split at {splits:?}");
             let (logits, rows) = chain.prefill(&tokens(41, 1));
             assert!(logits == expected[40 * vocab..41 * vocab], "{folder:?} split at {splits:?}, cached");
-            assert!(rows.iter().all(|rows| *rows == 1), "{folder:?} split at {splits:?} computed {rows:?}");
+            // Recurrent layers continue only from a snapshot.
+            let is_cached = |(engine, rows): (&Engine, &u64)| *rows == 1 || engine.footprint().slot_bytes() > 0;
+            assert!(chain.0.iter().zip(&rows).all(is_cached), "{folder:?} split at {splits:?} computed {rows:?}");
         }
     }
 }

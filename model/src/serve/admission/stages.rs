@@ -6,7 +6,7 @@
 
 use std::mem;
 
-use super::{Admission, Origin, RequestId, Sequence, SessionId, Tail};
+use super::{Admission, Found, Origin, RequestId, Sequence, SessionId, Tail};
 use crate::serve::{jobs::Resume, lineage::Lineage};
 
 /// An engine's place in a pipeline.
@@ -65,7 +65,8 @@ impl Admission {
         self.truncate(&mut sequence, common);
 
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
-        let (mut table, _) = self.pages.find(tokens, known);
+        let Found { tables: mut table, matching, .. } = self.pages.find(tokens, known);
+        sequence.matching = matching;
         let found = table.pages().len();
         let cached = (found * page_tokens).saturating_sub(sequence.stored);
         if cached > 0 {

@@ -20,7 +20,7 @@ use coel_kernels::{
     speed::{ExpertSpeed, TokenExperts, prefill_speedup},
 };
 use coel_weights::{
-    config::ModelConfig,
+    config::ModelSpec,
     error::LoadError,
     layout::ExpertId,
     memory::MappedFiles,
@@ -37,7 +37,7 @@ use crate::{
         forward::{ForwardContext, KvCache},
         outputs::{Launched, LayerOutputs, Weighted, add},
         router::GateBias,
-        trunk::{Trunk, expert_weights},
+        trunk::{Trunk, expert_weights_with_spec},
     },
     offload::{
         DeviceExperts, OffloadError,
@@ -78,14 +78,14 @@ pub(crate) struct Executor {
 /// Takes experts that were loaded from disk to the memory that computes them.
 struct Sink<'a> {
     kernels: &'a dyn DynKernels,
-    config: &'a ModelConfig,
+    spec: &'a ModelSpec,
     experts: &'a mut DeviceExperts,
     cpu: Option<&'a mut CpuOffload>,
 }
 
 impl CacheSink for Sink<'_> {
     fn loaded(&mut self, id: ExpertId, precision: Precision, tensors: &Tensors) -> Result<(), LoadError> {
-        let weights = expert_weights(self.config, id, tensors)?;
+        let weights = expert_weights_with_spec(self.spec, id, tensors)?;
         match &mut self.cpu {
             Some(cpu) => cpu.set_weights(id, Some(weights)),
             None => _ = self.experts.insert(id, (self.kernels.expert(weights), precision)),
@@ -189,9 +189,16 @@ impl Executor {
     }
 
     fn measure_device(&mut self, token: TokenExperts) -> ExpertSpeed {
-        let speedup = prefill_speedup(&mut *self.kernels, token);
+        let mut speedup = prefill_speedup(&mut *self.kernels, token);
+        let mut speed = ExpertSpeed::measure(&mut *self.kernels, token);
+        // Block-quantized weights run on integer kernels as Q4 slices do, and not like the floats that were measured as exact.
+        if self.state.spec.quantization().is_some() && self.state.spec.fp8_block().is_none() {
+            speed.bytes_s[Precision::Exact as usize] = speed.bytes_s[Precision::Q4 as usize];
+            speed.rows_s *= speedup[0];
+            speedup = [1.0, speedup[1] / speedup[0]];
+        }
         self.state.pace(|pace| pace.prefill_speedup = speedup);
-        ExpertSpeed::measure(&mut *self.kernels, token)
+        speed
     }
 
     /// For a model without experts, a layer's feed-forward block counts as one expert.
@@ -253,7 +260,7 @@ impl Executor {
     /// Holds an expert in memory for good. It replaces another one of this id.
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         let precision = tensors.precision();
-        let weights = expert_weights(&self.state.config, id, tensors)?;
+        let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
         tensors.note_files(&mut self.files);
         if self.cpu.is_some() {
             self.remove_from_disk(id);
@@ -278,7 +285,7 @@ impl Executor {
 
     /// Holds an expert on disk, from where it is read when it is needed. It replaces another one of this id.
     pub(crate) fn load_expert_on_disk(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
-        let weights = expert_weights(&self.state.config, id, tensors)?;
+        let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
         if self.disk.is_none() {
             let budget = self.state.accounts(|accounts| accounts.disk_cache_bytes);
             let disk = DiskOffload::new(budget, self.state.options.readers);
@@ -287,6 +294,9 @@ impl Executor {
         let was_on_disk = self.is_on_disk(id);
         let Some((disk, mut sink)) = self.disk() else { return Ok(()) };
         disk.add(id, tensors, &mut sink)?;
+        if !weights.gate.is_mapped() {
+            disk.note_copied(id);
+        }
         if !was_on_disk || self.cpu.is_some() {
             self.experts.remove(&id); // the expert that is replaced
         }
@@ -334,7 +344,7 @@ impl Executor {
 
     fn disk(&mut self) -> Option<(&mut DiskOffload, Sink<'_>)> {
         let Self { kernels, state, experts, cpu, disk, .. } = self;
-        let sink = Sink { kernels: &**kernels, config: &state.config, experts, cpu: cpu.as_mut() };
+        let sink = Sink { kernels: &**kernels, spec: &state.spec, experts, cpu: cpu.as_mut() };
         disk.as_mut().map(|disk| (disk, sink))
     }
 

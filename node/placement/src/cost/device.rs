@@ -93,8 +93,11 @@ impl DeviceSpeed {
     }
 }
 
-/// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values.
+/// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values. A
+/// recurrent layer passes over its state three times, whatever the context.
 pub(crate) fn attention_macs(layer: &LayerSpec, context: usize) -> u64 {
     let seen = layer.cache.window().map_or(context, |window| window.min(context));
-    layer.attention().map_or(0, |attention| 2 * attention.q_width() as u64 * seen as u64)
+    let grouped = layer.attention().map(|attention| 2 * attention.q_width());
+    let latent = layer.latent().map(|latent| latent.heads * (latent.row_width() + latent.kv_rank));
+    grouped.or(latent).unwrap_or(0) as u64 * seen as u64 + 3 * layer.state_per_sequence() as u64
 }

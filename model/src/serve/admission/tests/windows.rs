@@ -1,10 +1,13 @@
-//! Admission with sliding windows. Every pool has memory, in which a hash of all tokens so far stands for keys and values.
+//! Admission with sliding windows and recurrent layers. Every pool has memory, in which a hash of all tokens so far stands for
+//! keys, values and state.
 
 use rand::{Rng, SeedableRng, seq::IteratorRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
 use crate::nn::batch::CHUNK_ROWS;
+
+mod recurrent;
 
 /// A session as its owner sees it.
 #[derive(Default)]
@@ -21,6 +24,8 @@ struct World {
     windows: Vec<usize>,
     /// By pool, page and position on the page.
     memory: BTreeMap<(usize, u32, usize), u64>,
+    /// By slot.
+    states: BTreeMap<u32, u64>,
     capacity: usize,
     /// Of the next requests.
     every_row: bool,
@@ -42,6 +47,7 @@ impl World {
             admission,
             windows,
             memory,
+            states: BTreeMap::new(),
             capacity,
             every_row: false,
             clients,
@@ -51,6 +57,10 @@ impl World {
             rows_computed,
             stalls,
         }
+    }
+
+    fn with_state(self, has_state: bool) -> Self {
+        Self { admission: self.admission.with_state(has_state), ..self }
     }
 
     fn ask(&mut self, session: SessionId, past: usize, tokens: &[u32]) {
@@ -95,7 +105,8 @@ impl World {
 
     /// Takes rows into a batch: checks what they see in every pool, and writes them.
     fn begin(&mut self, session: SessionId, most: usize) {
-        let (client, count) = (&self.clients[&session], self.started[&session].min(most));
+        let (client, count) =
+            (&self.clients[&session], self.admission.chunk_rows(session, self.started[&session].min(most)));
         let rows = self.admission.take_rows(session, count);
         let (past, end) = (rows.past, rows.past + count);
         assert_eq!(rows.tokens, client.tokens[past..end]);
@@ -111,6 +122,11 @@ impl World {
             for (position, state) in states.iter().enumerate().skip((past + 1).saturating_sub(*window)) {
                 assert_eq!(self.memory.get(&place(position)), Some(state), "pool {pool}, position {position}");
             }
+        }
+        if let Some(&[read, write]) = tables.get(self.windows.len()).map(Vec::as_slice) {
+            // Written first, as a prediction would.
+            self.states.insert(write, states[end - 1]);
+            assert!(past == 0 || self.states.get(&read) == Some(&states[past - 1]), "the state at position {past}");
         }
         self.in_batch.insert(session, (client.request.expect("it has started"), count));
     }
@@ -215,10 +231,10 @@ fn a_request_that_outgrows_shared_window_pages_waits_for_the_idle_holder() {
 #[test]
 fn every_row_sees_its_own_past_and_every_request_ends() {
     let (mut stalls, mut preempted) = (0, 0);
-    for seed in crate::serve::seeds(60) {
+    for seed in crate::serve::seeds(90) {
         let random = &mut ChaCha8Rng::seed_from_u64(seed);
         let windows: Vec<usize> = [1, 6, 41, 150].into_iter().filter(|_| random.random_bool(0.6)).collect();
-        let mut world = World::new(PAGE * random.random_range(70..400), &windows);
+        let mut world = World::new(PAGE * random.random_range(70..400), &windows).with_state(seed % 3 == 0);
         let mut newest = 0;
         for _ in 0..400 {
             let session = world.clients.keys().copied().choose(random).filter(|_| random.random_bool(0.85));
@@ -240,6 +256,7 @@ fn every_row_sees_its_own_past_and_every_request_ends() {
                     let stopped = world.admission.replace_pool(world.capacity + random.random_range(0..400));
                     world.stop(stopped);
                     world.memory.clear();
+                    world.states.clear();
                 }
                 (17, _) => _ = world.in_batch.pop_first().map(|(session, _)| world.admission.left_batch(session)),
                 (18..29, _) => {
@@ -270,6 +287,7 @@ fn every_row_sees_its_own_past_and_every_request_ends() {
             world.begin(session, CHUNK_ROWS);
         }
         assert_eq!((world.admission.pages().used(), world.held()), (0, vec![0; windows.len()]), "seed {seed}");
+        assert_eq!(world.admission.pages.slots_used(), 0, "seed {seed}");
         (stalls, preempted) = (stalls + world.stalls, preempted + world.admission.preempted());
     }
     assert!(stalls > 0 && preempted > 0, "the pools were never short: {stalls} stalls, {preempted} preemptions");

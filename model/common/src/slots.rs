@@ -1,0 +1,62 @@
+//! The size of the pool that holds the state of recurrent layers.
+//!
+//! A slot holds one sequence's state at one position. The pool's size follows from the tokens of the KV cache, so one setting
+//! bounds both, and all stages of a model agree on it.
+
+/// A small KV cache serves one more session for this many tokens, up to [`SMALL_SESSIONS_MAX`].
+const SMALL_TOKENS: usize = 128;
+const SMALL_SESSIONS_MAX: usize = 4;
+/// Any KV cache serves one more for this many. In Qwen3.5, they take about as much memory as that session's slots.
+const LARGE_TOKENS: usize = 8192;
+/// A node runs no more requests at once.
+const SESSIONS_MAX: usize = 32;
+
+/// The state slots of an engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StateSlots {
+    sessions: usize,
+}
+
+impl StateSlots {
+    /// The slots that go with a KV cache of `kv_tokens`, a whole number of pages.
+    pub fn for_tokens(kv_tokens: usize) -> Self {
+        let small = kv_tokens.div_ceil(SMALL_TOKENS).min(SMALL_SESSIONS_MAX);
+        Self { sessions: (small + kv_tokens / LARGE_TOKENS).min(SESSIONS_MAX) }
+    }
+
+    /// The smallest KV cache with which `sessions` run at once, or as many as any does.
+    pub fn tokens_for(sessions: usize) -> usize {
+        match sessions.min(SESSIONS_MAX).saturating_sub(SMALL_SESSIONS_MAX) {
+            0 => sessions * SMALL_TOKENS,
+            more => more * LARGE_TOKENS,
+        }
+    }
+
+    /// How many sessions can run at once. Each reads one slot and writes another.
+    pub fn sessions(self) -> usize {
+        self.sessions
+    }
+
+    /// The slots that running sessions leave to snapshots of the prefix cache. It also uses those of absent sessions.
+    pub fn snapshots(self) -> usize {
+        self.sessions
+    }
+
+    pub fn total(self) -> usize {
+        2 * self.sessions() + self.snapshots()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slots_grow_with_the_kv_cache_up_to_a_limit() {
+        let tokens = [0, 32, 256, 4096, 32_768, 131_072, usize::MAX];
+        assert_eq!(tokens.map(|tokens| StateSlots::for_tokens(tokens).total()), [0, 3, 6, 12, 24, 60, 96]);
+        for sessions in 0..40 {
+            assert_eq!(StateSlots::for_tokens(StateSlots::tokens_for(sessions)).sessions(), sessions.min(32));
+        }
+    }
+}

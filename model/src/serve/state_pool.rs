@@ -1,0 +1,288 @@
+//! Which slot holds which recurrent state: pure.
+//!
+//! Recurrent state cannot be truncated, and a step that overwrote it could not be repeated. A batch therefore reads a session's
+//! committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch succeeds. Until the next
+//! batch begins, the first slot can still undo that batch.
+//!
+//! A slot that is committed at the end of a cached page becomes a *snapshot*, under the key of that page. It is never written
+//! again, and any session with the same prefix can continue from it. Slots are large, so few snapshots survive:
+//!
+//! | Snapshot | Rank | Serves |
+//! |---|---|---|
+//! | shortly before the end of a prompt | major | the next turn, if the template rewrites the reply; a repeated prompt |
+//! | where a prompt leaves the cached pages | major | a shared system prompt |
+//! | a session's latest | minor, and major once the session ends | the next turn, if the template keeps the reply; failover |
+//! | one every [`STRIDE`] tokens | minor | a prefix that ends anywhere else |
+
+use std::ops::Range;
+
+use coel_common::slots::StateSlots;
+
+/// The most tokens between two snapshots of a session, while slots last.
+const STRIDE: usize = 256;
+/// The next turn may render this many of a prompt's last tokens differently: the assistant's header, or an opening `<think>`.
+const PROMPT_MARGIN: usize = 16;
+/// Cutting a chunk for a snapshot costs one more pass over the weights, so it has to save at least this many tokens.
+const GAIN_MIN: usize = 64;
+/// While minor snapshots are more than one in this many, they are evicted first.
+const MINOR_SHARE: usize = 3;
+
+#[derive(Clone, Copy, Debug)]
+struct Snapshot {
+    /// The [key](super::pages::Pages::cached) of the full page that ends where this state is.
+    key: u64,
+    is_major: bool,
+    used_at: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Slot {
+    /// Tables that have it. Only a snapshot is in several.
+    tables: u32,
+    /// Of them, those that are not [running](StateTable::is_running).
+    waiting: u32,
+    snapshot: Option<Snapshot>,
+}
+
+/// Names a snapshot without holding it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Mark {
+    key: u64,
+    position: usize,
+}
+
+/// The positions of a session at which other prompts are likely to part from it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Forks {
+    /// Where it parted from the cached pages.
+    pub(super) cached: usize,
+    pub(super) prompt_end: usize,
+}
+
+/// A session's slots.
+#[derive(Debug, Default)]
+pub(super) struct StateTable {
+    /// Whether two slots are reserved for it. Until then, it has at most the snapshot that it found.
+    is_running: bool,
+    /// The tokens that `committed` has seen.
+    position: usize,
+    /// `None` at position 0.
+    committed: Option<u32>,
+    /// The slot that its batch writes, or else the one that its latest batch read.
+    other: Option<u32>,
+    /// Where its latest batch began, while that batch can be undone.
+    undo: Option<usize>,
+    /// The first major snapshot of its prefix that saves at least [`STRIDE`] tokens. That is usually the system prompt.
+    ancestor: Option<u64>,
+    latest: Option<Mark>,
+    /// The snapshot before `latest`. The next batch drops it; undoing the last batch may need it.
+    replaced: Option<Mark>,
+    /// The position of the last snapshot that was not dropped.
+    kept: usize,
+    /// The key of the last snapshot that it made major.
+    major: Option<u64>,
+}
+
+impl StateTable {
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// The slots that its batch reads and writes.
+    pub(super) fn slots(&self) -> [u32; 2] {
+        let write = self.other.expect("a batch has begun");
+        [self.committed.unwrap_or(write), write]
+    }
+
+    /// The last position up to `limit` that it can go back to.
+    pub(super) fn reachable(&self, limit: usize) -> Option<usize> {
+        [Some(self.position), self.undo].into_iter().flatten().find(|position| *position <= limit)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct StatePool {
+    size: StateSlots,
+    page_tokens: usize,
+    slots: Vec<Slot>,
+    running: usize,
+    clock: u64,
+}
+
+impl StatePool {
+    pub(super) fn new(size: StateSlots, page_tokens: usize) -> Self {
+        Self { size, page_tokens, slots: vec![Slot::default(); size.total()], running: 0, clock: 0 }
+    }
+
+    /// The slots that are in tables.
+    #[cfg(test)]
+    pub(super) fn used(&self) -> usize {
+        self.slots.iter().filter(|slot| slot.tables > 0).count()
+    }
+
+    /// Whether one more session can [start](Self::start).
+    pub(super) fn has_space(&self) -> bool {
+        self.running < self.size.sessions()
+    }
+
+    /// Whether a session can continue from the end of the page with this key. Sessions that wait may hold only the slots that
+    /// running ones cannot need.
+    pub(super) fn offers(&self, key: u64) -> bool {
+        let awaited = || self.slots.iter().filter(|slot| slot.waiting > 0).count();
+        self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || awaited() < self.size.snapshots())
+    }
+
+    /// A table at the end of the pages with these `keys`, the last of which the pool [offers](Self::offers).
+    pub(super) fn find(&mut self, keys: &[u64]) -> StateTable {
+        let position = keys.len() * self.page_tokens;
+        let mut table = StateTable { position, kept: position, ..StateTable::default() };
+        let Some((&key, before)) = keys.split_last() else { return table };
+        let slot = self.slot_of(key).expect("the pool offers it");
+        self.slots[slot].tables += 1;
+        self.slots[slot].waiting += 1;
+        (table.committed, table.latest) = (Some(slot as u32), Some(Mark { key, position }));
+
+        let majors: Vec<u64> = self.snapshots().filter(|it| it.is_major).map(|it| it.key).collect();
+        let mut later = before.iter().copied().skip(STRIDE.div_ceil(self.page_tokens) - 1);
+        table.ancestor = later.find(|key| majors.contains(key));
+        table
+    }
+
+    /// Reserves a table's slots, if it has not yet. The pool must [have space](Self::has_space).
+    pub(super) fn start(&mut self, table: &mut StateTable) {
+        if std::mem::replace(&mut table.is_running, true) {
+            return;
+        }
+        self.running += 1;
+        if let Some(slot) = table.committed {
+            self.slots[slot as usize].waiting -= 1;
+        }
+        table.ancestor.into_iter().for_each(|key| self.promote(key));
+    }
+
+    /// Where a chunk that would end at `end` has to end for the sake of a snapshot. The request ends at `length`.
+    pub(super) fn chunk_end(&self, table: &StateTable, end: usize, length: usize, forks: Forks) -> usize {
+        let latest = table.latest.filter(|mark| self.slot_of(mark.key).is_some()).map(|mark| mark.position);
+        let pays = |at: &usize| latest.is_none_or(|latest| *at >= latest + GAIN_MIN);
+        let major = self.major_positions(forks).into_iter().filter(pays);
+        // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
+        let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
+        let minor = is_due.then(|| self.page_start(end));
+        major.chain(minor).filter(|at| *at > table.position).fold(end, usize::min)
+    }
+
+    fn major_positions(&self, forks: Forks) -> [usize; 2] {
+        [forks.cached, self.page_start(forks.prompt_end.saturating_sub(PROMPT_MARGIN))]
+    }
+
+    fn page_start(&self, position: usize) -> usize {
+        position - position % self.page_tokens
+    }
+
+    /// Gives a running table a slot for a batch of these `rows` to write. `is_cached` tells whether a page still has a key.
+    pub(super) fn begin(
+        &mut self,
+        table: &mut StateTable,
+        rows: Range<usize>,
+        forks: Forks,
+        is_cached: impl Fn(u64) -> bool,
+    ) {
+        assert!(table.is_running && table.position == rows.start, "a batch continues the committed state");
+        table.undo = None;
+        if let Some(latest) = table.latest
+            && self.major_positions(forks).iter().any(|at| rows.contains(at))
+        {
+            self.promote(latest.key);
+            table.major = Some(latest.key);
+        }
+        if let Some(slot) = table.other.take_if(|slot| self.slots[*slot as usize].snapshot.is_some()) {
+            self.slots[slot as usize].tables -= 1;
+        }
+        if let Some(replaced) = table.replaced.take() {
+            let is_needed = table.latest.is_none_or(|latest| latest.position - table.kept > STRIDE);
+            match self.slot_of(replaced.key).map(|slot| &mut self.slots[slot]) {
+                Some(slot) if is_needed || slot.is_major() || slot.tables > 0 => table.kept = replaced.position,
+                Some(slot) => slot.snapshot = None,
+                None => {}
+            }
+        }
+        if table.other.is_none() {
+            let slot = self.evict(is_cached);
+            self.slots[slot] = Slot { tables: 1, ..Slot::default() };
+            table.other = Some(slot as u32);
+        }
+    }
+
+    /// The table's batch has succeeded, and ended at `position`. If a cached page ends there, `key` is its key.
+    pub(super) fn commit(&mut self, table: &mut StateTable, position: usize, key: Option<u64>) {
+        let [_, written] = table.slots();
+        std::mem::swap(&mut table.committed, &mut table.other);
+        table.undo = Some(std::mem::replace(&mut table.position, position));
+        let Some(key) = key else { return };
+        if self.slot_of(key).is_none() {
+            self.clock += 1;
+            self.slots[written as usize].snapshot = Some(Snapshot { key, is_major: false, used_at: self.clock });
+        }
+        table.replaced = table.latest.replace(Mark { key, position });
+    }
+
+    /// Takes a table back to a position that it can [reach](StateTable::reachable).
+    pub(super) fn roll_back(&self, table: &mut StateTable, position: usize) {
+        if position == table.position {
+            return;
+        }
+        assert_eq!(table.undo.take(), Some(position), "only the latest batch can be undone");
+        std::mem::swap(&mut table.committed, &mut table.other);
+        table.position = position;
+        if table.latest.is_some_and(|latest| latest.position > position) {
+            table.latest = table.replaced.take();
+        }
+    }
+
+    /// Takes all of a table's slots back.
+    pub(super) fn release(&mut self, table: StateTable) {
+        let StateTable { is_running, committed, other, latest, major, .. } = table;
+        for slot in committed.into_iter().chain(other) {
+            self.slots[slot as usize].tables -= 1;
+            self.slots[slot as usize].waiting -= u32::from(!is_running);
+        }
+        if is_running {
+            self.running -= 1;
+            latest.map(|mark| mark.key).into_iter().chain(major).for_each(|key| self.promote(key));
+        }
+    }
+
+    fn snapshots(&self) -> impl Iterator<Item = Snapshot> {
+        self.slots.iter().filter_map(|slot| slot.snapshot)
+    }
+
+    fn slot_of(&self, key: u64) -> Option<usize> {
+        self.slots.iter().position(|slot| slot.snapshot.is_some_and(|snapshot| snapshot.key == key))
+    }
+
+    /// Makes a snapshot major and the most recently used, if it still exists.
+    fn promote(&mut self, key: u64) {
+        if let Some(slot) = self.slot_of(key) {
+            self.clock += 1;
+            self.slots[slot].snapshot = Some(Snapshot { key, is_major: true, used_at: self.clock });
+        }
+    }
+
+    /// The least valuable slot that is in no table. Running tables have at most two each, so there is one.
+    fn evict(&self, is_cached: impl Fn(u64) -> bool) -> usize {
+        let unused = || self.slots.iter().enumerate().filter(|(_, slot)| slot.tables == 0);
+        let minors = unused().filter(|(_, slot)| !slot.is_major()).count();
+        let spares_majors = minors * MINOR_SHARE > unused().count();
+        let value = |slot: &Slot| {
+            let reachable = slot.snapshot.filter(|snapshot| is_cached(snapshot.key));
+            reachable.map(|snapshot| (spares_majors && snapshot.is_major, snapshot.used_at))
+        };
+        unused().min_by_key(|(_, slot)| value(slot)).expect("a slot is reserved for every batch").0
+    }
+}
+
+impl Slot {
+    fn is_major(&self) -> bool {
+        self.snapshot.is_some_and(|snapshot| snapshot.is_major)
+    }
+}

@@ -1,0 +1,108 @@
+//! A model with recurrent layers on real nodes: both splits give the tokens of one node, with the prefix cache and through a
+//! failure.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_store::{Precision, Split};
+use coel_testnet::ask::Transcript;
+use coel_testnet::client::Client;
+use coel_testnet::layout::Route;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::Start;
+use coel_testnet::progress::Progress;
+use coel_testnet::shares::Shares;
+use coel_testnet::stages::{self, Goal, MODEL, spec};
+use serde_json::{Value, json};
+
+use crate::support::{fixture, launcher, setting, turn};
+
+const KV_TOKENS: usize = 2048;
+/// How often a kill is tried that needs a request to be still running.
+const ATTEMPTS: usize = 5;
+
+/// A copy, with a longer context, of the golden checkpoint that `COEL_FAMILY` names, or else of one with recurrent layers.
+fn model(folder: &Path) -> PathBuf {
+    let (families, copy) = (fixture().join("../tests/families"), folder.join(MODEL));
+    let is_hybrid = |path: &PathBuf| {
+        Checkpoint::open(path).is_ok_and(|model| model.spec().layers().iter().any(|layer| layer.delta_net().is_some()))
+    };
+    let hybrid = || fs::read_dir(&families).unwrap().map(|entry| entry.unwrap().path()).filter(is_hybrid).min();
+    let golden = setting::<String>("COEL_FAMILY").map(|name| families.join(name)).or_else(hybrid).unwrap();
+    coel_testnet::fault::copy(&golden, &copy, None).unwrap();
+    let mut config: Value = serde_json::from_slice(&fs::read(copy.join("config.json")).unwrap()).unwrap();
+    let text = if config.get("text_config").is_some() { &mut config["text_config"] } else { &mut config };
+    text["max_position_embeddings"] = KV_TOKENS.into();
+    fs::write(copy.join("config.json"), config.to_string()).unwrap();
+    copy
+}
+
+async fn mesh(model: &Path, shares: &Shares, split: Split, memory: &[u64], goal: Goal) -> (Mesh, Client) {
+    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
+    for (name, bytes) in ["a", "b"].into_iter().zip(memory) {
+        mesh.add(spec(name, *bytes, shares)).unwrap();
+    }
+    stages::assemble(&mut mesh, model, goal.at_once(), &mut Progress::new()).await.unwrap();
+    let client = Client::of(&mesh.nodes()[0]).unwrap();
+    (mesh, client)
+}
+
+/// A prompt of 400 tokens, of which those from `shared` on depend on `salt`.
+fn request(shared: u32, salt: u32, max_tokens: usize) -> Value {
+    let prompt = (0..400).map(|at| 3 + (at * at * 7 + at * 13 + if at < shared { 0 } else { salt }) % 250);
+    json!({
+        "model": MODEL, "prompt": Vec::from_iter(prompt), "max_tokens": max_tokens, "temperature": 0.9, "seed": 3,
+        "ignore_eos": true, "logprobs": 2,
+    })
+}
+
+#[track_caller]
+fn assert_same(reply: &Transcript, expected: &Transcript) {
+    assert!(reply.error.is_none() && !expected.tokens.is_empty(), "{reply:?}");
+    assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
+}
+
+#[tokio::test]
+async fn both_splits_reply_like_one_node_and_survive_a_kill() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let model = model(folder.path());
+    let shares = Shares::of(&model, Precision::Exact, KV_TOKENS).unwrap();
+    let bodies = [request(397, 0, 8), request(397, 1, 8), request(0, 2, 600)];
+    let mut expected = Vec::new();
+    {
+        let (_mesh, alone) = mesh(&model, &shares, Split::Auto, &[shares.whole()], Goal::SERVING).await;
+        // In reverse, so that the other one of the first two hits the prefix cache.
+        for body in bodies.iter().rev() {
+            expected.insert(0, alone.complete(body.clone()).await.unwrap());
+        }
+    }
+    let check = async |split, bytes, goal: Goal| {
+        let (mut mesh, client) = mesh(&model, &shares, split, &[bytes; 2], goal).await;
+        for (index, cached) in [0, 384].into_iter().enumerate() {
+            let reply = client.complete(bodies[index].clone()).await.unwrap();
+            assert_same(&reply, &expected[index]);
+            let stages = Route::of_usage(&reply.usage).0.len();
+            assert_eq!((reply.cached_tokens(), stages), (cached, goal.stages.max(1)), "{split:?}: {}", reply.usage);
+        }
+        for attempt in 1.. {
+            let mut reply = client.start(bodies[2].clone());
+            assert!(reply.receives(2).await);
+            mesh.node(1).kill();
+            // The other node has layers or experts that every token needs, so only a request that was cut off still runs.
+            mesh.node(1).start(&Start::Again).await.unwrap();
+            let was_running = !reply.has_ended();
+            assert_same(&reply.finish().await.unwrap(), &expected[2]);
+            if was_running {
+                break;
+            }
+            assert!(attempt < ATTEMPTS, "{split:?}: no kill interrupted the request");
+            stages::wait_for(&mut mesh, goal.at_once()).await.unwrap();
+        }
+    };
+    tokio::join!(
+        check(Split::Layers, shares.stage(2), Goal::STAGED),
+        check(Split::Experts, shares.percent(70), Goal::SERVING)
+    );
+}
