@@ -37,7 +37,8 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
 }
 
 impl Guide {
-    /// For answers of this form, which begin with thoughts if the template has begun them.
+    /// For answers of this form, which begin with thoughts if the template has begun them. `chat` has the tokens of
+    /// the prompt if it is a chat.
     ///
     /// # Errors
     /// A form that cannot be enforced, with the field that asks for it.
@@ -45,6 +46,7 @@ impl Guide {
         meta: Arc<ModelMeta>,
         turns: &Encoding,
         form: Option<Form>,
+        chat: Option<&[u32]>,
         thinking: bool,
     ) -> Result<Self, ServiceError> {
         let Some(form) = form else { return Ok(Self::default()) };
@@ -55,9 +57,10 @@ impl Guide {
             Form::Lark(_) => "grammar",
             Form::Calls { .. } => "tools",
         };
+        let chat = chat.map(<[u32]>::to_vec);
         let constraint = run_blocking(move || {
             let _turn = turn;
-            meta.text.constrain(&form)
+            chat.map_or_else(|| meta.text.constrain(&form), |prompt| meta.text.constrain_reply(&form, &prompt))
         })
         .await;
         let constraint = constraint.map_err(|error| fault(param, &error))?;

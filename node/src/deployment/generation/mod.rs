@@ -152,6 +152,12 @@ impl Requests {
         Some(pool.min(meta.config.max_position_embeddings))
     }
 
+    /// The type of a model's source, if that is quantized.
+    pub fn source_type(&self, model: &str) -> Option<String> {
+        let meta = self.node.view.model_meta(self.node.view.state().model(model)?.0)?;
+        meta.sizes.spec().quantization().map(Into::into)
+    }
+
     /// How many tokens a prompt has, even if they do not fit.
     pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
         // Agents count parts of a chat. A final message that cannot be continued counts as a finished one.
@@ -260,10 +266,12 @@ impl Requests {
             params.sampling.seed = params.sampling.seed.wrapping_add(answer as u64);
             let sequence = Sequence::new(prompt.clone(), params, limit.tokens(), meta.text.tokenizer.clone());
             let sequence = sequence.map(|sequence| if starts_text { sequence.starting_text() } else { sequence });
+            let sequence = sequence.map(|sequence| if is_chat { sequence.chat_reply() } else { sequence });
             sequence.map(|one| if request.scores_prompt { one.with_eos_logprobs() } else { one }).map_err(invalid)
         };
         let sequences = (0..request.answers).map(sequence).collect::<Result<Vec<_>, _>>()?;
-        let guide = Guide::new(meta.clone(), &self.encoding, request.form, thinking).await?;
+        let chat = is_chat.then_some(prompt.as_slice());
+        let guide = Guide::new(meta.clone(), &self.encoding, request.form, chat, thinking).await?;
         // Faults of the request are reported before those of the node.
         if !self.node.readiness.admits_requests() {
             return Err(self.not_ready());

@@ -26,7 +26,6 @@ const RENDERED_BYTES_MAX: usize = 16 << 20;
 
 /// What templates of models that always think end a prompt with. It is the beginning of the answer.
 pub(super) const THOUGHTS_BEGIN: &str = "<think>";
-const THOUGHTS_END: &str = "</think>";
 
 /// A prompt as the model reads it.
 #[derive(Debug)]
@@ -146,55 +145,13 @@ fn encode(
         Prompt::Text(text) => ("prompt", text, true),
         Prompt::Chat(conversation) => ("messages", render(meta, &conversation, limit)?, false),
     };
-    let mut thinking = !add_special && text.trim_end().ends_with(THOUGHTS_BEGIN);
-    if let Some(message) = prefill {
-        thinking = append_prefill(&mut text, thinking, message, |text| meta.text.tokenizer.plain(text));
-    }
+    let thinking = !add_special && meta.text.open_reply(&mut text, prefill);
     let tokens = meta.text.tokenizer.encode_in_pieces(&text, add_special);
     let tokens = tokens.map_err(|error| fault(param, error.to_string()))?;
     Ok(Encoded { tokens, thinking })
 }
 
-/// Appends the beginning of a reply to a rendered chat, as the model would have written it. `thinking` is whether the template
-/// has opened the reasoning, and the result is whether it is open now. `plain` disables control tokens.
-fn append_prefill(text: &mut String, mut thinking: bool, message: &Message, plain: impl Fn(&str) -> String) -> bool {
-    if let Some(reasoning) = &message.reasoning {
-        if !std::mem::replace(&mut thinking, true) {
-            text.extend([THOUGHTS_BEGIN, "\n"]);
-        }
-        text.push_str(&plain(reasoning));
-    }
-    if !message.content.is_empty() {
-        if std::mem::take(&mut thinking) {
-            text.extend(["\n", THOUGHTS_END, "\n\n"]);
-        }
-        text.push_str(&plain(&message.content));
-    }
-    thinking
-}
-
 pub(super) fn beyond_vocabulary(param: &'static str, token: u32, meta: &ModelMeta) -> ServiceError {
     let message = format!("token {token} is beyond the vocabulary of {}", meta.config.vocab_size);
     ServiceError::Invalid { param: Some(param), message }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prefill_continues_the_reasoning_or_follows_it() {
-        let append = |rendered: &str, reasoning: Option<&str>, content: &str| {
-            let message = Message { reasoning: reasoning.map(Into::into), ..Message::new("assistant", content) };
-            let mut text = rendered.to_owned();
-            let thinking = append_prefill(&mut text, rendered.contains(THOUGHTS_BEGIN), &message, str::to_uppercase);
-            (text, thinking)
-        };
-        assert_eq!(append("A:", None, "hi"), ("A:HI".into(), false));
-        assert_eq!(append("A:", Some("hm"), ""), ("A:<think>\nHM".into(), true));
-        assert_eq!(append("A:", Some("hm"), "hi"), ("A:<think>\nHM\n</think>\n\nHI".into(), false));
-        assert_eq!(append("A:<think>\n", Some("hm"), ""), ("A:<think>\nHM".into(), true));
-        assert_eq!(append("A:<think>\n", None, "hi"), ("A:<think>\n\n</think>\n\nHI".into(), false));
-        assert_eq!(append("A:<think>\n", None, ""), ("A:<think>\n".into(), true));
-    }
 }
