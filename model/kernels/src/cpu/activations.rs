@@ -1,4 +1,4 @@
-//! Activations as int8: the input of sliced matrices.
+//! Activations as int8: the input of sliced and packed matrices.
 //!
 //! Owns [`Quantized`] and its arithmetic. A row's values are grouped by [`GROUP`] columns. With `a` the largest
 //! magnitude of a group, the scale is `d = a / 127` and a value becomes `x * (127 / a)`, rounded to the nearest integer
@@ -31,6 +31,20 @@ pub struct Quantized {
     values: Vec<Values>,
     /// `[groups, rows]`
     scales: Vec<Scale>,
+    /// `[groups, rows]`
+    offsets: Vec<Offsets>,
+}
+
+/// -32 times the sum of each half of a group's values. Q6_K's dot products start from these, because its levels are
+/// stored plus 32 and scaled by halves.
+pub(super) type Offsets = [i32; 2];
+
+/// One group of one row.
+#[derive(Clone, Copy)]
+pub(super) struct Group<'a> {
+    pub(super) values: &'a Values,
+    pub(super) scale: &'a Scale,
+    pub(super) offsets: &'a Offsets,
 }
 
 /// The 32 values of a group of a row.
@@ -55,6 +69,7 @@ pub struct View<'a> {
     groups: usize,
     values: &'a [Values],
     scales: &'a [Scale],
+    offsets: &'a [Offsets],
 }
 
 impl Quantized {
@@ -64,6 +79,7 @@ impl Quantized {
         (self.rows, self.groups) = (rows, cols / GROUP);
         self.values.resize(self.groups * rows, Values::default());
         self.scales.resize(self.groups * rows, Scale::default());
+        self.offsets.resize(self.groups * rows, Offsets::default());
     }
 
     /// Quantizes `x [n, cols]`.
@@ -86,17 +102,29 @@ impl Quantized {
             for (at, row) in (group * rows.len()..).zip(rows) {
                 let (values, scale) = x.group(group, *row as usize);
                 (self.values[at], self.scales[at]) = (Values(*values), scale);
+                self.offsets[at] = x.offsets[group * x.rows + *row as usize];
             }
         }
     }
 
     /// For workers that fill different groups or rows.
     pub(super) fn slots(&mut self) -> Slots<'_> {
-        Slots { rows: self.rows, values: Shares::of(&mut self.values), scales: Shares::of(&mut self.scales) }
+        Slots {
+            rows: self.rows,
+            values: Shares::of(&mut self.values),
+            scales: Shares::of(&mut self.scales),
+            offsets: Shares::of(&mut self.offsets),
+        }
     }
 
     pub fn view(&self) -> View<'_> {
-        View { rows: self.rows, groups: self.groups, values: &self.values, scales: &self.scales }
+        View {
+            rows: self.rows,
+            groups: self.groups,
+            values: &self.values,
+            scales: &self.scales,
+            offsets: &self.offsets,
+        }
     }
 }
 
@@ -106,6 +134,7 @@ pub(super) struct Slots<'a> {
     rows: usize,
     values: Shares<'a, Values>,
     scales: Shares<'a, Scale>,
+    offsets: Shares<'a, Offsets>,
 }
 
 impl Slots<'_> {
@@ -116,8 +145,12 @@ impl Slots<'_> {
     pub(super) unsafe fn put(&self, isa: Isa, group: usize, row: usize, x: &[f32; GROUP]) {
         let at = group * self.rows + row;
         // SAFETY: nobody else reads or fills this group of this row meanwhile, as the caller promises.
-        let (values, scale) = unsafe { (self.values.part(at, 1), self.scales.part(at, 1)) };
+        let (values, scale, offsets) =
+            unsafe { (self.values.part(at, 1), self.scales.part(at, 1), self.offsets.part(at, 1)) };
         scale[0] = quantize(isa, x, &mut values[0]);
+        // Summed as unsigned bytes, which is one instruction.
+        let sum = |half: &[i8]| half.iter().map(|value| i32::from(*value as u8 ^ 128)).sum::<i32>() - 16 * 128;
+        offsets[0] = [-32 * sum(&values[0].0[..16]), -32 * sum(&values[0].0[16..])];
     }
 }
 
@@ -135,6 +168,19 @@ impl<'a> View<'a> {
         assert!(row < self.rows);
         let at = group * self.rows + row;
         (&self.values[at].0, self.scales[at])
+    }
+
+    /// The group at index `group * rows + row`.
+    ///
+    /// # Safety
+    /// The view has that group and that row.
+    #[inline(always)]
+    pub(super) unsafe fn at(&self, index: usize) -> Group<'a> {
+        // SAFETY: the three slices have `groups * rows` entries.
+        unsafe {
+            let (values, scale) = (self.values.get_unchecked(index), self.scales.get_unchecked(index));
+            Group { values, scale, offsets: self.offsets.get_unchecked(index) }
+        }
     }
 
     pub(super) fn as_ptrs(&self) -> (*const Values, *const Scale) {

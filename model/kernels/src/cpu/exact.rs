@@ -5,12 +5,16 @@
 //! registers, so no widened copy exists. The unit of work is that of sliced matrices, a block of [`BLOCK_ROWS`] output
 //! rows over some rows of a batch, taken in tiles of `R` rows by `C` outputs that stay in registers over the whole
 //! length. No result depends on tiles or batches.
+//!
+//! Packed matrices without an integer kernel are decoded a few rows at a time, and multiplied as F32.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
+use std::cell::RefCell;
+
 use super::{
-    isa::{fetch, per_isa},
+    isa::{Isa, fetch, per_isa},
     lanes::{LANES, Lanes},
     sliced::{Sums, tile_rows},
 };
@@ -19,10 +23,40 @@ use coel_weights::{
     slices::BLOCK_ROWS,
 };
 
+/// Rows of a packed matrix that are decoded at a time: whole tiles, and little enough to stay in the nearest caches.
+const ROWS_DECODED: usize = 4;
+
+/// Output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]`, into `sums`. Outputs past the matrix's last
+/// row are left as they are. A packed matrix gives the bits of its F32 copy.
+pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) {
+    thread_local! {
+        static DECODED: RefCell<Vec<f32>> = const { RefCell::new(Vec::new()) };
+    }
+    let len = matrix.cols();
+    let range = block * BLOCK_ROWS..matrix.rows().min((block + 1) * BLOCK_ROWS);
+    if matrix.encoding().is_none() {
+        return floats(isa, (matrix.dtype(), matrix.rows_bytes(range)), len, x, rows, 0, sums);
+    }
+    DECODED.with_borrow_mut(|decoded| {
+        decoded.resize(decoded.len().max(ROWS_DECODED * len), 0.0);
+        for first in range.clone().step_by(ROWS_DECODED) {
+            let decoded = &mut decoded[..ROWS_DECODED.min(range.end - first) * len];
+            decode(isa, matrix, first, decoded);
+            // SAFETY: the same memory, and any f32 is four valid bytes.
+            let bytes = unsafe { std::slice::from_raw_parts(decoded.as_ptr().cast(), size_of_val(decoded)) };
+            floats(isa, (DType::F32, bytes), len, x, rows, first - range.start, sums);
+        }
+    });
+}
+
 per_isa! {
-    /// Output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]`, into `sums`. Outputs past the matrix's last
-    /// row are left as they are.
-    pub fn block(matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) = block_body
+    /// Rows `first..` of `matrix` into `out`, little-endian like stored weights.
+    fn decode(matrix: &Matrix, first: usize, out: &mut [f32]) = decode_body
+}
+
+per_isa! {
+    /// Whole rows of `len` weights times `rows` of `x [n, len]`, into lanes `lane..` of `sums`.
+    fn floats(weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], lane: usize, sums: &mut [Sums]) = floats_body
 }
 
 /// How far ahead of its use memory is asked for where weight rows are read one after the other: a row is one chain of
@@ -73,24 +107,58 @@ impl Element for F32 {
 }
 
 #[inline(always)]
-unsafe fn block_body<V: Lanes, const R: usize, const C: usize>(
-    matrix: &Matrix,
-    block: usize,
+unsafe fn decode_body<V: Lanes, const R: usize, const C: usize>(matrix: &Matrix, first: usize, out: &mut [f32]) {
+    for (row, out) in (first..).zip(out.chunks_exact_mut(matrix.cols())) {
+        match matrix.scales().filter(|scales| (scales.block()[1] | out.len()).is_multiple_of(LANES)) {
+            Some(scales) => {
+                let width = scales.block()[1];
+                let blocks = matrix.rows_bytes(row..row + 1).chunks(width).zip(out.chunks_mut(width));
+                for ((bytes, out), scale) in blocks.zip(scales.of_row(row)) {
+                    // SAFETY: the caller enables the instruction set of `V`.
+                    unsafe { decode_fp8::<V>(bytes.as_chunks().0, *scale, out.as_chunks_mut().0) };
+                }
+            }
+            None => matrix.widen_row(row, out),
+        }
+        out.iter_mut().for_each(|value| *value = f32::from_bits(value.to_bits().to_le()));
+    }
+}
+
+/// Decodes E4M3 through the hardware's conversion of F16. The same fields in an F16 give 1/256 of the value, subnormals
+/// included.
+#[inline(always)]
+unsafe fn decode_fp8<V: Lanes>(bytes: &[[u8; LANES]], scale: f32, out: &mut [[f32; LANES]]) {
+    for (bytes, out) in bytes.iter().zip(out) {
+        let mut halves = [0u16; LANES];
+        for (half, byte) in halves.iter_mut().zip(bytes) {
+            let fields = (i16::from(*byte as i8) << 7) as u16 & 0xBFFF;
+            // Only NaN carries into the exponent's top bit.
+            *half = (fields | (fields + 0x80) & 0x4000).to_le();
+        }
+        // SAFETY: both arrays have sixteen elements; the caller enables the instruction set of `V`.
+        unsafe {
+            V::load_f16(halves.as_ptr().cast()).times(V::splat(256.0)).times(V::splat(scale)).store(out.as_mut_ptr())
+        };
+    }
+}
+
+#[inline(always)]
+unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
+    (dtype, weights): (DType, &[u8]),
+    len: usize,
     x: &[f32],
     rows: &[u32],
+    lane: usize,
     sums: &mut [Sums],
 ) {
-    let len = matrix.cols();
     assert!(sums.len() == rows.len() && rows.iter().all(|row| x.len() / len > *row as usize));
-    let range = block * BLOCK_ROWS..matrix.rows().min((block + 1) * BLOCK_ROWS);
-    let weights = matrix.rows_bytes(range);
-    // SAFETY: `rows` are rows of `x` by the assertion, `weights` are whole rows of `len` by `rows_bytes`, and the caller
+    // SAFETY: `rows` are rows of `x` by the assertion, only whole rows of `weights` are read, and the caller
     // enables the instruction set of `V`.
     unsafe {
-        match matrix.dtype() {
-            DType::BF16 => typed::<V, BF16, R, C>(weights, len, x, rows, sums),
-            DType::F16 => typed::<V, F16, R, C>(weights, len, x, rows, sums),
-            DType::F32 => typed::<V, F32, R, C>(weights, len, x, rows, sums),
+        match dtype {
+            DType::BF16 => typed::<V, BF16, R, C>(weights, len, x, rows, lane, sums),
+            DType::F16 => typed::<V, F16, R, C>(weights, len, x, rows, lane, sums),
+            DType::F32 => typed::<V, F32, R, C>(weights, len, x, rows, lane, sums),
         }
     }
 }
@@ -101,6 +169,7 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
     len: usize,
     x: &[f32],
     rows: &[u32],
+    lane: usize,
     sums: &mut [Sums],
 ) {
     let row_bytes = len * E::BYTES;
@@ -116,10 +185,10 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
             // SAFETY: the caller's promises hold for any of its rows, and a tile has no more weight rows than are left.
             unsafe {
                 if !one_by_one && weights.len() >= C * row_bytes {
-                    sized::<V, E, R, C>(weights, len, x, rows, column, sums);
+                    sized::<V, E, R, C>(weights, len, x, rows, lane + column, sums);
                     column += C;
                 } else {
-                    sized::<V, E, R, 1>(weights, len, x, rows, column, sums);
+                    sized::<V, E, R, 1>(weights, len, x, rows, lane + column, sums);
                     column += 1;
                 }
             }

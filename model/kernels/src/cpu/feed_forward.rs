@@ -1,27 +1,33 @@
 //! Gated feed-forward blocks, many at once.
 //!
 //! Owns [`experts`]: each expert over its rows of a batch, in two regions of the pool whatever the number of experts.
-//! The first computes `silu(gate(x)) * up(x)` in pieces of [`GROUP`] hidden columns. That is also the group of a
-//! sliced `down`, so each piece quantizes its own output. The second computes `down`. An output depends on its own row and
-//! expert alone.
+//! The first computes the gate's [`Activation`] of `gate(x)` and `up(x)` in pieces of [`GROUP`] hidden columns. That is
+//! also the group of a `down` that reads int8, so each piece quantizes its own output. The second computes `down`. A
+//! matrix's bias is added before its low-rank term. An output depends on its own row and expert alone.
 //!
-//! Adapters add one region for the terms of all gates and ups. The terms of `down` are further pieces of the last one.
+//! The terms of an adapted gate and up are computed by the first piece that needs them, or for larger batches in a region of their
+//! own. The terms of `down` are further pieces of the last region.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::OnceLock};
 
 use super::{
     activations::{Quantized, Slots},
-    isa::Isa,
+    isa::{Isa, per_isa},
+    lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
     primitives,
-    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, block, blocks, columns, is_sliced},
+    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, block, blocks, columns, reads_int8},
     threads::{Pool, Shares},
 };
-use coel_weights::slices::{BLOCK_ROWS, GROUP, Weight};
+use coel_weights::{
+    matrix::Activation,
+    slices::{BLOCK_ROWS, GROUP, Weight},
+};
 
 use crate::{
     ExpertWork,
     low_rank::{GatedPairs, LowRank},
+    math,
 };
 
 /// What the two regions exchange; kept between calls.
@@ -41,7 +47,7 @@ struct Gathered {
     rows: Quantized,
 }
 
-/// The hidden rows of one expert: f32 for an exact `down`, int8 for a sliced one.
+/// The hidden rows of one expert: f32 or int8, whichever its `down` reads.
 #[derive(Debug, Default)]
 struct Hidden {
     /// `[rows, width]`
@@ -77,12 +83,16 @@ pub(super) fn experts(
     let most = work.iter().map(|work| work.rows.len()).max().unwrap_or(0);
     let slots: usize = work.iter().map(|work| work.rows.len()).sum();
     let Scratch { input, hidden, gathered } = scratch;
-    match work.iter().any(|work| is_sliced(&work.expert.gate) || is_sliced(&work.expert.up)) {
+    match work.iter().any(|work| reads_int8(&work.expert.gate) || reads_int8(&work.expert.up)) {
         true => input.fill(pool, isa, x, d),
         false => input.reset(0, 0),
     }
     let batch = Batch { x, quantized: input.view() };
-    let gate_up_terms = gate_up_terms(pool, isa, batch, work, pairs);
+    assert!(pairs.is_empty() || pairs.len() == work.len());
+    let terms: Vec<OnceLock<Terms>> = match most > ROWS_HELD_FEW {
+        true => gate_up_terms(Some(pool), isa, batch, work, pairs).into_iter().map(OnceLock::from).collect(),
+        false => vec![OnceLock::new(); pairs.len()],
+    };
     hidden.resize_with(hidden.len().max(work.len()), Hidden::default);
 
     // The largest need gets the first buffer, so that the memory kept does not depend on where a call's largest expert stood.
@@ -99,13 +109,12 @@ pub(super) fn experts(
         let (expert, rows, width) = (work.expert, work.rows.len(), work.expert.gate.rows());
         assert!(expert.gate.cols() == d && expert.up.cols() == d && expert.down.rows() == d);
         assert!(expert.up.rows() == width && expert.down.cols() == width);
-        match is_sliced(&expert.down) {
+        match reads_int8(&expert.down) {
             true => (hidden.quantized.reset(rows, width), hidden.values.clear()),
             false => (hidden.quantized.reset(0, 0), hidden.values.resize(rows * width, 0.0)),
         };
         let Hidden { values, quantized } = hidden;
-        let terms = gate_up_terms.get(index).map_or([&[][..]; 2], |terms| terms.each_ref().map(Vec::as_slice));
-        items.push(Item { work: *work, values: Shares::of(values), slots: quantized.slots(), terms });
+        items.push(Item { work: *work, values: Shares::of(values), slots: quantized.slots(), terms: [&[]; 2] });
         if rows > 0 {
             pieces.extend((0..width.div_ceil(GROUP)).map(|piece| (index, piece)));
         }
@@ -117,9 +126,13 @@ pub(super) fn experts(
     pool.each(pieces.len(), 1, |worker, piece| {
         let (index, group) = pieces[piece];
         let (mut item, mut batch) = (items[index], batch);
+        if let Some(Some(_)) = pairs.get(index) {
+            let compute = || gate_up_terms(None, isa, batch, &work[index..=index], &pairs[index..=index]).remove(0);
+            item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
+        }
         let ExpertWork { expert, rows: chosen } = item.work;
         let is_scattered = (ROWS_HELD_FEW + 1..=ROWS_HELD).contains(&chosen.len()) && chosen.len() < x.len() / d;
-        if is_scattered && is_sliced(&expert.gate) && is_sliced(&expert.up) {
+        if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
             // SAFETY: each worker has its own, and is in one piece at a time.
             let own = unsafe { &mut gathered.part(worker, 1)[0] };
             if own.expert.replace(index) != Some(index) {
@@ -163,7 +176,8 @@ pub(super) fn experts(
     pool.each(term_pieces.len() + pieces.len(), 1, |_, piece| {
         let Some(piece) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
         let (index, block) = pieces[piece];
-        let (down, rows) = ((&work[index].expert.down, None), &rows[..work[index].rows.len()]);
+        let down = &work[index].expert.down;
+        let (down, rows) = ((down, down.bias()), &rows[..work[index].rows.len()]);
         let batch = hidden_of(index);
         // SAFETY: no two pieces are the same block of the same expert, so nobody else touches these columns.
         unsafe {
@@ -184,19 +198,21 @@ pub(super) fn experts(
 /// The term of `pair` beside `weight`. It reads the form of the rows that `weight` reads.
 fn job<'a>(weight: &Weight, pair: &'a LowRank, batch: Batch<'a>, rows: &'a [u32]) -> Job<'a> {
     assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), weight.cols()]);
-    let narrow = is_sliced(weight);
+    let narrow = reads_int8(weight);
     Job { pair, narrow, input: if narrow { Input::Int8(batch.quantized) } else { Input::Floats(batch.x) }, rows }
 }
 
-/// [`Item::terms`] for each of `pairs`.
+/// See [`Item::terms`].
+type Terms = [Vec<f32>; 2];
+
+/// The terms for each of `pairs`, computed on the caller's thread unless there is a `pool`.
 fn gate_up_terms(
-    pool: &mut Pool,
+    pool: Option<&mut Pool>,
     isa: Isa,
     batch: Batch<'_>,
     work: &[ExpertWork<'_, Weight>],
     pairs: &[Option<&GatedPairs>],
-) -> Vec<[Vec<f32>; 2]> {
-    assert!(pairs.is_empty() || pairs.len() == work.len());
+) -> Vec<Terms> {
     let mut terms = vec![[Vec::new(), Vec::new()]; pairs.len()];
     let adapted = work.iter().zip(pairs).zip(&mut terms);
     let jobs =
@@ -207,7 +223,10 @@ fn gate_up_terms(
         });
     let pieces = low_rank::pieces(jobs);
     let groups: Vec<_> = pieces.chunk_by(Piece::shares_a).collect();
-    pool.each(groups.len(), 1, |_, group| Piece::compute_together(groups[group], isa));
+    match pool {
+        Some(pool) => pool.each(groups.len(), 1, |_, group| Piece::compute_together(groups[group], isa)),
+        None => groups.iter().for_each(|group| Piece::compute_together(group, isa)),
+    }
     terms
 }
 
@@ -228,12 +247,18 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
             let (gates, ups) = (&mut gates[..rows.len()], &mut ups[..rows.len()]);
             block(isa, &expert.gate, index, batch, rows, gates);
             block(isa, &expert.up, index, batch, rows, ups);
-            for (sums, terms) in [&mut *gates, &mut *ups].into_iter().zip(item.terms) {
+            for ((sums, terms), weight) in [&mut *gates, &mut *ups].into_iter().zip(item.terms).zip(expert.each()) {
+                if let Some(bias) = weight.bias() {
+                    sums.iter_mut().for_each(|sums| low_rank::add(sums, &bias[index * BLOCK_ROWS..]));
+                }
                 for (sums, terms) in sums.iter_mut().zip(terms.chunks(width).skip(part * HELD)) {
                     low_rank::add(sums, &terms[index * BLOCK_ROWS..]);
                 }
             }
-            primitives::silu_times(isa, gates.as_flattened_mut(), ups.as_flattened());
+            match expert.gate.activation() {
+                Activation::Silu => primitives::silu_times(isa, gates.as_flattened_mut(), ups.as_flattened()),
+                other => activate(isa, other, gates.as_flattened_mut(), ups.as_flattened()),
+            }
             for (to, from) in gate.iter_mut().zip(gates) {
                 to[half] = *from;
             }
@@ -243,7 +268,7 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
             let values = values.as_flattened();
             // SAFETY: nobody else reads or writes these hidden columns meanwhile, as the caller promises.
             unsafe {
-                match is_sliced(&expert.down) {
+                match reads_int8(&expert.down) {
                     true => item.slots.put(isa, group, row, values.try_into().expect("a whole group")),
                     false => {
                         let len = GROUP.min(width - group * GROUP);
@@ -252,5 +277,37 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
                 }
             }
         }
+    }
+}
+
+per_isa! {
+    /// `gate = activation(gate, up)`, elementwise, for the activations other than SiLU.
+    fn activate(activation: Activation, gate: &mut [f32], up: &[f32]) = activate_body
+}
+
+#[inline(always)]
+unsafe fn activate_body<V: Lanes, const R: usize, const C: usize>(
+    activation: Activation,
+    gate: &mut [f32],
+    up: &[f32],
+) {
+    match activation {
+        Activation::GeluTanh => {
+            // (1 + tanh(y)) / 2 is sigmoid(2 y), which does not cancel for negative y.
+            const TWICE_SQRT_2_OVER_PI: f32 = 1.595_769;
+            for (g, u) in gate.iter_mut().zip(up) {
+                *g = *g * math::sigmoid(TWICE_SQRT_2_OVER_PI * (*g + 0.044_715 * (*g * *g * *g))) * u;
+            }
+        }
+        Activation::ClampedSwiglu { alpha, limit } => {
+            // Comparisons instead of `min` and `max`, which would drop a NaN.
+            for (gate, u) in gate.iter_mut().zip(up) {
+                let g = if *gate > limit { limit } else { *gate };
+                let u = if *u > limit { limit } else { *u };
+                let u = if u < -limit { -limit } else { u };
+                *gate = g * math::sigmoid(alpha * g) * (u + 1.0);
+            }
+        }
+        other => unreachable!("{other:?} is not computed here"),
     }
 }

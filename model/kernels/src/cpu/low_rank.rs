@@ -77,8 +77,6 @@ impl Piece<'_> {
     pub(super) fn compute_together(pieces: &[Self], isa: Isa) {
         let Job { pair, narrow, input, rows } = pieces[0].0;
         let a = pair.factors()[0].matrix(narrow);
-        prefetch(a);
-        pieces.iter().for_each(|piece| prefetch(piece.0.pair.factors()[1].matrix(narrow)));
         let mut widened = Vec::new();
         let (x, rows) = match input {
             Input::Floats(x) => (x, rows),
@@ -102,13 +100,6 @@ impl Piece<'_> {
             expand(isa, b, &shrunk, stride, &mut terms.lock().unwrap_or_else(PoisonError::into_inner));
         }
     }
-}
-
-/// Requests the start of a factor at once. A factor ends before the hardware prefetcher reaches its full rate.
-fn prefetch(factor: &Matrix) {
-    const CACHE_LINE: usize = 64;
-    const LINES_MAX: usize = 512;
-    factor.bytes().chunks(CACHE_LINE).take(LINES_MAX).for_each(|line| fetch(line.as_ptr()));
 }
 
 /// `y += terms`, elementwise.

@@ -9,10 +9,14 @@ use super::{
     exact,
     isa::Isa,
     low_rank::{self, Input, Job},
+    packed,
     sliced::{self, Sums},
     threads::{Pool, Shares},
 };
-use coel_weights::slices::{BLOCK_ROWS, Weight};
+use coel_weights::{
+    packed::Encoding,
+    slices::{BLOCK_ROWS, Weight},
+};
 
 use crate::low_rank::Term;
 
@@ -21,12 +25,12 @@ pub(super) const ROWS_HELD: usize = 48;
 /// The same for small batches, whose sums would take longer to clear than to compute.
 pub(super) const ROWS_HELD_FEW: usize = 4;
 
-/// Rows as matrices read them: f32 for exact ones, int8 for sliced ones.
+/// Rows as matrices read them: int8 for those with an integer kernel, f32 for the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Batch<'a> {
     /// `[n, cols]`
     pub(super) x: &'a [f32],
-    /// The same; empty if no sliced matrix reads it.
+    /// The same; empty if no matrix reads int8.
     pub(super) quantized: View<'a>,
 }
 
@@ -36,14 +40,15 @@ pub(super) fn blocks(weight: &Weight) -> usize {
 }
 
 /// Whether `weight` reads int8 rows.
-pub(super) fn is_sliced(weight: &Weight) -> bool {
-    matches!(weight, Weight::Sliced(_))
+pub(super) fn reads_int8(weight: &Weight) -> bool {
+    matches!(weight, Weight::Sliced(_)) || weight.encoding().is_some_and(Encoding::has_integer_kernel)
 }
 
 /// Output rows `16 * block..` of `weight` for `rows` of the batch, into `sums`; past the matrix's last row they mean
 /// nothing.
 pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, rows: &[u32], sums: &mut [Sums]) {
     match weight {
+        Weight::Exact(matrix) if reads_int8(weight) => packed::block(isa, matrix, block, batch.quantized, rows, sums),
         Weight::Exact(matrix) => exact::block(isa, matrix, block, batch.x, rows, sums),
         Weight::Sliced(sliced) => sliced::block(isa, sliced, block, batch.quantized, rows, sums),
     }
@@ -67,7 +72,7 @@ pub(super) fn linears(
     for (weight, bias) in matrices {
         assert!(weight.cols() == cols && bias.is_none_or(|bias| bias.len() == weight.rows()));
     }
-    match matrices.iter().any(|(weight, _)| is_sliced(weight)) {
+    match matrices.iter().any(|(weight, _)| reads_int8(weight)) {
         true => quantized.fill(pool, isa, x, cols),
         false => quantized.reset(0, 0),
     }
@@ -78,7 +83,7 @@ pub(super) fn linears(
     let jobs = terms.iter().map(|term| {
         let (weight, pair) = (matrices[term.matrix].0, term.pair);
         assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), cols]);
-        Job { pair, narrow: is_sliced(weight), input: Input::Floats(x), rows: &rows[term.rows.clone()] }
+        Job { pair, narrow: reads_int8(weight), input: Input::Floats(x), rows: &rows[term.rows.clone()] }
     });
     let mut added = vec![Vec::new(); terms.len()];
     // Terms are the largest pieces, so they come first.

@@ -127,10 +127,10 @@ impl Encoding {
     }
 
     /// Whether kernels multiply this encoding with int8 activations. The others are converted to f32 block by block
-    /// at every use, which is several times slower.
+    /// at every use, which is up to 15 times slower.
     #[inline]
     pub const fn has_integer_kernel(self) -> bool {
-        !matches!(self, Self::Q4_1 | Self::Q5_1 | Self::Q2_K | Self::Q3_K | Self::FP8)
+        !matches!(self, Self::Q4_1 | Self::Q5_1 | Self::Q2_K | Self::FP8)
     }
 
     /// Decodes `bytes`, a whole number of blocks, into `out`. FP8 values are not multiplied by their scales.

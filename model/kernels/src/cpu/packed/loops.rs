@@ -1,0 +1,395 @@
+//! The loops that all vector instruction sets share.
+//!
+//! One row of a batch is multiplied with each cell while the cell is still in registers. For more rows, 256 columns are
+//! unpacked into the first-level cache once, and the rows pass them in tiles. That path is compiled once per level width
+//! instead of once per type.
+
+// Tiles index several arrays at once and unroll to registers.
+#![allow(clippy::needless_range_loop)]
+
+use std::{mem::MaybeUninit, ops::Range};
+
+use coel_weights::slices::{BLOCK_ROWS, GROUP};
+
+use super::{
+    Block, Sums, View,
+    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, QUADS, SIX_BITS, Sink, field},
+    vector::{Dot, Rows, Vector},
+};
+use crate::cpu::{activations::Group, isa::fetch};
+
+/// Groups that are unpacked at a time: one block of the largest types.
+pub(super) const CHUNK: usize = 8;
+
+/// Unpacked groups of a block of rows, each as `P` vectors.
+pub(super) type Chunk<V, const P: usize> = [[MaybeUninit<Cell<V>>; P]; CHUNK];
+
+/// Defines a module whose `block` is the [`Kernel`](super::Kernel) of an instruction set. `$unpack` is the module's own
+/// `unpack`, or that of another set with the same vectors. `$tile` is the number of rows in a tile.
+macro_rules! kernel {
+    ($module:ident, $features:literal, $dot:ty, tile: $tile:literal, unpack: $unpack:path) => {
+        pub(in crate::cpu::packed) mod $module {
+            use coel_weights::{packed::Encoding, slices::BLOCK_ROWS};
+
+            use super::*;
+            use crate::cpu::packed::{
+                Block, Sums, View,
+                formats::{self, Format},
+                loops::{self, CHUNK, Chunk, Prefetch},
+            };
+
+            type V = <$dot as Dot>::Vector;
+            const P: usize = BLOCK_ROWS / V::LANES;
+
+            pub(in crate::cpu::packed) unsafe fn block(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+                let typed = match block.encoding {
+                    Encoding::Q4_0 => typed::<formats::Q40>,
+                    Encoding::Q5_0 => typed::<formats::Q50>,
+                    Encoding::Q8_0 => typed::<formats::Q80>,
+                    Encoding::Q3_K => typed::<formats::Q3K>,
+                    Encoding::Q4_K => typed::<formats::Q4K>,
+                    Encoding::Q5_K => typed::<formats::Q5K>,
+                    Encoding::Q6_K => typed::<formats::Q6K>,
+                    Encoding::IQ4_NL => typed::<formats::Iq4Nl>,
+                    Encoding::IQ4_XS => typed::<formats::Iq4Xs>,
+                    Encoding::MXFP4 => typed::<formats::Mxfp4>,
+                    other => unreachable!("{other} has no integer kernel"),
+                };
+                // SAFETY: the caller's promises; the format is the block's.
+                unsafe { typed(block, x, rows, sums) }
+            }
+
+            #[target_feature(enable = $features)]
+            unsafe fn typed<F: Format>(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+                use $unpack as unpack;
+                // SAFETY: the caller's promises. `unpack` initializes the groups that `multiply` reads.
+                unsafe {
+                    if let ([row], [sums]) = (rows, &mut *sums) {
+                        return loops::single::<$dot, F>(block, x, *row, sums);
+                    }
+                    let multiply = match F::BITS {
+                        formats::FOUR_BITS => multiply::<{ formats::FOUR_BITS }>,
+                        formats::FIVE_BITS => multiply::<{ formats::FIVE_BITS }>,
+                        formats::SIX_BITS => multiply::<{ formats::SIX_BITS }>,
+                        _ => multiply::<{ formats::EIGHT_BITS }>,
+                    };
+                    sums.fill([0.0; BLOCK_ROWS]);
+                    let mut chunk: Chunk<V, P> = [[const { std::mem::MaybeUninit::uninit() }; P]; CHUNK];
+                    for first in (0..x.groups()).step_by(CHUNK) {
+                        let groups = first..x.groups().min(first + CHUNK);
+                        unpack::<F>(block, groups.clone(), &mut chunk);
+                        // `unpack` prefetches the first half of the chunk's share.
+                        let done = (groups.start + groups.end) * BLOCK_ROWS / 2;
+                        multiply(&chunk, groups, Prefetch::new::<F>(block, done, BLOCK_ROWS / 2), x, rows, sums);
+                    }
+                }
+            }
+
+            #[target_feature(enable = $features)]
+            #[inline(never)]
+            unsafe fn multiply<const BITS: u8>(
+                chunk: &Chunk<V, P>,
+                groups: std::ops::Range<usize>,
+                prefetch: Prefetch,
+                x: View<'_>,
+                rows: &[u32],
+                sums: &mut [Sums],
+            ) {
+                // SAFETY: the caller's promises; this function enables the instruction set.
+                unsafe { loops::multiply::<$dot, BITS, P, $tile>(chunk, groups, prefetch, x, rows, sums) }
+            }
+        }
+    };
+}
+
+/// Defines [`unpack`] for an instruction set.
+macro_rules! unpacker {
+    ($name:ident, $features:literal, $vector:ty, $parts:literal) => {
+        #[target_feature(enable = $features)]
+        #[inline(never)]
+        pub(super) unsafe fn $name<F: $crate::cpu::packed::formats::Format>(
+            block: $crate::cpu::packed::Block<'_>,
+            groups: std::ops::Range<usize>,
+            chunk: &mut $crate::cpu::packed::loops::Chunk<$vector, $parts>,
+        ) {
+            // SAFETY: the caller's promises; this function enables the instruction set.
+            unsafe { $crate::cpu::packed::loops::unpack::<$vector, F, $parts>(block, groups, chunk) }
+        }
+    };
+}
+
+pub(super) use {kernel, unpacker};
+
+/// Prefetches the next block of rows in address order while this one is computed. The hardware does not follow sixteen
+/// short interleaved rows. Requests are spread evenly over the work, since a burst of them stalls the core.
+#[derive(Clone, Copy)]
+pub(super) struct Prefetch {
+    next: *const u8,
+    /// Bytes that one call of [`Self::advance`] covers.
+    step: usize,
+}
+
+impl Prefetch {
+    /// Starts at the share of the next block that `done` groups of one row have, and advances by that of `step` groups.
+    #[inline(always)]
+    pub(super) fn new<F: Format>(block: Block<'_>, done: usize, step: usize) -> Self {
+        let bytes = |groups: usize| (groups * GROUP * F::ENCODING.block_bytes()).div_ceil(F::ENCODING.block_cols());
+        Self { next: block.bytes.as_ptr().wrapping_add(block.ahead + bytes(done)), step: bytes(step) }
+    }
+
+    #[inline(always)]
+    fn advance(&mut self) {
+        for line in 0..self.step.div_ceil(64) {
+            fetch(self.next.wrapping_add(64 * line));
+        }
+        self.next = self.next.wrapping_add(self.step);
+    }
+}
+
+/// Reads `groups` of the `part`th `V::LANES` rows of `block`.
+#[inline(always)]
+unsafe fn read<V: Vector, F: Format>(block: Block<'_>, part: usize, groups: Range<usize>, sink: &mut impl Sink<V>) {
+    let (stride, each) = (block.bytes.len() / BLOCK_ROWS, F::ENCODING.block_cols() / GROUP);
+    let rows = Rows { first: block.bytes.as_ptr().wrapping_add(part * V::LANES * stride), stride };
+    for index in groups.start / each..groups.end / each {
+        // SAFETY: the caller enables the instruction set, and the rows have these groups.
+        unsafe { F::read(rows.at(index * F::ENCODING.block_bytes()), sink) };
+    }
+}
+
+/// A [`Kernel`](super::Kernel) for one row.
+#[inline(always)]
+pub(super) unsafe fn single<D: Dot, F: Format>(block: Block<'_>, x: View<'_>, row: u32, sums: &mut Sums) {
+    struct Multiply<'a, D: Dot> {
+        x: View<'a>,
+        /// The index of the next group of the row.
+        at: usize,
+        sums: [[D::Vector; 1]; 1],
+        prefetch: Prefetch,
+    }
+
+    impl<D: Dot> Sink<D::Vector> for Multiply<'_, D> {
+        #[inline(always)]
+        unsafe fn put<const BITS: u8>(&mut self, cell: Cell<D::Vector>) {
+            self.prefetch.advance();
+            // SAFETY: the caller enables the instruction set; `x` has the row, and a group for each cell.
+            unsafe { Operand::<D, BITS, 1>::new(&[cell]).add_to([self.x.at(self.at)], &mut self.sums) };
+            self.at += self.x.rows();
+        }
+    }
+
+    for (part, sums) in sums.chunks_exact_mut(D::Vector::LANES).enumerate() {
+        // SAFETY: the caller's promises; `sums` has the size of a vector.
+        unsafe {
+            let prefetch = Prefetch::new::<F>(block, part * D::Vector::LANES * x.groups(), D::Vector::LANES);
+            let mut sink = Multiply::<D> { x, at: row as usize, sums: [[D::Vector::splat(0)]], prefetch };
+            read::<D::Vector, F>(block, part, 0..x.groups(), &mut sink);
+            sums.as_mut_ptr().cast::<D::Vector>().write_unaligned(sink.sums[0][0]);
+        }
+    }
+}
+
+/// Unpacks `groups`, at most [`CHUNK`] of them and whole blocks, into the start of `chunk`.
+#[inline(always)]
+pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
+    block: Block<'_>,
+    groups: Range<usize>,
+    chunk: &mut Chunk<V, P>,
+) {
+    struct Store<'a, V, const P: usize> {
+        chunk: &'a mut Chunk<V, P>,
+        group: usize,
+        part: usize,
+        prefetch: Prefetch,
+    }
+
+    impl<V: Vector, const P: usize> Sink<V> for Store<'_, V, P> {
+        #[inline(always)]
+        unsafe fn put<const BITS: u8>(&mut self, cell: Cell<V>) {
+            self.prefetch.advance();
+            self.chunk[self.group][self.part].write(cell);
+            self.group += 1;
+        }
+    }
+
+    for part in 0..P {
+        let prefetch =
+            Prefetch::new::<F>(block, groups.start * BLOCK_ROWS + part * groups.len() * V::LANES / 2, V::LANES / 2);
+        // SAFETY: the caller's promises.
+        unsafe { read::<V, F>(block, part, groups.clone(), &mut Store { chunk, group: 0, part, prefetch }) };
+    }
+}
+
+/// Adds the products of `groups`, which [`unpack`] has put in `chunk`, to the sums of all rows.
+#[inline(always)]
+pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: usize>(
+    chunk: &Chunk<D::Vector, P>,
+    groups: Range<usize>,
+    mut prefetch: Prefetch,
+    x: View<'_>,
+    rows: &[u32],
+    sums: &mut [Sums],
+) {
+    for (cells, group) in chunk.iter().zip(groups) {
+        prefetch.advance();
+        // SAFETY: the caller's promises; these cells are initialized.
+        unsafe {
+            let operand = Operand::<D, BITS, P>::new(&*cells.as_ptr().cast());
+            let rest = operand.tiles::<R>(x, group, (rows, sums));
+            if R > 1 {
+                operand.tiles::<1>(x, group, rest);
+            }
+        }
+    }
+}
+
+/// One group of `P` vectors of rows, in the form that `D` multiplies.
+struct Operand<D: Dot, const BITS: u8, const P: usize> {
+    levels: [[D::Vector; QUADS]; P],
+    /// The high nibbles, where whole bytes would overflow a narrow sum.
+    high: [[D::Vector; QUADS]; P],
+    constants: [[D::Vector; 2]; P],
+}
+
+/// Something for each vector of outputs and each row of a tile.
+type Tile<D, const P: usize, const R: usize> = [[<D as Dot>::Vector; P]; R];
+
+impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
+    #[inline(always)]
+    unsafe fn new(cells: &[Cell<D::Vector>; P]) -> Self {
+        let (mut levels, mut high, mut constants) =
+            ([cells[0].levels; P], [cells[0].levels; P], [cells[0].constants; P]);
+        for part in 0..P {
+            (levels[part], constants[part]) = (cells[part].levels, cells[part].constants);
+            // SAFETY: the caller enables the instruction set.
+            unsafe {
+                if BITS == EIGHT_BITS && D::NARROW {
+                    (levels[part], high[part]) = (field(levels[part], 0, 15), field(levels[part], 4, 15));
+                } else if BITS == EIGHT_BITS && D::SIGNED {
+                    for level in &mut levels[part] {
+                        *level = level.xor(D::Vector::splat(0x8080_8080));
+                    }
+                }
+            }
+        }
+        Self { levels, high, constants }
+    }
+
+    /// Takes as many whole tiles as there are, and returns the rest.
+    #[inline(always)]
+    unsafe fn tiles<'a, const R: usize>(
+        &self,
+        x: View<'_>,
+        group: usize,
+        (rows, sums): (&'a [u32], &'a mut [Sums]),
+    ) -> (&'a [u32], &'a mut [Sums]) {
+        const { assert!(size_of::<Tile<D, P, R>>() == size_of::<[Sums; R]>()) };
+        let (rows, sums) = (rows.as_chunks::<R>(), sums.as_chunks_mut::<R>());
+        for (rows, sums) in rows.0.iter().zip(sums.0) {
+            // SAFETY: the caller enables the instruction set, and `x` has this group of these rows.
+            unsafe {
+                let mut groups = [x.at(group * x.rows() + rows[0] as usize); R];
+                for r in 1..R {
+                    groups[r] = x.at(group * x.rows() + rows[r] as usize);
+                }
+                let sums = sums.as_mut_ptr().cast::<Tile<D, P, R>>();
+                let mut tile = sums.read_unaligned();
+                self.add_to(groups, &mut tile);
+                sums.write_unaligned(tile);
+            }
+        }
+        (rows.1, sums.1)
+    }
+
+    /// The arithmetic of one group.
+    #[inline(always)]
+    unsafe fn add_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let mut dots = [[D::Vector::splat(0); P]; R];
+            if BITS == SIX_BITS {
+                return self.add_halves_to(x, sums);
+            } else if BITS == EIGHT_BITS && D::SIGNED {
+                for r in 0..R {
+                    dots[r] = [D::Vector::splat((-4 * (x[r].offsets[0] + x[r].offsets[1])) as u32); P];
+                }
+            }
+            // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32, two below 64.
+            if BITS == FIVE_BITS && D::NARROW {
+                Self::add_quads::<R, 0, 4>(&self.levels, 1, x, &mut dots);
+                Self::add_quads::<R, 4, 8>(&self.levels, 1, x, &mut dots);
+            } else {
+                Self::add_quads::<R, 0, 8>(&self.levels, 1, x, &mut dots);
+            }
+            if BITS == EIGHT_BITS && D::NARROW {
+                Self::add_quads::<R, 0, 8>(&self.high, 16, x, &mut dots);
+            }
+            for r in 0..R {
+                let (step, total) = (x[r].scale.step.to_bits(), x[r].scale.sum.to_bits());
+                for part in 0..P {
+                    let [scale, offset] = self.constants[part];
+                    let sum = sums[r][part].add_product(dots[r][part].float(), scale.times(D::Vector::splat(step)));
+                    sums[r][part] = sum.add_product(offset, D::Vector::splat(total));
+                }
+            }
+        }
+    }
+
+    /// The arithmetic of one group of [`SIX_BITS`].
+    #[inline(always)]
+    unsafe fn add_halves_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let (mut first, mut second) = (*sums, *sums);
+            for r in 0..R {
+                first[r] = [D::Vector::splat(x[r].offsets[0] as u32); P];
+                second[r] = [D::Vector::splat(x[r].offsets[1] as u32); P];
+            }
+            Self::add_quads::<R, 0, 2>(&self.levels, 1, x, &mut first);
+            Self::add_quads::<R, 2, 4>(&self.levels, 1, x, &mut first);
+            Self::add_quads::<R, 4, 6>(&self.levels, 1, x, &mut second);
+            Self::add_quads::<R, 6, 8>(&self.levels, 1, x, &mut second);
+            for r in 0..R {
+                for part in 0..P {
+                    let scales = self.constants[part];
+                    let both = first[r][part].float().times(scales[0]).add_product(second[r][part].float(), scales[1]);
+                    sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
+                }
+            }
+        }
+    }
+
+    /// Adds the products of quads `FROM..TO` to `dots`, times `factor` if the sums are narrow.
+    #[inline(always)]
+    unsafe fn add_quads<const R: usize, const FROM: usize, const TO: usize>(
+        levels: &[[D::Vector; QUADS]; P],
+        factor: i16,
+        x: [Group<'_>; R],
+        dots: &mut Tile<D, P, R>,
+    ) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let mut sums = if D::NARROW { [[D::Vector::splat(0); P]; R] } else { *dots };
+            // The compiler would not unroll a loop of this size.
+            macro_rules! quads {
+                ($($quad:literal)*) => {$(
+                    if const { FROM <= $quad && $quad < TO } {
+                        for r in 0..R {
+                            let values = D::values(x[r].values, $quad);
+                            for part in 0..P {
+                                sums[r][part] = D::add(sums[r][part], levels[part][$quad], values, $quad);
+                            }
+                        }
+                    }
+                )*};
+            }
+            quads!(0 1 2 3 4 5 6 7);
+            for r in 0..R {
+                for part in 0..P {
+                    let sums = sums[r][part];
+                    dots[r][part] = if D::NARROW { dots[r][part].add(D::widen(sums, factor)) } else { sums };
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Packed matrices times int8 rows, in place on ggml's block layouts.
+//!
+//! An output is one f32 accumulator that starts at zero and runs over the groups of 32 columns in ascending order. Let
+//! `s` and `m` be a group's scale and minimum (see [`Encoding::levels`]), `d` and `d * sum` those of the activations,
+//! and `z` the number that makes the type's levels unsigned. With `D` the integer dot product of `levels + z` and the
+//! activations' values, a group does
+//!
+//! ```text
+//! acc = fma(D, s * d, acc)
+//! acc = fma(o, d * sum, acc)     where o = -m, or -z * s in a type without minimums
+//! ```
+//!
+//! Q6_K and Q3_K have a scale for each half of a group. With `D0` and `D1` the dot products of the signed levels, they do
+//!
+//! ```text
+//! acc = fma(fma(D1, s1, D0 * s0), d, acc)
+//! ```
+//!
+//! The dot products are below 2^24, so they convert exactly. No result depends on the batch or the instruction set.
+//! [`portable`] is the reference. The other sets transpose rows into vector lanes ([`formats`]) and share their loops
+//! ([`loops`]).
+
+use coel_weights::{matrix::Matrix, packed::Encoding, slices::BLOCK_ROWS};
+
+use super::{
+    activations::View,
+    isa::{Isa, Level},
+    sliced::Sums,
+};
+
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod formats;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod loops;
+#[cfg(target_arch = "aarch64")]
+mod neon;
+mod portable;
+#[cfg(test)]
+mod tests;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod vector;
+#[cfg(target_arch = "x86_64")]
+mod x86;
+
+/// [`BLOCK_ROWS`] rows of a matrix whose encoding has an integer kernel.
+#[derive(Clone, Copy)]
+struct Block<'a> {
+    encoding: Encoding,
+    bytes: &'a [u8],
+    /// The distance in bytes to the memory that is prefetched: the next block, or zero in the last one.
+    ahead: usize,
+}
+
+/// A kernel for one instruction set.
+///
+/// # Safety
+/// The machine has the set. `x` has the block's columns and all of `rows`, and there is one entry of `sums` for each row.
+type Kernel = unsafe fn(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]);
+
+/// Output rows `16 * block..` of `matrix` for `rows` of `x`, into `sums`. Outputs past the matrix's last row are zero
+/// (or NaN, where `x` is).
+pub(super) fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+    // SAFETY: an `Isa` exists only for a set this machine has.
+    unsafe { block_with(kernel(isa, rows.len()), matrix, block, x, rows, sums) }
+}
+
+#[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
+fn kernel(isa: Isa, rows: usize) -> Kernel {
+    match isa.level() {
+        Level::Portable => portable::block,
+        // These processors lower their clock for 512-bit vectors, which pays only where arithmetic is the bound.
+        #[cfg(target_arch = "x86_64")]
+        Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => x86::avx512::block,
+        #[cfg(target_arch = "x86_64")]
+        Level::Avx2 => x86::avx2::block,
+        #[cfg(target_arch = "x86_64")]
+        Level::AvxVnni => x86::avx_vnni::block,
+        #[cfg(target_arch = "x86_64")]
+        Level::Avx512 => x86::avx512_vnni::block,
+        #[cfg(target_arch = "aarch64")]
+        Level::Neon | Level::I8mm => neon::dotprod::block,
+    }
+}
+
+/// # Safety
+/// The machine has the kernel's instruction set.
+unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+    let encoding = matrix.encoding().filter(|encoding| encoding.has_integer_kernel()).expect("an integer encoding");
+    assert!(x.groups() * 32 == matrix.cols() && sums.len() == rows.len());
+    assert!(rows.iter().all(|row| (*row as usize) < x.rows()));
+    let (first, len) = (block * BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes());
+    let mut bytes = matrix.rows_bytes(first..matrix.rows().min(first + BLOCK_ROWS));
+    let mut padded = Vec::new();
+    if bytes.len() < len {
+        padded.resize(len, 0);
+        padded[..bytes.len()].copy_from_slice(bytes);
+        bytes = &padded;
+    }
+    let ahead = if first + BLOCK_ROWS < matrix.rows() { len } else { 0 };
+    // SAFETY: shapes and rows agree by the assertions, and the caller vouches for the instruction set.
+    unsafe { kernel(Block { encoding, bytes, ahead }, x, rows, sums) }
+}

@@ -1,0 +1,123 @@
+//! Every vector kernel against the portable one, and that one against the decoded matrix.
+
+use super::*;
+use crate::cpu::{activations::Quantized, threads::Pool};
+
+/// Two blocks and a partial one.
+const ROWS: usize = 37;
+const BATCH: usize = 11;
+
+/// The kernels that this machine can run.
+fn kernels() -> Vec<(&'static str, Kernel)> {
+    #[cfg_attr(not(target_arch = "x86_64"), expect(unused_mut))]
+    let mut kernels = Vec::from_iter(Isa::available().into_iter().map(|isa| (isa.name(), kernel(isa, 1))));
+    #[cfg(target_arch = "x86_64")]
+    if Isa::best().level() >= Level::Avx2 {
+        kernels.push(("emulated VNNI", x86::emulated::vnni::block));
+        if is_x86_feature_detected!("avx512bw") {
+            kernels.push(("512 bits", x86::avx512::block));
+        }
+    }
+    kernels
+}
+
+fn integer_encodings() -> impl Iterator<Item = Encoding> {
+    Encoding::ALL.iter().copied().filter(|encoding| encoding.has_integer_kernel())
+}
+
+/// `[rows.len(), ROWS]`
+fn product(kernel: Kernel, matrix: &Matrix, x: &Quantized, rows: &[u32]) -> Vec<Vec<f32>> {
+    let mut outputs = vec![Vec::new(); rows.len()];
+    for block in 0..ROWS.div_ceil(BLOCK_ROWS) {
+        let mut sums = vec![[f32::NAN; BLOCK_ROWS]; rows.len()];
+        // SAFETY: all callers pass kernels that this machine can run.
+        unsafe { block_with(kernel, matrix, block, x.view(), rows, &mut sums) };
+        outputs.iter_mut().zip(sums).for_each(|(output, sums)| output.extend(sums));
+    }
+    outputs.iter_mut().for_each(|output| output.truncate(ROWS));
+    outputs
+}
+
+/// Irregular rows, and rows 0 and 1 at the two extremes.
+fn batch(cols: usize) -> Quantized {
+    let value = |at: usize| match at / cols {
+        0 => 1.0,
+        1 => -1.0,
+        _ => (at * at % 1009) as f32 / 500.0 - 1.0,
+    };
+    let mut x = Quantized::default();
+    x.fill(&mut Pool::new(1), Isa::best(), &Vec::from_iter((0..BATCH * cols).map(value)), cols);
+    x
+}
+
+/// More than one chunk of columns; a partial last chunk where the type allows it.
+fn cols(encoding: Encoding) -> usize {
+    if encoding.block_cols() == 32 { 11 * 32 } else { 512 }
+}
+
+#[track_caller]
+fn check_same_bits(matrix: &Matrix) {
+    let bits = |row: &[f32]| Vec::from_iter(row.iter().map(|sum| if sum.is_nan() { 1 } else { sum.to_bits() }));
+    let (x, all) = (batch(matrix.cols()), Vec::from_iter(0..BATCH as u32));
+    let expected = product(portable::block, matrix, &x, &all);
+    for (name, kernel) in kernels() {
+        for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &all] {
+            for (row, found) in rows.iter().zip(product(kernel, matrix, &x, rows)) {
+                let encoding = matrix.encoding().unwrap();
+                assert_eq!(bits(&found), bits(&expected[*row as usize]), "{encoding}, {name}, row {row} of {rows:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn every_kernel_gives_the_portable_bits_in_any_batch() {
+    for encoding in integer_encodings() {
+        check_same_bits(&Matrix::random(encoding, ROWS, cols(encoding), 1).unwrap());
+    }
+}
+
+/// Rows of the largest levels would overflow a narrow sum that ran too long. Arbitrary bytes give subnormal, huge and
+/// non-finite scales.
+#[test]
+fn extreme_levels_and_scales_give_the_portable_bits() {
+    for encoding in integer_encodings() {
+        let (cols, size) = (cols(encoding), encoding.block_bytes());
+        let row_bytes = encoding.row_bytes(cols).unwrap();
+        let mut bytes = Encoding::FP8.random_blocks(ROWS * row_bytes, 2);
+        for (row, fill) in bytes.chunks_mut(row_bytes).zip([0xFF, 0x7F, 0x77, 0x80, 0x01, 0x00]) {
+            row.fill(fill);
+            // Keep these rows' scales finite.
+            for block in row.chunks_mut(size).filter(|_| fill > 1) {
+                match encoding {
+                    Encoding::Q3_K | Encoding::Q6_K => block[size - 1] = 0x20,
+                    Encoding::MXFP4 => block[0] = 120,
+                    Encoding::Q4_K | Encoding::Q5_K => (block[1], block[3]) = (0x20, 0x20),
+                    _ => block[1] = 0x20,
+                }
+            }
+        }
+        check_same_bits(&Matrix::packed(bytes.into(), encoding, ROWS, cols).unwrap());
+    }
+}
+
+#[test]
+fn products_are_those_of_the_decoded_matrix() {
+    for encoding in integer_encodings() {
+        let matrix = Matrix::random(encoding, ROWS, cols(encoding), 3).unwrap();
+        let (x, mut weights) = (batch(matrix.cols()), vec![0.0; matrix.cols()]);
+        let found = product(portable::block, &matrix, &x, &Vec::from_iter(0..BATCH as u32));
+        for output in 0..ROWS {
+            matrix.widen_row(output, &mut weights);
+            for (row, found) in found.iter().enumerate() {
+                let terms = weights.iter().enumerate().map(|(col, weight)| {
+                    let (values, scale) = x.view().group(col / 32, row);
+                    f64::from(*weight) * f64::from(values[col % 32]) * f64::from(scale.step)
+                });
+                let (sum, size) = terms.fold((0.0, 0.0), |(sum, size), term| (sum + term, size + term.abs()));
+                let found = f64::from(found[output]);
+                assert!((found - sum).abs() <= 1e-6 * size, "{encoding}, row {row}: {found}, not {sum}");
+            }
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The vector operations that packed kernels are written in. Each 32-bit lane belongs to one row of the matrix.
+
+use crate::cpu::activations::Values;
+
+/// The same position in consecutive rows of a matrix.
+#[derive(Clone, Copy)]
+pub(super) struct Rows {
+    pub(super) first: *const u8,
+    pub(super) stride: usize,
+}
+
+impl Rows {
+    /// The position `bytes` further along each row.
+    #[inline(always)]
+    pub(super) fn at(self, bytes: usize) -> Self {
+        Self { first: self.first.wrapping_add(bytes), ..self }
+    }
+
+    #[inline(always)]
+    pub(super) fn row(self, row: usize) -> *const u8 {
+        self.first.wrapping_add(row * self.stride)
+    }
+}
+
+/// A vector of 32-bit lanes, which an operation reads as integers, bytes or floats.
+///
+/// # Safety
+/// Call the methods only below a function that enables the instruction set. Pointers need no alignment.
+pub(super) trait Vector: Copy {
+    const LANES: usize;
+
+    /// Transposes 16 bytes of each of `LANES` rows: vector `k` has word `k` of every row.
+    unsafe fn words(rows: Rows) -> [Self; 4];
+    unsafe fn splat(value: u32) -> Self;
+    /// `bytes` in every run of four lanes.
+    unsafe fn repeat(bytes: [u8; 16]) -> Self;
+    /// For each byte of `indices`, which is below 16, that byte of the same run of four lanes.
+    unsafe fn shuffle(self, indices: Self) -> Self;
+    unsafe fn min_bytes(self, other: Self) -> Self;
+    unsafe fn and(self, other: Self) -> Self;
+    unsafe fn or(self, other: Self) -> Self;
+    unsafe fn xor(self, other: Self) -> Self;
+    unsafe fn shl(self, bits: u32) -> Self;
+    unsafe fn shr(self, bits: u32) -> Self;
+    unsafe fn shr_signed(self, bits: u32) -> Self;
+    unsafe fn add(self, other: Self) -> Self;
+    unsafe fn max(self, other: Self) -> Self;
+    /// Converts signed integers to f32.
+    unsafe fn float(self) -> Self;
+    /// Converts the f16 in the low half of each lane to f32.
+    unsafe fn widen_f16(self) -> Self;
+    /// The f32 product.
+    unsafe fn times(self, other: Self) -> Self;
+    /// `self + a * b` in f32, rounded once.
+    unsafe fn add_product(self, a: Self, b: Self) -> Self;
+}
+
+/// Implements methods of [`Vector`] that are one expression each.
+macro_rules! methods {
+    ($(fn $name:ident($($arguments:tt)*) = $body:expr;)*) => {$(
+        #[inline(always)]
+        unsafe fn $name($($arguments)*) -> Self {
+            // SAFETY: the caller enables the instruction set, and vouches for the memory that is read.
+            unsafe { $body }
+        }
+    )*};
+}
+
+pub(super) use methods;
+
+/// An instruction set's way to add the products of four unsigned levels and four signed values to each lane.
+///
+/// # Safety
+/// As [`Vector`].
+pub(super) trait Dot {
+    type Vector: Vector;
+
+    /// Whether [`Self::add`] keeps two 16-bit sums in a lane, which [`Self::widen`] must combine before they overflow.
+    const NARROW: bool = false;
+    /// Whether levels are read as signed bytes.
+    const SIGNED: bool = false;
+
+    /// Loads columns `4 * quad..` of a group for [`Self::add`].
+    unsafe fn values(group: &Values, quad: usize) -> Self::Vector;
+
+    unsafe fn add(sums: Self::Vector, levels: Self::Vector, values: Self::Vector, quad: usize) -> Self::Vector;
+
+    /// `factor` times the total of a lane's two narrow sums.
+    unsafe fn widen(_sums: Self::Vector, _factor: i16) -> Self::Vector {
+        unreachable!("the sums have 32 bits")
+    }
+}
