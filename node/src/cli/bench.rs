@@ -16,6 +16,7 @@ use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::tools::bench::{Bench, read_gb_s};
 use coel_model::tools::generate::LocalModel;
+use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::input::fault;
 use serde::Serialize;
 use serde_json::Value;
@@ -45,10 +46,13 @@ pub struct BenchArgs {
     /// Instead of a model, measure each CPU kernel against this machine's memory bandwidth and peak compute.
     #[arg(long, conflicts_with_all = [
         "model", "precision", "trunk", "kv", "prompt", "gen", "context", "turn", "concurrent", "gguf",
+        "llama_bench", "llama_batched_bench",
     ])]
     kernels: bool,
     /// Print versions, the GPU self-check, speed and share of bandwidth, for pasting into a bug report. Needs no model.
-    #[arg(long, conflicts_with_all = ["kernels", "prompt", "gen", "context", "turn", "concurrent", "rounds", "gguf"])]
+    #[arg(long, conflicts_with_all = [
+        "kernels", "prompt", "gen", "context", "turn", "concurrent", "rounds", "gguf", "llama_bench", "llama_batched_bench",
+    ])]
     report: bool,
     /// Prompt tokens to prefill.
     #[arg(long, value_name = "N", default_value_t = 512, value_parser = tokens)]
@@ -69,12 +73,12 @@ pub struct BenchArgs {
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// llama.cpp's `llama-bench`, run in every round beside coel with the same threads.
-    #[arg(long, value_name = "FILE", requires = "gguf")]
+    #[arg(long, value_name = "FILE")]
     llama_bench: Option<PathBuf>,
     /// llama.cpp's `llama-batched-bench`, for --concurrent.
-    #[arg(long, value_name = "FILE", requires = "gguf")]
+    #[arg(long, value_name = "FILE")]
     llama_batched_bench: Option<PathBuf>,
-    /// The model file for llama.cpp: the same shape at the same bits.
+    /// The model file for llama.cpp: the same shape at the same bits. Defaults to --model if that is a GGUF file.
     #[arg(long, value_name = "FILE")]
     gguf: Option<PathBuf>,
     #[command(flatten)]
@@ -257,6 +261,9 @@ impl BenchArgs {
             return self.run_kernels();
         }
         self.local.fetch()?;
+        if self.gguf.is_none() && (self.llama_bench.is_some() || self.llama_batched_bench.is_some()) {
+            self.gguf = Some(self.own_gguf()?);
+        }
         let threads = self.local.threads();
         // First, while the memory is still free: a budget holds for measuring too.
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
@@ -315,6 +322,14 @@ impl BenchArgs {
         };
         let report = self.report(&model, &bench, measured);
         if self.output.json { print::json(&report) } else { report.print() }
+    }
+
+    /// The model's GGUF file, or its first shard.
+    fn own_gguf(&self) -> Result<PathBuf, Failure> {
+        match ModelFolder::open(self.local.dir())? {
+            ModelFolder::Checkpoint(checkpoint) if checkpoint.is_gguf() => Ok(checkpoint.dir().to_owned()),
+            _ => Err(Failure::usage("llama.cpp needs a GGUF file, and --model is not one; add --gguf FILE")),
+        }
     }
 
     fn run_kernels(&self) -> Result<(), Failure> {

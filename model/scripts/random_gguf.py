@@ -1,0 +1,214 @@
+"""Writes a GGUF file with the shape of a published model, a few layers and random weights. Useful for speed only.
+
+    python model/scripts/random_gguf.py qwen3.6-35b-a3b qwen.gguf --layers 4
+    coel bench --model qwen.gguf --llama-bench llama-bench
+
+Needs numpy and llama.cpp's `gguf` package. Qwen's tensors have the types of a Q4_K_M file. gpt-oss has MXFP4 experts
+and Q8_0 elsewhere. Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
+"""
+
+import argparse
+import math
+from typing import Any, Literal
+
+import numpy as np
+from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFWriter, RopeScalingType
+
+Kind = Literal["F32", "Q4_K", "Q6_K", "Q8_0", "MXFP4"]
+RNG = np.random.default_rng(1)
+
+
+def half(value: float) -> np.ndarray:
+    return np.frombuffer(np.float16(value).tobytes(), np.uint8)
+
+
+def blocks(kind: Kind, shape: tuple[int, ...], spread: float) -> np.ndarray:
+    """Random blocks whose values have a standard deviation of about `spread`."""
+    cols, size = GGML_QUANT_SIZES[GGMLQuantizationType[kind]]
+    count = math.prod(shape) // cols
+    words = RNG.bit_generator.random_raw(-(-count * size // 8))
+    data = np.asarray(words).view(np.uint8)[: count * size].reshape(count, size)
+    if kind == "Q4_K":
+        # Every scale and minimum has the code 1.
+        data[:, :2], data[:, 2:4] = half(spread / 4.6), half(7.5 * spread / 4.6)
+        data[:, 4:12], data[:, 12:16] = 1, 0x11
+    elif kind == "Q6_K":
+        data[:, 192:208], data[:, 208:] = np.array([1, 255] * 8, np.uint8), half(spread / 18.5)
+    elif kind == "Q8_0":
+        data[:, :2] = half(spread / 74)
+    else:
+        data[:, 0] = 128 + round(math.log2(spread / 5.9))
+    return data.reshape(*shape[:-1], -1)
+
+
+class Model:
+    """Collects tensors, and generates them one at a time as the file is written."""
+
+    def __init__(self, path: str, architecture: str, layers: int, hidden: int, vocab: int) -> None:
+        self.writer: Any = GGUFWriter(path, architecture)
+        self.tensors: list[tuple[Kind, tuple[int, ...], float, float]] = []
+        self.writer.add_block_count(layers)
+        self.writer.add_embedding_length(hidden)
+        self.writer.add_context_length(32768)
+        self.writer.add_layer_norm_rms_eps(1e-5)
+        self.add_tokenizer(vocab)
+
+    def add_tokenizer(self, vocab: int) -> None:
+        """Byte-level BPE with one merge, padded to `vocab` tokens."""
+        visible = [*range(33, 127), *range(161, 173), *range(174, 256)]
+        tokens = [chr(code) for code in [*visible, *range(256, 512 - len(visible))]] + ["th", "<|endoftext|>"]
+        end = len(tokens) - 1
+        tokens += [f"t{index}" for index in range(len(tokens), vocab)]
+        self.writer.add_tokenizer_model("gpt2")
+        self.writer.add_tokenizer_pre("qwen2")
+        self.writer.add_token_list(tokens)
+        self.writer.add_token_types([3 if index == end else 1 for index in range(vocab)])
+        self.writer.add_token_merges(["t h"])
+        self.writer.add_bos_token_id(end)
+        self.writer.add_eos_token_id(end)
+
+    def add(self, name: str, kind: Kind, *shape: int, spread: float = 0.008, mean: float = 0.0) -> None:
+        raw = GGMLQuantizationType[kind]
+        cols, size = GGML_QUANT_SIZES[raw]
+        self.writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // cols * size, raw)
+        self.tensors.append((kind, shape, spread, mean))
+
+    def add_norm(self, name: str, width: int) -> None:
+        self.add(f"{name}.weight", "F32", width, mean=1.0)
+
+    def write(self) -> None:
+        self.writer.write_header_to_file()
+        self.writer.write_kv_data_to_file()
+        self.writer.write_ti_data_to_file()
+        for kind, shape, spread, mean in self.tensors:
+            if kind == "F32":
+                self.writer.write_tensor_data(RNG.normal(mean, spread, shape).astype(np.float32))
+            else:
+                self.writer.write_tensor_data(blocks(kind, shape, spread))
+        self.writer.close()
+
+
+def add_attention_keys(writer: Any, heads: int, kv_heads: int, head_dim: int) -> None:
+    writer.add_head_count(heads)
+    writer.add_head_count_kv(kv_heads)
+    writer.add_key_length(head_dim)
+    writer.add_value_length(head_dim)
+
+
+def qwen(path: str, layers: int, vocab: int) -> Model:
+    hidden, experts, width = 2048, 256, 512
+    model = Model(path, "qwen35moe", layers, hidden, vocab)
+    writer = model.writer
+    writer.add_file_type(15)  # Q4_K_M
+    add_attention_keys(writer, 16, 2, 256)
+    writer.add_rope_freq_base(1e7)
+    writer.add_rope_dimension_count(64)
+    writer.add_rope_dimension_sections([11, 11, 10, 0])
+    writer.add_expert_count(experts)
+    writer.add_expert_used_count(8)
+    writer.add_expert_feed_forward_length(width)
+    writer.add_expert_shared_feed_forward_length(width)
+    writer.add_ssm_conv_kernel(4)
+    writer.add_ssm_state_size(128)
+    writer.add_ssm_group_count(16)
+    writer.add_ssm_time_step_rank(32)
+    writer.add_ssm_inner_size(4096)
+    writer.add_full_attention_interval(4)
+    model.add("token_embd.weight", "Q4_K", vocab, hidden, spread=2.0)
+    model.add_norm("output_norm", hidden)
+    model.add("output.weight", "Q6_K", vocab, hidden)
+    for layer in range(layers):
+        at = f"blk.{layer}."
+        # Q4_K_M gives some tensors of half of the layers more bits.
+        more: Kind = "Q6_K" if layer % 2 else "Q4_K"
+        model.add_norm(at + "attn_norm", hidden)
+        model.add_norm(at + "post_attention_norm", hidden)
+        if layer % 4 == 3:
+            model.add(at + "attn_q.weight", "Q4_K", 8192, hidden)
+            model.add(at + "attn_k.weight", "Q4_K", 512, hidden)
+            model.add(at + "attn_v.weight", more, 512, hidden)
+            model.add(at + "attn_output.weight", "Q4_K", hidden, 4096)
+            model.add_norm(at + "attn_q_norm", 256)
+            model.add_norm(at + "attn_k_norm", 256)
+        else:
+            model.add(at + "attn_qkv.weight", more, 8192, hidden)
+            model.add(at + "attn_gate.weight", "Q4_K", 4096, hidden)
+            model.add(at + "ssm_conv1d.weight", "F32", 8192, 4, spread=0.3)
+            model.add(at + "ssm_dt.bias", "F32", 32, mean=-2.0)
+            model.add(at + "ssm_a", "F32", 32, mean=-0.5)
+            model.add(at + "ssm_alpha.weight", "Q4_K", 32, hidden)
+            model.add(at + "ssm_beta.weight", "Q4_K", 32, hidden)
+            model.add_norm(at + "ssm_norm", 128)
+            model.add(at + "ssm_out.weight", "Q4_K", hidden, 4096)
+        model.add(at + "ffn_gate_inp.weight", "F32", experts, hidden)
+        model.add(at + "ffn_gate_inp_shexp.weight", "F32", hidden)
+        for suffix, count in (("exps", [experts]), ("shexp", [])):
+            model.add(f"{at}ffn_gate_{suffix}.weight", "Q4_K", *count, width, hidden)
+            model.add(f"{at}ffn_up_{suffix}.weight", "Q4_K", *count, width, hidden)
+            model.add(f"{at}ffn_down_{suffix}.weight", more, *count, hidden, width)
+    return model
+
+
+def gpt_oss(path: str, layers: int, vocab: int) -> Model:
+    hidden, experts = 2880, 32
+    model = Model(path, "gpt-oss", layers, hidden, vocab)
+    writer = model.writer
+    add_attention_keys(writer, 64, 8, 64)
+    writer.add_sliding_window(128)
+    writer.add_rope_freq_base(150000.0)
+    writer.add_rope_scaling_type(RopeScalingType.YARN)
+    writer.add_rope_scaling_factor(32.0)
+    writer.add_rope_scaling_orig_ctx_len(4096)
+    writer.add_feed_forward_length(hidden)
+    writer.add_expert_count(experts)
+    writer.add_expert_used_count(4)
+    writer.add_expert_feed_forward_length(hidden)
+    model.add("token_embd.weight", "Q8_0", vocab, hidden, spread=2.0)
+    model.add_norm("output_norm", hidden)
+    model.add("output.weight", "Q8_0", vocab, hidden)
+    for layer in range(layers):
+        at = f"blk.{layer}."
+        model.add_norm(at + "attn_norm", hidden)
+        model.add_norm(at + "post_attention_norm", hidden)
+        model.add(at + "attn_sinks.weight", "F32", 64)
+        linears: list[tuple[str, Kind, list[int]]] = [
+            ("attn_q", "Q8_0", [4096, hidden]),
+            ("attn_k", "Q8_0", [512, hidden]),
+            ("attn_v", "Q8_0", [512, hidden]),
+            ("attn_output", "Q8_0", [hidden, 4096]),
+            ("ffn_gate_inp", "F32", [experts, hidden]),
+            ("ffn_gate_exps", "MXFP4", [experts, hidden, hidden]),
+            ("ffn_up_exps", "MXFP4", [experts, hidden, hidden]),
+            ("ffn_down_exps", "MXFP4", [experts, hidden, hidden]),
+        ]
+        for name, kind, shape in linears:
+            model.add(f"{at}{name}.weight", kind, *shape)
+            model.add(f"{at}{name}.bias", "F32", *shape[:-1])
+    return model
+
+
+# Each shape's builder, and the layers and vocabulary of the published model.
+SHAPES = {"qwen3.6-35b-a3b": (qwen, 40, 248320), "gpt-oss-20b": (gpt_oss, 24, 201088)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("shape", choices=SHAPES)
+    parser.add_argument("out")
+    parser.add_argument("--layers", type=int, default=4)
+    parser.add_argument(
+        "--full-vocabulary",
+        action="store_true",
+        help="by default the vocabulary shrinks with the layers, so that the output head keeps its share of the work",
+    )
+    args = parser.parse_args()
+    build, layers, vocab = SHAPES[args.shape]
+    if args.layers < 1:
+        parser.error("--layers must be at least 1")
+    if not args.full_vocabulary:
+        vocab = vocab * args.layers // layers // 64 * 64
+    build(args.out, args.layers, vocab).write()
+
+
+if __name__ == "__main__":
+    main()
