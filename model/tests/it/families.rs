@@ -22,10 +22,11 @@ use coel_model::{
         eval::{ReferenceReport, eval_reference},
         generate::LocalModel,
         popularity::route_popularity,
+        synth::SynthSpec,
     },
     weights::{
         checkpoint::Checkpoint,
-        config::{Family, ModelSpec},
+        config::{Family, LayerSpec, ModelSpec},
         error::LoadError,
         layout::{self, ExpertId},
         matrix::DType,
@@ -60,6 +61,10 @@ pub fn family(name: &str) -> PathBuf {
 
 fn open(name: &str) -> Checkpoint {
     Checkpoint::open(&family(name)).expect("the family's checkpoint opens")
+}
+
+fn is_plain(checkpoint: &Checkpoint) -> bool {
+    checkpoint.spec().layers().iter().all(LayerSpec::is_plain)
 }
 
 #[test]
@@ -107,7 +112,56 @@ fn burn_matches_transformers() {
     check_families(ExecutorKind::Burn);
 }
 
-/// Shows that the check above sees a difference: with one field read wrongly, the reference is not met.
+/// The references come from transformers' own dequantization of these files.
+#[test]
+fn quantized_safetensors_match_transformers() {
+    for (name, executor, error_max) in [
+        ("deepseek-v3-fp8", ExecutorKind::Tuned, LOGIT_ERROR_MAX),
+        ("deepseek-v3-fp8", ExecutorKind::Burn, LOGIT_ERROR_MAX),
+        ("gpt-oss-mxfp4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
+        // The MXFP4 kernel rounds its inputs to 8 bits.
+        ("gpt-oss-mxfp4", ExecutorKind::Tuned, 0.05),
+    ] {
+        let dir = family("../quantized").join(name);
+        let report = compare(&Checkpoint::open(&dir).unwrap(), &dir.join("reference.safetensors"), executor);
+        assert!(report.max_rel_logit_error <= error_max, "{name} on {executor}: {report:?}");
+        assert!(report.passed || error_max > LOGIT_ERROR_MAX, "{name} on {executor}: {report:?}");
+        println!("{name} on {executor}: logit error {:.1e}", report.max_rel_logit_error);
+    }
+}
+
+/// A checkpoint on the tuned CPU kernels, with its matrices at `precision`.
+fn engine_at(checkpoint: &Checkpoint, precision: Precision) -> Engine {
+    let options = EngineOptions { kv_tokens: 128, threads: 1, ..EngineOptions::default() };
+    let setup = EngineSetup::default().with_executor(ExecutorKind::Tuned);
+    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
+    let sliced = |tensors: Tensors| tensors.sliced(precision).expect("widths are whole groups");
+    block_on(engine.load_trunk_tensors(sliced(checkpoint.trunk()))).unwrap();
+    for id in layout::experts(checkpoint.config()) {
+        block_on(engine.load_expert_tensors(id, sliced(checkpoint.expert(id)))).unwrap();
+    }
+    engine
+}
+
+/// The logits of 24 tokens, computed `step` at a time on an engine that has cached nothing.
+fn logits_at(checkpoint: &Checkpoint, precision: Precision, step: usize) -> Vec<f32> {
+    let engine = engine_at(checkpoint, precision);
+    let mut session = engine.open_session(32).unwrap();
+    let tokens: Vec<u32> = (0..24).map(|index| index * 13 + 3).collect();
+    tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits).collect()
+}
+
+#[test]
+fn prefill_has_the_bits_of_decode() {
+    let quantized = ["../quantized/deepseek-v3-fp8", "../quantized/gpt-oss-mxfp4"];
+    for name in FAMILIES.iter().map(String::as_str).chain(quantized) {
+        let checkpoint = open(name);
+        let [prefill, decode] = [24, 1].map(|step| logits_at(&checkpoint, Precision::Exact, step));
+        assert!(prefill.iter().map(|logit| logit.to_bits()).eq(decode.iter().map(|logit| logit.to_bits())), "{name}");
+    }
+}
+
+/// Shows that the comparison with transformers sees a difference: with one field read wrongly, the reference is not met.
 #[test]
 fn a_field_read_wrongly_shows() {
     let change = |name: &str, key: &str, value: Value| {
@@ -117,7 +171,8 @@ fn a_field_read_wrongly_shows() {
         }
         let path = dir.path().join("config.json");
         let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        config[key] = value;
+        let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
+        text[key] = value;
         fs::write(&path, config.to_string()).unwrap();
         let model = LocalModel::open(dir.path(), Device::Cpu).unwrap();
         eval_reference(&model, &family(name).join("reference.safetensors")).unwrap()
@@ -145,6 +200,15 @@ fn a_field_read_wrongly_shows() {
         ("llama-3", "original_max_position_embeddings", json!(52)),
         ("qwen2-windows", "sliding_window", json!(7)),
         ("qwen2-windows", "layer_types", json!(vec!["sliding_attention"; 3])),
+        ("qwen3_5-moe", "rope_parameters", json!({"rope_theta": 1e4, "partial_rotary_factor": 0.5})),
+        ("gpt-oss", "swiglu_limit", json!(1.6)),
+        ("gpt-oss", "swiglu_alpha", json!(1.5)),
+        ("gpt-oss", "sliding_window", json!(7)),
+        ("gemma4", "final_logit_softcapping", json!(4.5)),
+        ("deepseek-v3", "topk_group", json!(4)),
+        ("deepseek-v3", "rope_interleave", json!(false)),
+        ("deepseek-v3", "routed_scaling_factor", json!(2.4)),
+        ("glm4-moe-lite", "norm_topk_prob", json!(true)),
     ] {
         let report = change(name, key, value);
         assert!(report.max_rel_logit_error > 1e-3 && !report.passed, "{name} with another {key}: {report:?}");
@@ -160,7 +224,11 @@ fn published_spellings_mean_the_same() {
         let today = fs::read_to_string(family(name).join("config.json")).unwrap();
         let mut older: Value = serde_json::from_str(&today).unwrap();
         let keys = older.as_object_mut().unwrap();
-        let rope = keys.remove("rope_parameters").unwrap();
+        // The other files have the form in which their families were first published.
+        let Some(rope) = keys.remove("rope_parameters").filter(|rope| rope["rope_theta"].is_number()) else { continue };
+        if let Some(share) = rope.get("partial_rotary_factor") {
+            keys.insert("partial_rotary_factor".into(), share.clone());
+        }
         keys.insert("rope_theta".into(), rope["rope_theta"].clone());
         // What stands there is a form of scaling, or nothing.
         let is_scaled = rope["rope_type"] != "default";
@@ -173,7 +241,9 @@ fn published_spellings_mean_the_same() {
         keys.insert("rope_scaling".into(), scaling);
         let dtype = keys.remove("dtype").unwrap();
         keys.insert("torch_dtype".into(), dtype);
-        keys.remove("layer_types");
+        if !today.contains("linear_attention") {
+            keys.remove("layer_types");
+        }
         let older = ModelSpec::parse(&older.to_string()).unwrap();
         assert_eq!(older, ModelSpec::parse(&today).unwrap(), "{name}");
     }
@@ -192,6 +262,10 @@ fn whatever_counts_experts_counts_those_there_are() {
         let tensors: usize = parts.iter().map(|part| part.tensors.len()).sum();
         assert_eq!(tensors, checkpoint.tensors().len(), "{name}: parts cover every tensor once");
 
+        // A view has the sizes of plain layers only.
+        if !is_plain(&checkpoint) {
+            continue;
+        }
         let footprint = Footprint::of(config, config.dtype);
         let trunk = parts.iter().filter(|part| matches!(part.kind, PartKind::Trunk { .. }));
         assert_eq!(trunk.map(|part| part.data_bytes()).sum::<u64>(), footprint.trunk_bytes, "{name}");
@@ -219,16 +293,7 @@ fn a_dense_layer_has_no_experts_to_load_or_count() {
 
 /// The root mean square error of the logits of a few tokens, relative to exact weights.
 fn error_at(checkpoint: &Checkpoint, precision: Precision) -> f64 {
-    let logits = |precision| {
-        let sliced = |tensors: Tensors| tensors.sliced(precision).expect("widths are whole groups");
-        let trunk = sliced(checkpoint.trunk());
-        let mut whole =
-            Whole::from_tensors(CpuKernels::default(), checkpoint, trunk, |id| sliced(checkpoint.expert(id)));
-        let mut solo = whole.solo(24);
-        let tokens: Vec<u32> = (0..24).map(|index| index * 13 + 3).collect();
-        whole.advance(&mut solo, &tokens, Want::All, |_| {})
-    };
-    let (exact, found) = (logits(Precision::Exact), logits(precision));
+    let [exact, found] = [Precision::Exact, precision].map(|precision| logits_at(checkpoint, precision, 24));
     let squares = |values: &mut dyn Iterator<Item = f32>| values.map(|value| f64::from(value).powi(2)).sum::<f64>();
     let wrong = squares(&mut exact.iter().zip(&found).map(|(a, b)| a - b));
     (wrong / squares(&mut exact.iter().copied())).sqrt()
@@ -240,6 +305,17 @@ fn every_familys_matrices_can_be_sliced() {
         let checkpoint = open(name);
         let [four, eight] = [Precision::Q4, Precision::Q8].map(|precision| error_at(&checkpoint, precision));
         assert!(0.0 < eight && eight < 0.3 && eight < four / 2.0, "{name}: {four} at Q4, {eight} at Q8");
+    }
+}
+
+#[test]
+fn a_random_checkpoint_of_another_depth_has_its_familys_tensors() {
+    for name in ["qwen3_5-moe", "gemma4", "glm4-moe-lite", "../quantized/gpt-oss-mxfp4"] {
+        let dir = tempfile::tempdir().unwrap();
+        SynthSpec::new(&family(name).display().to_string(), Some(5), 1).unwrap().write(dir.path(), |_, _| {}).unwrap();
+        let checkpoint = Checkpoint::open(dir.path()).unwrap();
+        assert_eq!((checkpoint.spec().family(), checkpoint.spec().layers().len()), (open(name).spec().family(), 5));
+        assert!(logits_at(&checkpoint, Precision::Exact, 24).iter().all(|logit| logit.is_finite()), "{name}");
     }
 }
 
@@ -365,6 +441,9 @@ fn fused(checkpoint: &Checkpoint) -> Vec<Stored> {
 fn experts_in_one_tensor_are_cut_in_place() {
     for name in FAMILIES.iter() {
         let single = open(name);
+        if !is_plain(&single) {
+            continue;
+        }
         let dir = tempfile::tempdir().unwrap();
         fs::copy(family(name).join("config.json"), dir.path().join("config.json")).unwrap();
         let file = dir.path().join("model.safetensors");
