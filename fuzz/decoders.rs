@@ -17,6 +17,9 @@ use coel_model::nn::sums::SumStep;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sampling::{Choice, Logprobs, SamplingParams};
 use coel_model::weights::config::ModelSpec;
+use coel_model::weights::gguf::{self, Metadata, TensorType, Writer};
+use coel_model::weights::matrix::DType;
+use coel_model::weights::packed::Encoding;
 use coel_model::weights::tensors::Tensors;
 use coel_node::control::Request;
 use coel_node::dashboard::stats::NodeStats;
@@ -106,6 +109,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "http-response", accepts: |body| responses::responses(body, 1).is_ok(), samples: response_bodies },
     Decoder { name: "http-message", accepts: |body| anthropic::messages(body, 1).is_ok(), samples: message_bodies },
     Decoder { name: "safetensors", accepts: is_safetensors, samples: safetensors },
+    Decoder { name: "gguf", accepts: |file| gguf::check(file.to_vec()).is_ok(), samples: gguf_files },
     Decoder { name: "model-config", accepts: is_config, samples: configs },
 ];
 
@@ -378,13 +382,77 @@ fn message_bodies() -> Vec<Vec<u8>> {
     ])
 }
 
+/// Also decodes every tensor, because quantized ones are joined with their scales only then.
 fn is_safetensors(file: &[u8]) -> bool {
-    Tensors::parse(file.to_vec().into(), "a file").is_ok()
+    let Ok(tensors) = Tensors::parse(file.to_vec().into(), "a file") else { return false };
+    tensors.iter().for_each(|(name, _)| _ = tensors.floats(name));
+    true
 }
 
 fn safetensors() -> Vec<Vec<u8>> {
-    let header = br#"{"a":{"dtype":"F32","shape":[1,2],"data_offsets":[0,8]},"b":{"dtype":"BF16","shape":[2],"data_offsets":[8,12]}}"#;
-    vec![[&(header.len() as u64).to_le_bytes(), &header[..], &[0; 12]].concat()]
+    let plain = r#"{"a":{"dtype":"F32","shape":[1,2],"data_offsets":[0,8]},"b":{"dtype":"BF16","shape":[2],"data_offsets":[8,12]}}"#;
+    let quantized = concat!(
+        r#"{"a@Q4_0":{"dtype":"U8","shape":[1,18],"data_offsets":[0,18]},"#,
+        r#""b":{"dtype":"F8_E4M3","shape":[2,4],"data_offsets":[18,26]},"#,
+        r#""b_scale_inv":{"dtype":"F32","shape":[1,2],"data_offsets":[26,34]},"#,
+        r#""c_blocks":{"dtype":"U8","shape":[1,1,16],"data_offsets":[34,50]},"#,
+        r#""c_scales":{"dtype":"U8","shape":[1,1],"data_offsets":[50,51]}}"#,
+    );
+    let file = |(header, data): (&str, usize)| {
+        [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &vec![0; data]].concat()
+    };
+    [(plain, 12), (quantized, 51)].map(file).into()
+}
+
+/// A dense and a sparse model with a tokenizer, so small that half of each file is its header.
+fn gguf_files() -> Vec<Vec<u8>> {
+    let file = |experts: usize| {
+        let mut metadata = Metadata::default();
+        metadata.insert("general.architecture", "llama");
+        metadata.insert("general.alignment", 2u32);
+        metadata.insert("llama.attention.layer_norm_rms_epsilon", 1e-5f32);
+        for (key, value) in [
+            ("block_count", 1),
+            ("context_length", 8),
+            ("embedding_length", 32),
+            ("feed_forward_length", 1),
+            ("attention.head_count", 1),
+            ("attention.key_length", 2),
+            ("expert_count", experts as u32),
+            ("expert_used_count", 1),
+        ] {
+            metadata.insert(format!("llama.{key}"), value);
+        }
+        metadata.insert("tokenizer.ggml.model", "gpt2");
+        metadata.insert("tokenizer.ggml.pre", "gpt-2");
+        metadata.insert("tokenizer.ggml.tokens", Vec::from(["a", "b", "ab", "<e>"].map(String::from)));
+        metadata.insert("tokenizer.ggml.token_type", vec![1, 1, 1, 3]);
+        metadata.insert("tokenizer.ggml.merges", vec!["a b".to_owned()]);
+        metadata.insert("tokenizer.ggml.eos_token_id", 3u32);
+        let mut writer = Writer::new(metadata);
+        let mut add = |name: &str, shape: &[usize]| {
+            let (name, count) = (format!("{name}.weight"), shape.iter().product::<usize>());
+            match TensorType::packed(Encoding::Q4_0).filter(|_| shape.ends_with(&[32])) {
+                Some(kind) => writer.add(name, shape, kind, Encoding::Q4_0.random_blocks(count / 32, 1)),
+                None => writer.add(name, shape, DType::F16, [0, 0x3C].repeat(count)),
+            }
+        };
+        add("token_embd", &[4, 32]);
+        ["output_norm", "blk.0.attn_norm", "blk.0.ffn_norm"].iter().for_each(|norm| add(norm, &[32]));
+        add("blk.0.attn_qkv", &[6, 32]);
+        add("blk.0.attn_output", &[32, 2]);
+        if experts == 0 {
+            add("rope_freqs", &[1]);
+            ["blk.0.ffn_gate", "blk.0.ffn_up"].iter().for_each(|matrix| add(matrix, &[1, 32]));
+            add("blk.0.ffn_down", &[32, 1]);
+        } else {
+            add("blk.0.ffn_gate_inp", &[experts, 32]);
+            add("blk.0.ffn_gate_up_exps", &[experts, 2, 32]);
+            add("blk.0.ffn_down_exps", &[experts, 32, 1]);
+        }
+        writer.to_bytes()
+    };
+    vec![file(0), file(2)]
 }
 
 fn is_config(json: &[u8]) -> bool {

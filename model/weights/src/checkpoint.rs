@@ -1,13 +1,14 @@
-//! A Hugging Face checkpoint folder, opened in place.
+//! A Hugging Face checkpoint folder or a GGUF file, opened in place.
 //!
 //! Owns [`Checkpoint`]: the configuration and the memory-mapped tensors of one `model.safetensors`, or of the shards
 //! that an index names. A tensor that the experts of a layer share is cut into one per expert; a copy of the embeddings
 //! that is stored as the output head is passed over. The invariant: an open
 //! checkpoint has exactly the tensors its configuration implies, each of the right shape and of a type the kernels read.
-//! The tokenizer and the chat template are not interpreted here; a checkpoint only says which files there are.
+//! The tokenizer and the chat template are not interpreted here; a checkpoint only says which files there are. For a
+//! GGUF file, [`gguf`] generates them and gives the tensors their names.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, Read},
     path::{Path, PathBuf},
@@ -20,11 +21,12 @@ pub use crate::model_files::{FILES, files_beside};
 use crate::{
     config::{ModelConfig, ModelSpec},
     error::LoadError,
-    hub_cache,
+    gguf, hub_cache,
     input::{fault, json, target::is_clutter},
     layout::{self, ExpertId},
     memory::{ReadError, WeightBytes},
     model_files::is_extra,
+    packed::Encoding,
     tensors::{TensorView, Tensors},
 };
 
@@ -39,7 +41,7 @@ const PICKLED: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"]
 /// How the file begins that Git leaves in place of a large one, until that is asked for.
 const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
 
-/// An open checkpoint folder.
+/// An open checkpoint folder or GGUF file.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     dir: PathBuf,
@@ -48,10 +50,14 @@ pub struct Checkpoint {
     tensors: Tensors,
     /// The output head, where it is stored although it is the embeddings.
     copied_head: Option<TensorView>,
+    /// The files that a GGUF file's metadata becomes; empty for a folder.
+    generated: Arc<[(String, Vec<u8>)]>,
 }
 
 impl Checkpoint {
     /// Opens `dir`, maps its weight files and checks every tensor against `config.json`.
+    ///
+    /// `dir` may also be a GGUF file, any shard of a split one, or a folder with one GGUF model and no safetensors.
     pub fn open(dir: &Path) -> Result<Self, LoadError> {
         let checkpoint = Self::open_headers(dir)?;
         match checkpoint.copied_head() {
@@ -61,9 +67,12 @@ impl Checkpoint {
     }
 
     /// The same without a look at any weight: they need not be there yet. The caller has to compare
-    /// [`copied_head`](Self::copied_head).
+    /// [`copied_head`](Self::copied_head). Of a GGUF file, the [small ranges](gguf::Header::small_ranges) are read too.
     pub fn open_headers(dir: &Path) -> Result<Self, LoadError> {
         let dir = &hub_cache::checkpoint(folder_of(dir));
+        if let Some(file) = gguf_file(dir)? {
+            return Self::open_gguf(&file);
+        }
         let spec = read_spec(dir)?;
         let config = spec.config();
         for (name, path) in files_beside(dir) {
@@ -87,7 +96,7 @@ impl Checkpoint {
                 io::ErrorKind::NotFound if !path.is_symlink() => LoadError::NoShard { file: file.clone() },
                 _ => LoadError::Io { file: file.clone(), source },
             })?;
-            parts.push(Tensors::parse(bytes, &file)?);
+            parts.push(Tensors::parse_renamed(&[bytes], &file, |name| layout::canonical(&spec, name))?);
         }
         let mut tensors = Tensors::merge(parts)?;
         for (whole, pieces) in config.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
@@ -95,11 +104,32 @@ impl Checkpoint {
         }
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
         let copied_head = config.tie_word_embeddings.then(|| tensors.take(layout::HEAD)).flatten();
-        let checkpoint = Self { dir: dir.to_owned(), spec, weight_files, tensors, copied_head };
+        let checkpoint = Self { dir: dir.to_owned(), spec, weight_files, tensors, copied_head, generated: [].into() };
         checkpoint.check_complete()?;
         Ok(checkpoint)
     }
 
+    fn open_gguf(path: &Path) -> Result<Self, LoadError> {
+        let weight_files = gguf::shard_paths(path);
+        let map = |shard: &PathBuf| {
+            refuse_pointer(&shard.file_name().unwrap_or_default().to_string_lossy(), shard)?;
+            let file = shard.display().to_string();
+            match WeightBytes::map(shard) {
+                Ok(bytes) => Ok((file, bytes)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound && path.exists() && !shard.is_symlink() => {
+                    let why = format!("this shard is missing; the model is split into {} files", weight_files.len());
+                    Err(LoadError::Io { file, source: io::Error::new(error.kind(), why) })
+                }
+                Err(source) => Err(LoadError::Io { file, source }),
+            }
+        };
+        let shards = weight_files.iter().map(map).collect::<Result<Vec<_>, _>>()?;
+        let gguf::Model { spec, tensors, files } = gguf::Model::read(&shards)?;
+        let dir = weight_files[0].clone();
+        Ok(Self { dir, spec, weight_files, tensors, copied_head: None, generated: files.into() })
+    }
+
+    /// The path that opens this checkpoint: its folder, or its first GGUF file.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -119,26 +149,76 @@ impl Checkpoint {
         &self.tensors
     }
 
-    /// The safetensors files; a tensor's `source` is an index into them.
+    /// The safetensors or GGUF files; a tensor's `source` is an index into them.
     pub fn weight_files(&self) -> &[PathBuf] {
         &self.weight_files
     }
 
     /// The trunk's tensors, in place.
     pub fn trunk(&self) -> Tensors {
-        let specs = layout::trunk(self.config());
+        let specs = layout::trunk_tensors(&self.spec);
         self.tensors.select(specs.iter().map(|spec| spec.name.as_str()))
     }
 
     /// One expert's tensors, in place; empty for an expert the model does not have.
     pub fn expert(&self, id: ExpertId) -> Tensors {
-        let specs = layout::expert(self.config(), id);
+        let specs = layout::expert_tensors(&self.spec, id);
         self.tensors.select(specs.iter().map(|spec| spec.name.as_str()))
     }
 
     /// The files other than weights, as (name, path): `config.json` and those of the tokenizer's files that exist.
+    /// A GGUF file has none: [`read_files`](Self::read_files) works for every source.
     pub fn files(&self) -> Vec<(String, PathBuf)> {
-        files_beside(&self.dir)
+        if self.is_gguf() { Vec::new() } else { files_beside(&self.dir) }
+    }
+
+    /// The files that were generated from a GGUF file's metadata, as (name, content); none for a folder.
+    pub fn generated_files(&self) -> &[(String, Vec<u8>)] {
+        &self.generated
+    }
+
+    /// The files other than weights, as (name, content), whether they are on disk or generated.
+    pub fn read_files(&self) -> Result<Vec<(String, Vec<u8>)>, LoadError> {
+        Ok([self.generated.to_vec(), read_all(self.files())?].concat())
+    }
+
+    pub fn is_gguf(&self) -> bool {
+        !self.generated.is_empty()
+    }
+
+    /// How the source is quantized, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if all its tensors are floats.
+    pub fn source_type(&self) -> Option<String> {
+        self.spec.quantization().filter(|_| self.tensors.is_packed()).map(str::to_owned)
+    }
+
+    /// What to tell the user once about this source: which of its types are slow.
+    pub fn notices(&self) -> Vec<String> {
+        let mut slow = BTreeMap::<Encoding, u64>::new();
+        for (name, view) in self.tensors.iter() {
+            if let Some(encoding) = self.tensors.encoding(name).filter(|encoding| !encoding.has_integer_kernel()) {
+                *slow.entry(encoding).or_default() += view.data_bytes();
+            }
+        }
+        if slow.is_empty() {
+            return Vec::new();
+        }
+        let percent = (100 * slow.values().sum::<u64>()).div_ceil(self.tensors.data_bytes());
+        let types = slow.keys().map(|encoding| encoding.name()).collect::<Vec<_>>().join(", ");
+        vec![format!(
+            "{percent}% of the weights have a type without a packed kernel ({types}). They are converted to f32 at each use, \
+             which keeps their values but is slower; a Q4_K_M, IQ4_XS or Q8_0 GGUF file runs faster"
+        )]
+    }
+
+    /// This checkpoint as a GGUF file, for tests. `choose` gets the GGUF name and shape of each matrix and returns its
+    /// encoding, Q8_0 or Q4_0, or `None` to keep its floats.
+    ///
+    /// # Errors
+    /// A sentence that names what this converter lacks. It handles plain layers, unscaled RoPE and byte-level BPE.
+    #[doc(hidden)]
+    pub fn to_gguf(&self, choose: impl Fn(&str, &[usize]) -> Option<Encoding>) -> Result<gguf::Writer, String> {
+        let files = self.read_files().map_err(|error| error.to_string())?;
+        gguf::convert(&self.spec, &self.tensors, &files, &choose)
     }
 
     /// The output head that is stored, and the embeddings, which it has to equal: the configuration ties them. Nobody needs it.
@@ -160,10 +240,20 @@ impl Checkpoint {
             }
         }
         let mut expected = BTreeSet::new();
-        let experts = layout::experts(self.config()).flat_map(|id| layout::expert(self.config(), id));
-        for spec in layout::trunk(self.config()).into_iter().chain(experts) {
+        let experts = layout::experts(self.config()).flat_map(|id| layout::expert_tensors(&self.spec, id));
+        for spec in layout::trunk_tensors(&self.spec).into_iter().chain(experts) {
             let view = self.tensors.get(&spec.name).ok_or_else(|| self.tensors.missing(&spec.name))?;
             self.tensors.check(&spec.name, view, &spec.shape)?;
+            if self.tensors.packing(&spec.name).is_some() {
+                if self.spec.quantization().is_none() {
+                    return Err(self.tensors.wrong_type(
+                        &spec.name,
+                        view,
+                        "BF16, F16 and F32 without a quantization_config",
+                    ));
+                }
+                self.tensors.check_scales(&spec.name, self.spec.fp8_block())?;
+            }
             expected.insert(spec.name);
         }
         if let Some((name, view)) = self.tensors.iter().find(|(name, _)| !expected.contains(*name)) {
@@ -186,6 +276,24 @@ pub fn folder_of(path: &Path) -> &Path {
     if path.is_file() && (FILES.contains(&name) || is_extra(name) || is_weights()) { dir } else { path }
 }
 
+/// The GGUF file that `path` is, or that is the only model in this folder. Safetensors and their `config.json` come first.
+fn gguf_file(path: &Path) -> Result<Option<PathBuf>, LoadError> {
+    let is_there = |name: &str| path.join(name).symlink_metadata().is_ok();
+    match path.is_dir() {
+        true if is_there("config.json") && (is_there(SINGLE) || is_there(INDEX)) => Ok(None),
+        true => gguf::only_model(path),
+        false => Ok(gguf::is_file(path).then(|| path.to_owned())),
+    }
+}
+
+/// The content of each of these files.
+pub(crate) fn read_all(files: Vec<(String, PathBuf)>) -> Result<Vec<(String, Vec<u8>)>, LoadError> {
+    files
+        .into_iter()
+        .map(|(name, path)| Ok((name, fs::read(&path).map_err(|source| io_error(&path, source))?)))
+        .collect()
+}
+
 fn io_error(path: &Path, source: io::Error) -> LoadError {
     LoadError::Io { file: path.display().to_string(), source }
 }
@@ -197,15 +305,14 @@ fn broken_link(path: &Path) -> Option<io::Error> {
 
 /// Why the `config.json` of `dir` could not be read.
 fn no_config(dir: &Path, source: io::Error) -> LoadError {
-    const GGUF: &str = "coel does not read GGUF files; use the model's safetensors checkpoint";
     let refuse = |why: String| io_error(dir, io::Error::new(source.kind(), why));
-    let is_gguf = |path: &Path| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gguf"));
     let path = dir.join("config.json");
     match fs::metadata(dir) {
         Err(error) => return io_error(dir, error),
         Ok(found) if found.is_dir() => {}
-        Ok(_) if is_gguf(dir) => return refuse(GGUF.into()),
-        Ok(_) => return refuse("it is a file; expected a folder with config.json and *.safetensors".into()),
+        Ok(_) => {
+            return refuse("it is a file; expected a folder with config.json and *.safetensors, or a GGUF file".into());
+        }
     }
     if source.kind() != io::ErrorKind::NotFound || path.is_symlink() {
         return io_error(&path, source);
@@ -217,10 +324,11 @@ fn no_config(dir: &Path, source: io::Error) -> LoadError {
             .file_name()
             .is_some_and(|name| ["config.json", "config.json.txt"].iter().any(|own| name.eq_ignore_ascii_case(own)))
     };
-    match entries.iter().find(|entry| entry.join("config.json").is_file()) {
+    let has_model =
+        |entry: &&PathBuf| entry.join("config.json").is_file() || !matches!(gguf::only_model(entry), Ok(None));
+    match entries.iter().find(has_model) {
         _ if entries.iter().any(is_misnamed) => io_error(&path, source),
         Some(inner) => refuse(format!("no config.json here; did you mean the folder {}?", inner.display())),
-        None if entries.iter().any(|entry| is_gguf(entry)) => refuse(format!("no config.json here, and {GGUF}")),
         None => LoadError::NotACheckpoint { dir: dir.display().to_string(), file: "config.json" },
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    checkpoint::{Checkpoint, folder_of},
+    checkpoint::{Checkpoint, folder_of, read_all},
     config::{ModelConfig, ModelSpec},
     error::LoadError,
     layout::ExpertId,
@@ -27,7 +27,7 @@ pub enum ModelFolder {
 }
 
 impl ModelFolder {
-    /// Opens `dir`: a folder of slices if it has a `slices.json`, otherwise a checkpoint.
+    /// Opens `dir`: a folder of slices if it has a `slices.json`, otherwise a checkpoint or a GGUF file.
     pub fn open(dir: &Path) -> Result<Self, LoadError> {
         let dir = folder_of(dir);
         match SlicedFolder::is_one(dir) {
@@ -49,11 +49,35 @@ impl ModelFolder {
         self.spec().config()
     }
 
-    /// The files other than weights, as (name, path).
+    /// The files other than weights, as (name, path). A GGUF file has none: see [`read_files`](Self::read_files).
     pub fn files(&self) -> Vec<(String, PathBuf)> {
         match self {
             Self::Checkpoint(checkpoint) => checkpoint.files(),
             Self::Sliced(folder) => folder.files(),
+        }
+    }
+
+    /// The files other than weights, as (name, content), whether they are on disk or generated from a GGUF file.
+    pub fn read_files(&self) -> Result<Vec<(String, Vec<u8>)>, LoadError> {
+        match self {
+            Self::Checkpoint(checkpoint) => checkpoint.read_files(),
+            Self::Sliced(folder) => read_all(folder.files()),
+        }
+    }
+
+    /// See [`Checkpoint::source_type`]; `None` for slices.
+    pub fn source_type(&self) -> Option<String> {
+        match self {
+            Self::Checkpoint(checkpoint) => checkpoint.source_type(),
+            Self::Sliced(_) => None,
+        }
+    }
+
+    /// See [`Checkpoint::notices`].
+    pub fn notices(&self) -> Vec<String> {
+        match self {
+            Self::Checkpoint(checkpoint) => checkpoint.notices(),
+            Self::Sliced(_) => Vec::new(),
         }
     }
 

@@ -5,11 +5,13 @@
 //! | [`input`] | text, JSON, paths and target folders as users deliver them |
 //! | [`isa`] | the instruction sets of this machine |
 //! | [`memory`] | weight bytes, mapped or owned; page-aligned buffers |
-//! | [`matrix`] | element types and packed matrices |
+//! | [`packed`] | ggml's block types and block FP8 |
+//! | [`matrix`] | element types and matrices |
 //! | [`slices`] | the slice format: cells, constants, encoders, [`Weight`](slices::Weight) |
 //! | [`hub_cache`] | where Hugging Face's clients keep checkpoints |
 //! | [`config`], [`layout`] | `config.json`, and the tensors it implies |
-//! | [`tensors`], [`checkpoint`], [`parts`] | safetensors bytes, checkpoint folders, and how they are cut into blobs |
+//! | [`tensors`], [`gguf`] | safetensors bytes and GGUF files |
+//! | [`checkpoint`], [`parts`] | checkpoints in either format, and how they are cut into blobs |
 //! | [`layer_weights`] | a layer's tensors by role |
 //! | [`slicing`] | slices as files: written part by part, checked, read back |
 //! | [`folder`] | a model folder, whichever form its weights have |
@@ -23,6 +25,7 @@ pub mod checkpoint;
 pub mod config;
 pub mod error;
 pub mod folder;
+pub mod gguf;
 pub mod hub_cache;
 pub mod input;
 pub mod isa;
@@ -31,6 +34,7 @@ pub mod layout;
 pub mod matrix;
 pub mod memory;
 pub mod model_files;
+pub mod packed;
 pub mod parts;
 pub mod slices;
 pub mod slicing;

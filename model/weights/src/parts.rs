@@ -13,11 +13,12 @@ use serde_json::Value;
 
 use crate::{
     checkpoint::Checkpoint,
-    config::ModelConfig,
+    config::{ModelConfig, ModelSpec},
     error::LoadError,
     layout::{self, ExpertId, TensorSpec},
     matrix::DType,
-    tensors::{ElementType, HEADER_BYTES_MAX, TensorView},
+    packed::Encoding,
+    tensors::{ElementType, HEADER_BYTES_MAX, Packing, Tensors},
 };
 
 /// Alignment of the data in a blob, bytes: mapped blobs stay aligned for vector loads.
@@ -44,6 +45,9 @@ impl std::fmt::Display for PartKind {
 }
 
 /// One tensor of a part and where its bytes lie.
+///
+/// A [packed](Self::is_packed) tensor has the name that a blob stores, its logical shape, and the `dtype` F32, which says
+/// nothing about its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorRange {
     pub name: String,
@@ -54,6 +58,31 @@ pub struct TensorRange {
     /// Offset in that file, bytes.
     pub offset: u64,
     pub bytes: u64,
+}
+
+impl TensorRange {
+    /// Whether this is a quantized tensor or MXFP4's scales, whose bytes are not floats.
+    pub fn is_packed(&self) -> bool {
+        self.packing().is_some()
+    }
+
+    /// How the tensor is quantized; `None` for floats and for scales.
+    pub fn encoding(&self) -> Option<Encoding> {
+        self.packing()?.0.encoding()
+    }
+
+    /// The tensor's name in the layout.
+    pub fn plain_name(&self) -> &str {
+        self.packing().map_or(&self.name, |(_, plain)| plain)
+    }
+
+    fn packing(&self) -> Option<(Packing, &str)> {
+        let elements = self.shape.iter().fold(1u64, |elements, side| elements.saturating_mul(*side as u64));
+        if self.dtype != DType::F32 || self.bytes == elements.saturating_mul(4) {
+            return None;
+        }
+        Packing::of_name(&self.name).or((self.bytes == elements).then_some((Packing::Fp8, self.name.as_str())))
+    }
 }
 
 /// Some tensors of a model, in a fixed order, which become one blob.
@@ -99,7 +128,9 @@ impl Part {
         }
         let range = |name: String| {
             let info = metadata.info(&name)?;
+            let packed = Packing::of_stored(&name, info.dtype, &info.shape).map(|(_, _, shape)| shape);
             let dtype = match info.dtype {
+                _ if packed.is_some() => DType::F32,
                 Dtype::BF16 => DType::BF16,
                 Dtype::F16 => DType::F16,
                 Dtype::F32 => DType::F32,
@@ -107,7 +138,14 @@ impl Part {
             };
             let (from, to) = info.data_offsets;
             let (offset, bytes) = (start + from as u64, (to - from) as u64);
-            Some(TensorRange { name, dtype, shape: info.shape.clone(), file: 0, offset, bytes })
+            Some(TensorRange {
+                name,
+                dtype,
+                shape: packed.unwrap_or_else(|| info.shape.clone()),
+                file: 0,
+                offset,
+                bytes,
+            })
         };
         let tensors = metadata.offset_keys().into_iter().map(range).collect::<Option<Vec<_>>>();
         let part = tensors.map(|tensors| Self { kind, tensors });
@@ -119,6 +157,11 @@ impl Part {
     /// Bytes of the tensors, without the header.
     pub fn data_bytes(&self) -> u64 {
         self.tensors.iter().map(|tensor| tensor.bytes).sum()
+    }
+
+    /// Whether any of the tensors is [packed](TensorRange::is_packed).
+    pub fn is_packed(&self) -> bool {
+        self.tensors.iter().any(TensorRange::is_packed)
     }
 
     /// The expert's id, if this part is an expert.
@@ -141,8 +184,11 @@ pub struct Entry<'a> {
 impl<'a> Entry<'a> {
     /// The tensor in the checkpoint's own type and shape.
     pub fn of(tensor: &'a TensorRange) -> Self {
-        let (name, dtype, shape) = (tensor.name.as_str(), tensor.dtype.name(), tensor.shape.clone());
-        Self { name, dtype, shape, bytes: tensor.bytes }
+        let (dtype, shape) = match tensor.packing() {
+            Some((packing, _)) => (packing.stored_dtype(), packing.stored_shape(&tensor.shape)),
+            None => (tensor.dtype.name(), tensor.shape.clone()),
+        };
+        Self { name: &tensor.name, dtype, shape, bytes: tensor.bytes }
     }
 }
 
@@ -165,37 +211,51 @@ pub fn frame(metadata: Option<&str>, entries: &[Entry<'_>]) -> Vec<u8> {
     header
 }
 
-/// The parts of a model and the tensors each has: embeddings, one per layer, the head, then every expert in ascending
-/// order.
+/// Like [`part_kinds`], for a model that a [`ModelConfig`] fully describes.
 pub fn kinds(config: &ModelConfig) -> Vec<(PartKind, Vec<TensorSpec>)> {
+    kinds_with(config, |layer| layout::layer(config, layer), |id| layout::expert(config, id))
+}
+
+/// The parts of a model and the tensors each has: embeddings, one per layer, the head, then every expert in ascending
+/// order. In a quantized checkpoint, a part also has the separate scales of its tensors.
+pub fn part_kinds(spec: &ModelSpec) -> Vec<(PartKind, Vec<TensorSpec>)> {
+    let layer = |layer| layout::layer_tensors(spec, layer).into_iter().map(|(_, tensor)| tensor).collect();
+    kinds_with(spec.config(), layer, |id| layout::expert_tensors(spec, id))
+}
+
+fn kinds_with(
+    config: &ModelConfig,
+    layer: impl Fn(usize) -> Vec<TensorSpec>,
+    expert: impl Fn(ExpertId) -> Vec<TensorSpec>,
+) -> Vec<(PartKind, Vec<TensorSpec>)> {
     let trunk = |name: String, specs: Vec<TensorSpec>| (PartKind::Trunk { name }, specs);
     let mut kinds = vec![trunk("embeddings".into(), layout::embeddings(config))];
-    for layer in 0..config.num_hidden_layers {
-        kinds.push(trunk(format!("layer.{layer}"), layout::layer(config, layer)));
-    }
+    kinds.extend((0..config.num_hidden_layers).map(|index| trunk(format!("layer.{index}"), layer(index))));
     kinds.push(trunk("head".into(), layout::head(config)));
-    kinds.extend(layout::experts(config).map(|id| (PartKind::Expert(id), layout::expert(config, id))));
+    kinds.extend(layout::experts(config).map(|id| (PartKind::Expert(id), expert(id))));
     kinds
 }
 
-/// Cuts a checkpoint into the parts of [`kinds`].
+/// Cuts a checkpoint into the parts of [`part_kinds`].
 pub fn parts(checkpoint: &Checkpoint) -> Vec<Part> {
-    let range = |spec: TensorSpec| {
-        let view = checkpoint.tensors().get(&spec.name).expect("an open checkpoint is complete");
-        tensor_range(spec, view)
+    let tensors = checkpoint.tensors();
+    let ranges = |spec: TensorSpec| {
+        let scales = tensors.scales_name(&spec.name);
+        std::iter::once(spec.name).chain(scales).map(|name| tensor_range(tensors, name))
     };
-    let kinds = kinds(checkpoint.config()).into_iter();
-    kinds.map(|(kind, specs)| Part { kind, tensors: specs.into_iter().map(range).collect() }).collect()
+    let kinds = part_kinds(checkpoint.spec()).into_iter();
+    kinds.map(|(kind, specs)| Part { kind, tensors: specs.into_iter().flat_map(ranges).collect() }).collect()
 }
 
-fn tensor_range(spec: TensorSpec, view: &TensorView) -> TensorRange {
+fn tensor_range(tensors: &Tensors, name: String) -> TensorRange {
+    let view = tensors.get(&name).expect("an open checkpoint is complete");
     let ElementType::Weight(dtype) = view.element else {
         unreachable!("an open checkpoint holds weights only");
     };
     TensorRange {
-        name: spec.name,
+        name: tensors.packing(&name).map(|packing| packing.stored_name(&name)).unwrap_or(name),
         dtype,
-        shape: spec.shape,
+        shape: view.shape.clone(),
         file: view.source,
         offset: view.offset,
         bytes: view.bytes.len() as u64,

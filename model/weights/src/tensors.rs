@@ -3,6 +3,11 @@
 //! Owns [`Tensors`]: names to typed, shaped ranges of [`WeightBytes`]. The invariant: every entry lies inside its
 //! bytes and has exactly the length that its shape and type imply. One reader serves every source. Which tensors a model
 //! needs is not known here but in `layout`.
+//!
+//! A quantized tensor has its plain name, its logical shape and the element type F32, which it decodes to. Its bytes are
+//! packed: see [`Tensors::encoding`].
+
+mod packing;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -11,11 +16,13 @@ use std::{
 
 use safetensors::{Dtype, tensor::Metadata};
 
+pub(crate) use self::packing::Packing;
 use crate::{
     error::LoadError,
     layout::{self, Pieces, TensorSpec},
     matrix::{DType, Matrix},
     memory::{MappedFiles, ReadError, WeightBytes},
+    packed::Encoding,
     slices::{
         FORMAT, FORMAT_KEY, PartBlobs, Precision, SLICE_KEY, Slice, SliceError, Sliced, Weight, encode::slice_matrix,
         is_sliced,
@@ -81,6 +88,8 @@ impl TensorView {
 pub struct Tensors {
     sources: Vec<String>,
     entries: BTreeMap<String, TensorView>,
+    /// Of the entries that are quantized.
+    packings: BTreeMap<String, Packing>,
 }
 
 impl Tensors {
@@ -92,6 +101,16 @@ impl Tensors {
     /// Like [`parse`](Self::parse), for a file in consecutive pieces. The first piece has the header, and each tensor lies in
     /// one piece. So tensors stay in the mapped files that hold them.
     pub fn parse_pieces(pieces: &[WeightBytes], source: &str) -> Result<Self, LoadError> {
+        Self::parse_renamed(pieces, source, |name| Some(name.to_owned()))
+    }
+
+    /// Like [`parse_pieces`](Self::parse_pieces), with each tensor under the name that `rename` gives it. A tensor for
+    /// which that is `None` is left out, whatever its type.
+    pub(crate) fn parse_renamed(
+        pieces: &[WeightBytes],
+        source: &str,
+        rename: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, LoadError> {
         let file = || source.to_owned();
         let header = |why: String| LoadError::Header { file: file(), why };
         let found = pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
@@ -117,12 +136,12 @@ impl Tensors {
             return Err(LoadError::Length { file: file(), expected, found });
         }
         let slice = slice_of(metadata.metadata().as_ref().unwrap_or(&HashMap::new()), source)?;
-        let mut entries = BTreeMap::new();
+        let mut tensors = Self::of_sources(vec![file()]);
         for (name, info) in metadata.tensors() {
-            if layout::is_buffer(&name) {
-                continue;
-            }
+            let Some(name) = rename(&name).filter(|name| !layout::is_buffer(name)) else { continue };
+            let packed = Packing::of_stored(&name, info.dtype, &info.shape).filter(|_| slice.is_none());
             let element = match info.dtype {
+                _ if packed.is_some() => ElementType::Weight(DType::F32),
                 Dtype::BF16 => ElementType::Weight(DType::BF16),
                 Dtype::F16 => ElementType::Weight(DType::F16),
                 Dtype::F32 => ElementType::Weight(DType::F32),
@@ -139,13 +158,34 @@ impl Tensors {
             let range = start + info.data_offsets.0..start + info.data_offsets.1;
             let view = slice_of_pieces(pieces, range.clone()).filter(|view| {
                 let elements = info.shape.iter().try_fold(1usize, |product, side| product.checked_mul(*side));
-                elements.and_then(|elements| elements.checked_mul(element.size())) == Some(view.len())
+                let size = if packed.is_some() { 1 } else { element.size() };
+                elements.and_then(|elements| elements.checked_mul(size)) == Some(view.len())
             });
             let view = view.ok_or_else(|| header(format!("tensor {name} extends outside the file")))?;
-            let (shape, offset) = (info.shape.clone(), range.start as u64);
-            entries.insert(name, TensorView { element, shape, bytes: view, refine: None, offset, source: 0 });
+            let (packing, name, shape) = match packed {
+                Some((packing, plain, shape)) => (Some(packing), plain.to_owned(), shape),
+                None => (None, name.clone(), info.shape.clone()),
+            };
+            let view = TensorView { element, shape, bytes: view, refine: None, offset: range.start as u64, source: 0 };
+            tensors.insert(name, view, packing)?;
         }
-        Ok(Self { sources: vec![file()], entries })
+        Ok(tensors)
+    }
+
+    /// No tensors yet, of files with these names.
+    pub(crate) fn of_sources(sources: Vec<String>) -> Self {
+        Self { sources, ..Self::default() }
+    }
+
+    /// Adds a tensor whose bytes have the length that its shape and packing imply; a name that is taken is an error.
+    pub(crate) fn insert(&mut self, name: String, view: TensorView, packing: Option<Packing>) -> Result<(), LoadError> {
+        if let Some(twin) = self.entries.get(&name) {
+            let (file, other) = (self.sources[view.source].clone(), self.sources[twin.source].clone());
+            return Err(LoadError::Duplicate { file, tensor: name, other });
+        }
+        self.packings.extend(packing.map(|packing| (name.clone(), packing)));
+        self.entries.insert(name, view);
+        Ok(())
     }
 
     /// Reads the blobs of a part, which messages call `source`.
@@ -188,31 +228,55 @@ impl Tensors {
             all.sources.extend(part.sources);
             for (tensor, mut view) in part.entries {
                 view.source += base;
-                let file = all.sources[view.source].clone();
-                if let Some(twin) = all.entries.get(&tensor) {
-                    let other = all.sources[twin.source].clone();
-                    return Err(LoadError::Duplicate { file, tensor, other });
-                }
-                all.entries.insert(tensor, view);
+                let packing = part.packings.get(&tensor).copied();
+                all.insert(tensor, view, packing)?;
             }
         }
         Ok(all)
     }
 
-    /// Replaces the tensor `whole`, if present, by the `pieces` that it consists of, in order.
+    /// Replaces the tensor `whole`, if present, by the `pieces` that it consists of, in order. Its scales are cut with it.
     pub(crate) fn cut(&mut self, whole: &TensorSpec, pieces: Pieces<'_>) -> Result<(), LoadError> {
         let Some(view) = self.entries.get(&whole.name) else { return Ok(()) };
-        let size = self.check(&whole.name, view, &whole.shape)?.size();
-        let view = self.entries.remove(&whole.name).expect("seen above");
+        self.check(&whole.name, view, &whole.shape)?;
+        let scales = self.scales(&whole.name)?.map(|scales| (scales.name, scales.block));
+        let (Some(packing), Some((scales, [down, across]))) = (self.packing(&whole.name), scales) else {
+            return self.cut_one(&whole.name, pieces);
+        };
+        // The rows of one matrix of the stack. Its last block of rows may be partial.
+        let height = whole.shape[whole.shape.len() - 2];
+        let pieces: Vec<_> = pieces.collect();
+        let scales_of = |piece: &TensorSpec| match piece.shape[..] {
+            [rows, cols] if rows == height || rows.is_multiple_of(down) => {
+                let (name, shape) =
+                    (packing.scales_name(&piece.name)?, vec![rows.div_ceil(down), cols.div_ceil(across)]);
+                Some(TensorSpec { name, shape })
+            }
+            _ => None,
+        };
+        let Some(cut_scales) = pieces.iter().map(scales_of).collect::<Option<Vec<_>>>() else {
+            let why = format!("tensor {} has blocks of {down} rows, which span two of its matrices", whole.name);
+            return Err(LoadError::invalid(&self.sources[view.source], why));
+        };
+        self.cut_one(&scales, cut_scales.into_iter())?;
+        self.cut_one(&whole.name, pieces.into_iter())
+    }
+
+    fn cut_one(&mut self, whole: &str, pieces: impl Iterator<Item = TensorSpec>) -> Result<(), LoadError> {
+        let packing = self.packing(whole);
+        let view = self.take(whole).expect("checked by the caller");
         let mut start = 0;
         for TensorSpec { name, shape } in pieces {
-            let length = shape.iter().product::<usize>() * size;
+            let length = match packing {
+                Some(packing) => packing.stored_shape(&shape).iter().product(),
+                None => shape.iter().product::<usize>() * view.element.size(),
+            };
             let bytes = view.bytes.slice(start..start + length).expect("the pieces make up the whole");
-            let piece = TensorView { shape, bytes, offset: view.offset + start as u64, ..view.clone() };
-            if let Some(twin) = self.entries.insert(name.clone(), piece) {
-                let file = self.sources[view.source].clone();
-                return Err(LoadError::Duplicate { file, tensor: name, other: self.sources[twin.source].clone() });
-            }
+            self.insert(
+                name,
+                TensorView { shape, bytes, offset: view.offset + start as u64, ..view.clone() },
+                packing,
+            )?;
             start += length;
         }
         Ok(())
@@ -220,7 +284,27 @@ impl Tensors {
 
     /// Removes a tensor.
     pub(crate) fn take(&mut self, name: &str) -> Option<TensorView> {
+        self.packings.remove(name);
         self.entries.remove(name)
+    }
+
+    pub(crate) fn packing(&self, name: &str) -> Option<Packing> {
+        self.packings.get(name).copied()
+    }
+
+    /// The name of the tensor that holds the scales of `name`, if it is quantized and they are separate.
+    pub(crate) fn scales_name(&self, name: &str) -> Option<String> {
+        self.packing(name)?.scales_name(name)
+    }
+
+    /// How the tensor `name` is quantized; `None` for floats and slices.
+    pub fn encoding(&self, name: &str) -> Option<Encoding> {
+        self.packing(name)?.encoding()
+    }
+
+    /// Whether any tensor has an [`encoding`](Self::encoding).
+    pub fn is_packed(&self) -> bool {
+        !self.packings.is_empty()
     }
 
     /// The names of the files or blobs that the tensors came from.
@@ -232,12 +316,13 @@ impl Tensors {
         self.entries.get(name)
     }
 
+    /// The tensors in name order. The separate scales of a quantized tensor are part of it, and are not listed.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &TensorView)> {
-        self.entries.iter().map(|(name, view)| (name.as_str(), view))
+        self.entries.iter().filter(|(name, _)| !self.is_scales(name)).map(|(name, view)| (name.as_str(), view))
     }
 
     pub fn len(&self) -> usize {
-        self.entries.len()
+        self.iter().count()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -278,24 +363,31 @@ impl Tensors {
     }
 
     /// These tensors with their matrices sliced in memory; at [`Precision::Exact`], unchanged. Tensors that are sliced already
-    /// stay as they are. Mapped matrices are released once they are read.
+    /// stay as they are, and quantized ones are quantized a second time. Mapped matrices are released once they are read.
     pub fn sliced(mut self, precision: Precision) -> Result<Self, LoadError> {
         if precision == Precision::Exact {
             return Ok(self);
         }
-        for (name, view) in &mut self.entries {
-            let (ElementType::Weight(dtype), true) = (view.element, is_sliced(name, &view.shape)) else {
-                continue;
-            };
-            let (rows, cols) = (view.shape[0], view.shape[1]);
+        let is_due = |(name, view): &(&str, &TensorView)| {
+            matches!(view.element, ElementType::Weight(_)) && is_sliced(name, &view.shape)
+        };
+        let names: Vec<_> = self.iter().filter(is_due).map(|(name, _)| name.to_owned()).collect();
+        for name in names {
+            let view = &self.entries[&name];
+            let matrix = self.matrix(&name, &view.shape)?;
+            let (rows, cols) = (matrix.rows(), matrix.cols());
             let failed = |source| LoadError::Slice { file: self.sources[view.source].clone(), source };
-            let matrix = Matrix::new(view.bytes.clone(), dtype, rows, cols).expect("parse() checked the length");
             let sliced = slice_matrix(&matrix, precision)
                 .ok_or_else(|| failed(SliceError::Columns { tensor: name.clone(), cols }))?
-                .map_err(|error| failed(SliceError::at(name, 0, error)))?;
+                .map_err(|error| failed(SliceError::at(&name, 0, error)))?;
             // What is made here outlives the mapping, which is all that would tell.
             view.bytes.intact()?;
             view.bytes.release();
+            if let Some(scales) = self.scales_name(&name) {
+                self.take(&scales);
+            }
+            self.packings.remove(&name);
+            let view = self.entries.get_mut(&name).expect("listed above");
             view.element = ElementType::Cells(Slice::Base);
             view.shape = Slice::Base.shape(rows, cols).into();
             (view.bytes, view.refine) = sliced.into_slices();
@@ -316,23 +408,27 @@ impl Tensors {
         Ok(moved)
     }
 
-    /// Keeps only the tensors named.
+    /// Keeps only the tensors named, and their scales.
     pub fn select<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Self {
-        let entries =
-            names.into_iter().filter_map(|name| Some((name.to_owned(), self.entries.get(name)?.clone()))).collect();
-        Self { sources: self.sources.clone(), entries }
+        let mut kept = Self::of_sources(self.sources.clone());
+        for name in names.into_iter().flat_map(|name| [Some(name.to_owned()), self.scales_name(name)]).flatten() {
+            let Some(view) = self.entries.get(&name) else { continue };
+            kept.packings.extend(self.packing(&name).map(|packing| (name.clone(), packing)));
+            kept.entries.insert(name, view.clone());
+        }
+        kept
     }
 
-    /// The weight `name` with the given shape: `[rows, cols]`, or `[cols]` when `rows` is 1.
+    /// The weight `name` with the given shape. The last dimension is the matrix's columns, and the others make its rows.
     pub fn matrix(&self, name: &str, shape: &[usize]) -> Result<Matrix, LoadError> {
         let view = self.entries.get(name).ok_or_else(|| self.missing(name))?;
         let dtype = self.check(name, view, shape)?;
-        let (rows, cols) = match shape {
-            [cols] => (1, *cols),
-            [rows, cols] => (*rows, *cols),
-            _ => unreachable!("the layout names vectors and matrices only"),
-        };
-        let matrix = Matrix::new(view.bytes.clone(), dtype, rows, cols);
+        let (cols, outer) = shape.split_last().unwrap_or((&1, &[]));
+        let rows = outer.iter().product();
+        if self.packings.contains_key(name) {
+            return self.packed_matrix(name, view, rows, *cols);
+        }
+        let matrix = Matrix::new(view.bytes.clone(), dtype, rows, *cols);
         Ok(matrix.expect("parse() checked that bytes and shape agree"))
     }
 
@@ -382,6 +478,12 @@ impl Tensors {
         let ElementType::Weight(dtype) = view.element else {
             return Err(self.wrong_type(name, view, "BF16, F16 and F32"));
         };
+        if self.packings.contains_key(name) {
+            let matrix = self.matrix(name, &view.shape)?;
+            let mut values = vec![0.0; matrix.rows() * matrix.cols()];
+            values.chunks_exact_mut(matrix.cols()).enumerate().for_each(|(row, out)| matrix.widen_row(row, out));
+            return Ok((view.shape.clone(), values));
+        }
         let mut values = vec![0.0; view.bytes.len() / dtype.size()];
         dtype.widen(view.bytes.as_slice(), &mut values);
         Ok((view.shape.clone(), values))
@@ -397,11 +499,15 @@ impl Tensors {
         Ok((view.shape.clone(), values))
     }
 
-    fn wrong_type(&self, name: &str, view: &TensorView, accepted: &'static str) -> LoadError {
+    pub(crate) fn wrong_type(&self, name: &str, view: &TensorView, accepted: &'static str) -> LoadError {
         LoadError::Type {
             file: self.sources[view.source].clone(),
             tensor: name.to_owned(),
-            found: format!("{:?}", view.element),
+            found: match self.packing(name) {
+                Some(Packing::Blocks(encoding)) => encoding.to_string(),
+                Some(packing) => packing.stored_dtype().to_owned(),
+                None => format!("{:?}", view.element),
+            },
             accepted,
         }
     }

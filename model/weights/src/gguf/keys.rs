@@ -1,0 +1,110 @@
+//! The metadata keys of a file's architecture, `ARCHITECTURE.key`, as values of `config.json`.
+
+use serde_json::{Value, json};
+
+use super::Metadata;
+
+/// Largest size accepted, as in `config.json`. Products of two do not overflow.
+const SIZE_MAX: i64 = 1 << 24;
+
+/// Reads keys under one architecture's prefix. Every error names the whole key.
+pub(super) struct Keys<'a> {
+    pub metadata: &'a Metadata,
+    pub architecture: &'a str,
+}
+
+impl Keys<'_> {
+    pub fn name(&self, key: &str) -> String {
+        format!("{}.{key}", self.architecture)
+    }
+
+    /// A count, which may be 0.
+    pub fn count(&self, key: &str) -> Result<Option<usize>, String> {
+        self.metadata.integer(&self.name(key))?.map(|value| self.bounded(key, value)).transpose()
+    }
+
+    /// A required count above 0.
+    pub fn size(&self, key: &str) -> Result<usize, String> {
+        match self.count(key)? {
+            None => Err(self.missing(key)),
+            Some(0) => Err(format!("metadata key {} is 0", self.name(key))),
+            Some(size) => Ok(size),
+        }
+    }
+
+    pub fn float(&self, key: &str) -> Result<Option<f64>, String> {
+        match self.metadata.float(&self.name(key))? {
+            Some(value) if !value.is_finite() => Err(format!("metadata key {} is {value}", self.name(key))),
+            value => Ok(value.map(decimal)),
+        }
+    }
+
+    pub fn required_float(&self, key: &str) -> Result<f64, String> {
+        self.float(key)?.ok_or_else(|| self.missing(key))
+    }
+
+    /// A float for which 0 means that it is not set.
+    pub fn nonzero(&self, key: &str) -> Result<Option<f64>, String> {
+        Ok(self.float(key)?.filter(|value| *value != 0.0))
+    }
+
+    pub fn boolean(&self, key: &str) -> Result<Option<bool>, String> {
+        self.metadata.boolean(&self.name(key))
+    }
+
+    pub fn is_array(&self, key: &str) -> bool {
+        self.metadata.get(&self.name(key)).is_some_and(super::Value::is_array)
+    }
+
+    /// A count for each of the first `layers` layers: an array, or one value for all.
+    pub fn per_layer(&self, key: &str, layers: usize) -> Result<Option<Vec<usize>>, String> {
+        if !self.is_array(key) {
+            return Ok(self.count(key)?.map(|count| vec![count; layers]));
+        }
+        let values = self.metadata.integers(&self.name(key))?.unwrap_or_default();
+        if values.len() < layers {
+            return Err(format!("metadata key {} has {} entries for {layers} layers", self.name(key), values.len()));
+        }
+        values[..layers].iter().map(|value| self.bounded(key, *value)).collect::<Result<_, _>>().map(Some)
+    }
+
+    /// The value that all of `values`, which came from `key`, have; `None` if there are none.
+    pub fn common(&self, key: &str, values: impl IntoIterator<Item = usize>) -> Result<Option<usize>, String> {
+        let mut values = values.into_iter();
+        let first = values.next();
+        match values.all(|value| Some(value) == first) {
+            true => Ok(first),
+            false => {
+                Err(format!("metadata key {} differs between layers, which coel does not compute", self.name(key)))
+            }
+        }
+    }
+
+    /// A count that may be given per layer, but is the same in all.
+    pub fn uniform(&self, key: &str, layers: usize) -> Result<Option<usize>, String> {
+        self.common(key, self.per_layer(key, layers)?.unwrap_or_default())
+    }
+
+    pub fn missing(&self, key: &str) -> String {
+        format!("metadata key {} is missing", self.name(key))
+    }
+
+    fn bounded(&self, key: &str, value: i64) -> Result<usize, String> {
+        match value {
+            0..=SIZE_MAX => Ok(value as usize),
+            _ => Err(format!("metadata key {} is {value}; it must be between 0 and 2^24", self.name(key))),
+        }
+    }
+}
+
+/// The shortest decimal that rounds to `value`, which is what the converter read: 1e-5, not 9.99999974e-6.
+pub(super) fn decimal(value: f32) -> f64 {
+    value.to_string().parse().expect("Rust parses the floats that it prints")
+}
+
+/// The `partial_rotary_factor` from which `int(head_dim * factor)` gives `rotary_dim`, in f32 and in f64.
+pub(super) fn rotary_factor(rotary_dim: usize, head_dim: usize) -> Value {
+    let (part, whole) = (rotary_dim as f64, head_dim as f64);
+    let is_exact = f64::from((part / whole) as f32) * whole == part;
+    json!(if is_exact { part / whole } else { (part + 0.5) / whole })
+}

@@ -1,0 +1,233 @@
+//! Which GGUF tensor holds each tensor of the layout.
+//!
+//! A tensor of the layout is a whole GGUF tensor or consecutive rows of one: the experts of a layer are stacked, and
+//! converters can fuse gate with up, or queries with keys and values. Invariant: every tensor of the file is used or is
+//! known to be of no use, so a file with parts that coel does not compute is refused.
+
+use std::collections::BTreeSet;
+
+use super::{
+    TensorInfo,
+    header::ROPE_FREQS,
+    table::{Table, layer_of},
+};
+use crate::{
+    config::{LayerSpec, ModelSpec, Shared},
+    error::LoadError,
+    layout::{self, ExpertId, Role, TensorSpec},
+    matrix::DType,
+    packed::Encoding,
+    tensors::{ElementType, Packing, TensorView, Tensors},
+};
+
+/// An expert's tensors, in the order of [`layout::expert_tensors`] for matrices and for biases.
+pub(super) const PROJECTIONS: [&str; 3] = ["ffn_gate", "ffn_up", "ffn_down"];
+
+/// The GGUF name of a tensor outside the layers.
+pub(super) fn global_name(name: &str) -> &'static str {
+    match name {
+        layout::EMBED => "token_embd.weight",
+        layout::NORM => "output_norm.weight",
+        _ => "output.weight",
+    }
+}
+
+/// The GGUF name of a layer's tensor, after `blk.N.`.
+pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &'static str {
+    let has_query_rank = layer.latent().is_some_and(|latent| latent.query_rank.is_some());
+    let is_shared = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
+    match role {
+        Role::InputNorm => "attn_norm.weight",
+        Role::Query if has_query_rank => "attn_q_b.weight",
+        Role::Query | Role::AttentionGate => "attn_q.weight",
+        Role::QueryBias => "attn_q.bias",
+        Role::QueryNorm if has_query_rank => "attn_q_a_norm.weight",
+        Role::QueryNorm => "attn_q_norm.weight",
+        Role::Key => "attn_k.weight",
+        Role::KeyBias => "attn_k.bias",
+        Role::KeyNorm => "attn_k_norm.weight",
+        Role::Value => "attn_v.weight",
+        Role::ValueBias => "attn_v.bias",
+        Role::Output if layer.delta_net().is_some() => "ssm_out.weight",
+        Role::Output => "attn_output.weight",
+        Role::OutputBias => "attn_output.bias",
+        Role::Sinks => "attn_sinks.weight",
+        Role::QueryDown => "attn_q_a.weight",
+        Role::KeyValueDown => "attn_kv_a_mqa.weight",
+        Role::LatentNorm => "attn_kv_a_norm.weight",
+        Role::KeyValueUp => "attn_kv_b.weight",
+        Role::KeyUp => "attn_k_b.weight",
+        Role::ValueUp => "attn_v_b.weight",
+        Role::DeltaInput => "attn_qkv.weight",
+        Role::DeltaGate => "attn_gate.weight",
+        Role::DeltaBeta => "ssm_beta.weight",
+        Role::DeltaAlpha => "ssm_alpha.weight",
+        Role::Convolution => "ssm_conv1d.weight",
+        Role::DecayRate => "ssm_a",
+        Role::DecayBias => "ssm_dt.bias",
+        Role::DeltaNorm => "ssm_norm.weight",
+        Role::MixerOutputNorm => "post_attention_norm.weight",
+        Role::FeedForwardNorm if ["qwen35moe", "gpt-oss", "glm4moe"].contains(&architecture) => {
+            "post_attention_norm.weight"
+        }
+        Role::FeedForwardNorm => "ffn_norm.weight",
+        Role::Gate if is_shared => "ffn_gate_shexp.weight",
+        Role::Up if is_shared => "ffn_up_shexp.weight",
+        Role::Down if is_shared => "ffn_down_shexp.weight",
+        Role::Gate => "ffn_gate.weight",
+        Role::Up => "ffn_up.weight",
+        Role::Down => "ffn_down.weight",
+        Role::SharedGate => "ffn_gate_inp_shexp.weight",
+        Role::Router => "ffn_gate_inp.weight",
+        Role::RouterBias => "ffn_gate_inp.bias",
+        Role::RouterNorm => "ffn_gate_inp.scale",
+        Role::SelectionBias => "exp_probs_b.bias",
+        Role::ExpertScales => "ffn_down_exps.scale",
+        Role::FeedForwardOutputNorm => "post_ffw_norm.weight",
+        Role::SharedOutputNorm => "post_ffw_norm_1.weight",
+        Role::RoutedNorm => "pre_ffw_norm_2.weight",
+        Role::RoutedOutputNorm => "post_ffw_norm_2.weight",
+        Role::LayerScale => "layer_output_scale.weight",
+    }
+}
+
+/// The tensors of `spec` under the layout's names, in place. Layers from `spec`'s last up to `blocks` are for multi-token
+/// prediction, and are skipped.
+pub(super) fn tensors(
+    spec: &ModelSpec,
+    architecture: &str,
+    blocks: usize,
+    table: &Table,
+) -> Result<Tensors, LoadError> {
+    let sources = table.shards.iter().map(|(file, _)| file.clone()).collect();
+    let mut mapper = Mapper { table, tensors: Tensors::of_sources(sources), used: BTreeSet::new() };
+    for tensor in layout::embeddings(spec.config()).into_iter().chain(layout::head(spec.config())) {
+        mapper.whole(global_name(&tensor.name), tensor)?;
+    }
+    for index in 0..spec.layers().len() {
+        mapper.layer(spec, architecture, index)?;
+        mapper.experts(spec, index)?;
+    }
+    let is_skipped = |name: &str| {
+        name == ROPE_FREQS || layer_of(name).is_some_and(|(layer, _)| (spec.layers().len()..blocks).contains(&layer))
+    };
+    match table.tensors.iter().find(|(name, _)| !mapper.used.contains(name.as_str()) && !is_skipped(name)) {
+        Some((name, (shard, _))) => {
+            let why = format!("tensor {name} is not part of the {architecture} architecture as coel computes it");
+            Err(LoadError::invalid(&table.shards[*shard].0, why))
+        }
+        None => Ok(mapper.tensors),
+    }
+}
+
+struct Mapper<'a> {
+    table: &'a Table<'a>,
+    tensors: Tensors,
+    used: BTreeSet<&'a str>,
+}
+
+impl Mapper<'_> {
+    fn layer(&mut self, spec: &ModelSpec, architecture: &str, index: usize) -> Result<(), LoadError> {
+        let mut tensors = layout::layer_tensors(spec, index);
+        for (kind, roles) in [
+            ("weight", [Role::Query, Role::Key, Role::Value]),
+            ("bias", [Role::QueryBias, Role::KeyBias, Role::ValueBias]),
+        ] {
+            let fused = format!("blk.{index}.attn_qkv.{kind}");
+            if spec.layers()[index].attention().is_some() && self.table.has(&fused) {
+                let take = |role| tensors.iter().position(|(found, _)| *found == role).map(|at| tensors.remove(at).1);
+                let pieces: Vec<_> = roles.into_iter().filter_map(take).collect();
+                let Some(first) = pieces.first() else { continue };
+                let shape = [&[pieces.iter().map(|piece| piece.shape[0]).sum()], &first.shape[1..]].concat();
+                self.cut(&fused, &shape, pieces)?;
+            }
+        }
+        for (role, tensor) in tensors {
+            self.whole(&format!("blk.{index}.{}", layer_name(architecture, &spec.layers()[index], role)), tensor)?;
+        }
+        Ok(())
+    }
+
+    fn experts(&mut self, spec: &ModelSpec, layer: usize) -> Result<(), LoadError> {
+        let Some(count) = spec.layers()[layer].experts().map(|experts| experts.count) else { return Ok(()) };
+        // Each expert's matrices, or its biases, in the order of `PROJECTIONS`.
+        let of_expert = |index: usize, rank: usize| {
+            let tensors = layout::expert_tensors(spec, ExpertId { layer: layer as u16, index: index as u16 });
+            tensors.into_iter().filter(move |tensor| tensor.shape.len() == rank)
+        };
+        for (kind, rank) in [("weight", 2), ("bias", 1)] {
+            let shapes: Vec<_> = of_expert(0, rank).map(|tensor| tensor.shape).collect();
+            let fused = format!("blk.{layer}.ffn_gate_up_exps.{kind}");
+            let is_fused = !shapes.is_empty() && self.table.has(&fused);
+            if is_fused {
+                let shape = [&[count, 2 * shapes[0][0]], &shapes[0][1..]].concat();
+                self.cut(&fused, &shape, (0..count).flat_map(|index| of_expert(index, rank).take(2)))?;
+            }
+            for (at, (word, shape)) in PROJECTIONS.iter().zip(&shapes).enumerate().skip(if is_fused { 2 } else { 0 }) {
+                let pieces = (0..count).filter_map(|index| of_expert(index, rank).nth(at));
+                // Mixtral's first files have a tensor for each expert.
+                if self.table.has(&format!("blk.{layer}.{word}.0.{kind}")) {
+                    for (index, piece) in pieces.enumerate() {
+                        self.whole(&format!("blk.{layer}.{word}.{index}.{kind}"), piece)?;
+                    }
+                } else {
+                    self.cut(&format!("blk.{layer}.{word}_exps.{kind}"), &[&[count], &shape[..]].concat(), pieces)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn whole(&mut self, name: &str, tensor: TensorSpec) -> Result<(), LoadError> {
+        self.cut(name, &tensor.shape.clone(), [tensor])
+    }
+
+    /// Adds `pieces`, which make up the GGUF tensor `name` of the given shape, in order.
+    fn cut(
+        &mut self,
+        name: &str,
+        shape: &[usize],
+        pieces: impl IntoIterator<Item = TensorSpec>,
+    ) -> Result<(), LoadError> {
+        let missing = || LoadError::Missing { file: self.table.file().to_owned(), tensor: name.to_owned() };
+        let (shard, info) = self.table.tensors.get(name).ok_or_else(missing)?;
+        let invalid = |why: String| LoadError::invalid(&self.table.shards[*shard].0, format!("tensor {name} {why}"));
+        let TensorInfo { kind, shape: found, .. } = info;
+        if !is_same_shape(found, shape) {
+            return Err(invalid(format!("has shape {found:?}, but the metadata implies {shape:?}")));
+        }
+        let packing = kind.encoding().map(Packing::Blocks);
+        let Some(dtype) = kind.dtype().or(packing.map(|_| DType::F32)) else {
+            let known = Encoding::ALL.iter().filter(|encoding| encoding.ggml_type().is_some());
+            let known = known.map(|encoding| encoding.name()).collect::<Vec<_>>().join(", ");
+            return Err(invalid(format!(
+                "has type {kind}, which coel does not read; use another quantization of this model, such as Q4_K_M (coel \
+                 reads F32, F16, BF16, {known})"
+            )));
+        };
+        let (whole, mut start) = (self.table.bytes(*shard, info), 0);
+        for TensorSpec { name, shape } in pieces {
+            let length = kind.bytes(&shape).map_err(invalid)? as usize;
+            let bytes = whole.slice(start..start + length).expect("the pieces make up the whole");
+            let (element, offset) = (ElementType::Weight(dtype), info.offset + start as u64);
+            self.tensors.insert(
+                name,
+                TensorView { element, shape, bytes, refine: None, offset, source: *shard },
+                packing,
+            )?;
+            start += length;
+        }
+        self.used.insert(&info.name);
+        Ok(())
+    }
+}
+
+/// Whether a stored shape has the elements of `expected` in the same order. Sides of 1 do not count, and a stack of
+/// matrices stands for one matrix with all their rows.
+fn is_same_shape(found: &[usize], expected: &[usize]) -> bool {
+    let squeezed = |shape: &[usize]| shape.iter().copied().filter(|side| *side != 1).collect::<Vec<_>>();
+    match (found, expected) {
+        ([stack, height, width], [rows, cols]) => (stack.checked_mul(*height), width) == (Some(*rows), cols),
+        _ => squeezed(found) == squeezed(expected),
+    }
+}

@@ -1,0 +1,38 @@
+//! GGUF files, read as checkpoints.
+//!
+//! A file's metadata becomes a `config.json` and the tokenizer's files, and its tensors get the names of
+//! [`layout`](crate::layout). The tensors stay in the file, in its types and conventions; the `gguf` key of the generated
+//! `config.json` tells the loaders so. Invariant: the generated files depend only on the model, not on the file's name or
+//! on how it is split, because they are hashed into the model's id.
+//!
+//! [`Checkpoint::open`](crate::checkpoint::Checkpoint::open) is the way in. `docs/design/gguf.md` has the mapping.
+
+mod config;
+mod convert;
+mod find;
+mod header;
+mod keys;
+mod mapping;
+mod metadata;
+mod model;
+mod table;
+#[cfg(test)]
+mod tests;
+mod tokenizer;
+mod types;
+mod writer;
+
+pub use self::{
+    config::source_type,
+    find::{is_model_name, shard_names},
+    header::{HEADER_BYTES_MAX, Header, HeaderError, TensorInfo},
+    metadata::{Metadata, Value},
+    model::check,
+    types::TensorType,
+    writer::{Writer, WrittenTensor},
+};
+pub(crate) use self::{
+    convert::convert,
+    find::{is_file, only_model, shard_paths},
+    model::Model,
+};

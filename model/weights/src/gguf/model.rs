@@ -1,0 +1,46 @@
+//! A GGUF model: its configuration, its generated files and its tensors, checked against one another.
+
+use super::{
+    Metadata, config, mapping,
+    table::{Shards, Table},
+    tokenizer,
+};
+use crate::{config::ModelSpec, error::LoadError, model_files::FILES, tensors::Tensors};
+
+pub(crate) struct Model {
+    pub spec: ModelSpec,
+    pub tensors: Tensors,
+    /// `config.json` and the tokenizer's files, as (name, content), in the order of [`FILES`].
+    pub files: Vec<(String, Vec<u8>)>,
+}
+
+impl Model {
+    /// Reads the headers of `shards`, of which there is at least one. No weight is read.
+    pub fn read(shards: Shards) -> Result<Self, LoadError> {
+        let (metadata, table) = Table::read(shards)?;
+        let invalid = |why: String| LoadError::invalid(table.file(), why);
+        let architecture = config::architecture(&metadata).map_err(invalid)?;
+        let text = config::generate(&metadata, &table).map_err(invalid)?;
+        let spec = ModelSpec::from_bytes(&text)
+            .map_err(|error| invalid(format!("its metadata describes a model that coel does not run: {error}")))?;
+        let blocks = metadata.integer(&format!("{architecture}.block_count")).map_err(invalid)?.unwrap_or(0);
+        let tensors = mapping::tensors(&spec, architecture, blocks as usize, &table)?;
+        check_vocabulary(&metadata, spec.config().vocab_size).map_err(invalid)?;
+        let mut files = tokenizer::files(&metadata).map_err(invalid)?;
+        files.push(("config.json", text));
+        files.sort_by_key(|(name, _)| FILES.iter().position(|known| known == name).unwrap_or(FILES.len()));
+        Ok(Self { spec, tensors, files: files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect() })
+    }
+}
+
+fn check_vocabulary(metadata: &Metadata, rows: usize) -> Result<(), String> {
+    match metadata.strings("tokenizer.ggml.tokens")?.map_or(0, <[String]>::len) {
+        tokens if tokens > rows => Err(format!("tensor token_embd.weight has {rows} rows for {tokens} tokens")),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that `file`, a whole GGUF file in memory, is a model that [`Checkpoint`](crate::checkpoint::Checkpoint) opens.
+pub fn check(file: Vec<u8>) -> Result<(), LoadError> {
+    Model::read(&[("GGUF file".to_owned(), file.into())]).map(drop)
+}

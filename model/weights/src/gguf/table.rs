@@ -1,0 +1,104 @@
+//! The tensors of all shards of a model, by their GGUF names.
+
+use std::collections::BTreeMap;
+
+use super::{
+    Header, HeaderError, Metadata, TensorInfo,
+    header::{ROPE_FREQS, ROPE_FREQS_BYTES_MAX},
+};
+use crate::{error::LoadError, memory::WeightBytes};
+
+/// The shards of a model in order: each file's name for messages, and its bytes.
+pub(super) type Shards<'a> = &'a [(String, WeightBytes)];
+
+/// Every tensor of a model, once.
+pub(super) struct Table<'a> {
+    pub shards: Shards<'a>,
+    /// With the index of its shard.
+    pub tensors: BTreeMap<String, (usize, TensorInfo)>,
+}
+
+impl<'a> Table<'a> {
+    /// Reads the header of each shard. The metadata is that of the first.
+    pub fn read(shards: Shards<'a>) -> Result<(Metadata, Self), LoadError> {
+        let (mut first, mut tensors) = (None, BTreeMap::<_, (usize, TensorInfo)>::new());
+        for (index, (file, bytes)) in shards.iter().enumerate() {
+            let parsed = Header::parse(bytes.as_slice(), bytes.len() as u64);
+            bytes.intact()?;
+            let header = parsed.map_err(|error: HeaderError| LoadError::invalid(file, error.to_string()))?;
+            bytes.slice(0..header.bytes as usize).iter().for_each(WeightBytes::release);
+            check_shard(&header.metadata, index, shards.len()).map_err(|why| LoadError::invalid(file, why))?;
+            for tensor in header.tensors {
+                if let Some((other, twin)) = tensors.insert(tensor.name.clone(), (index, tensor)) {
+                    let (file, other) = (file.clone(), shards[other].0.clone());
+                    return Err(LoadError::Duplicate { file, tensor: twin.name, other });
+                }
+            }
+            first.get_or_insert(header.metadata);
+        }
+        Ok((first.unwrap_or_default(), Self { shards, tensors }))
+    }
+
+    /// The name of the first file, which stands for the model in messages.
+    pub fn file(&self) -> &str {
+        &self.shards[0].0
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.tensors.contains_key(name)
+    }
+
+    /// Whether any layer has a tensor `blk.N.{suffix}`.
+    pub fn any_layer_has(&self, suffix: &str) -> bool {
+        self.tensors.keys().any(|name| layer_of(name).is_some_and(|(_, rest)| rest == suffix))
+    }
+
+    /// A side of the tensor `name`, counted from the last: 0 is its columns and 1 its rows.
+    pub fn side(&self, name: &str, from_last: usize) -> Result<usize, String> {
+        let (_, tensor) = self.tensors.get(name).ok_or_else(|| format!("tensor {name} is missing"))?;
+        Ok(tensor.shape.iter().rev().nth(from_last).copied().unwrap_or(1))
+    }
+
+    /// The bytes of a tensor of this table.
+    pub fn bytes(&self, shard: usize, tensor: &TensorInfo) -> WeightBytes {
+        let start = tensor.offset as usize;
+        self.shards[shard].1.slice(start..start + tensor.bytes as usize).expect("checked with the header")
+    }
+
+    /// The divisors of the `pairs` rotary frequencies, if the file has them.
+    pub fn rope_freqs(&self, pairs: usize) -> Result<Option<Vec<f32>>, String> {
+        let Some((shard, tensor)) = self.tensors.get(ROPE_FREQS) else { return Ok(None) };
+        let fits = tensor.shape == [pairs] && tensor.bytes <= ROPE_FREQS_BYTES_MAX;
+        let Some(dtype) = tensor.kind.dtype().filter(|_| fits) else {
+            let TensorInfo { kind, shape, .. } = tensor;
+            return Err(format!(
+                "tensor {ROPE_FREQS} is {kind} of shape {shape:?}; the metadata implies {pairs} floats"
+            ));
+        };
+        let mut divisors = vec![0.0; pairs];
+        dtype.widen(self.bytes(*shard, tensor).as_slice(), &mut divisors);
+        match divisors.iter().find(|divisor| !(divisor.is_finite() && **divisor > 0.0)) {
+            Some(bad) => Err(format!("tensor {ROPE_FREQS} has the value {bad}, which is not a positive number")),
+            None => Ok(Some(divisors)),
+        }
+    }
+}
+
+/// `N` and the rest of `blk.N.rest`.
+pub(super) fn layer_of(name: &str) -> Option<(usize, &str)> {
+    let (layer, rest) = name.strip_prefix("blk.")?.split_once('.')?;
+    Some((layer.parse().ok()?, rest))
+}
+
+/// Checks that a file is shard `index` of `count`. Merged files have a `split.count` of 0.
+fn check_shard(metadata: &Metadata, index: usize, count: usize) -> Result<(), String> {
+    let total = metadata.integer("split.count")?.unwrap_or(1).max(1);
+    let number = metadata.integer("split.no")?.filter(|_| total > 1).unwrap_or(0).saturating_add(1);
+    match (number, total) == (index as i64 + 1, count as i64) {
+        true => Ok(()),
+        false => Err(format!(
+            "it is shard {number} of {total}, but its name does not say so; shards must be named \
+             NAME-{number:05}-of-{total:05}.gguf"
+        )),
+    }
+}

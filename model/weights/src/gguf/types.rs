@@ -1,0 +1,121 @@
+//! ggml's tensor types, and the names of the mixtures of them that files are known by.
+
+use std::fmt;
+
+use crate::{matrix::DType, packed::Encoding};
+
+/// The types that coel cannot decode: number, name, elements and bytes of a block. Their sizes are needed all the same,
+/// to check a file and to skip a tensor that is not used.
+const OTHERS: [(u32, &str, usize, usize); 20] = [
+    (9, "Q8_1", 32, 36),
+    (15, "Q8_K", 256, 292),
+    (16, "IQ2_XXS", 256, 66),
+    (17, "IQ2_XS", 256, 74),
+    (18, "IQ3_XXS", 256, 98),
+    (19, "IQ1_S", 256, 50),
+    (21, "IQ3_S", 256, 110),
+    (22, "IQ2_S", 256, 82),
+    (24, "I8", 1, 1),
+    (25, "I16", 1, 2),
+    (26, "I32", 1, 4),
+    (27, "I64", 1, 8),
+    (28, "F64", 1, 8),
+    (29, "IQ1_M", 256, 56),
+    (34, "TQ1_0", 256, 54),
+    (35, "TQ2_0", 256, 66),
+    (40, "NVFP4", 64, 36),
+    (41, "Q1_0", 128, 18),
+    (42, "Q2_0", 64, 18),
+    (43, "F8_E4M3", 1, 1),
+];
+
+const FLOATS: [(u32, DType); 3] = [(0, DType::F32), (1, DType::F16), (30, DType::BF16)];
+
+/// The quantized values of `general.file_type` whose tensors coel can decode.
+const FILE_TYPES: [(u32, &str); 18] = [
+    (2, "Q4_0"),
+    (3, "Q4_1"),
+    (7, "Q8_0"),
+    (8, "Q5_0"),
+    (9, "Q5_1"),
+    (10, "Q2_K"),
+    (11, "Q3_K_S"),
+    (12, "Q3_K_M"),
+    (13, "Q3_K_L"),
+    (14, "Q4_K_S"),
+    (15, "Q4_K_M"),
+    (16, "Q5_K_S"),
+    (17, "Q5_K_M"),
+    (18, "Q6_K"),
+    (21, "Q2_K_S"),
+    (25, "IQ4_NL"),
+    (30, "IQ4_XS"),
+    (38, "MXFP4"),
+];
+
+/// The name of a value of `general.file_type`, such as `Q4_K_M`.
+pub(super) fn file_type(number: i64) -> Option<&'static str> {
+    FILE_TYPES.iter().find(|(known, _)| i64::from(*known) == number).map(|(_, name)| *name)
+}
+
+/// The type of a tensor in a GGUF file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TensorType {
+    pub(super) number: u32,
+    name: &'static str,
+    block_cols: usize,
+    block_bytes: usize,
+}
+
+impl TensorType {
+    /// The type with this number in a file.
+    pub fn of(number: u32) -> Option<Self> {
+        let float = FLOATS.iter().find(|float| float.0 == number).map(|(_, dtype)| (dtype.name(), 1, dtype.size()));
+        let packed = Encoding::from_ggml_type(number).map(|it| (it.name(), it.block_cols(), it.block_bytes()));
+        let other = OTHERS.iter().find(|other| other.0 == number).map(|other| (other.1, other.2, other.3));
+        let (name, block_cols, block_bytes) = float.or(packed).or(other)?;
+        Some(Self { number, name, block_cols, block_bytes })
+    }
+
+    /// `None` for an encoding that GGUF does not have.
+    pub fn packed(encoding: Encoding) -> Option<Self> {
+        Self::of(encoding.ggml_type()?)
+    }
+
+    pub fn dtype(self) -> Option<DType> {
+        FLOATS.iter().find(|float| float.0 == self.number).map(|float| float.1)
+    }
+
+    /// `None` for floats, and for types that coel cannot decode.
+    pub fn encoding(self) -> Option<Encoding> {
+        Encoding::from_ggml_type(self.number)
+    }
+
+    /// Bytes of a tensor of this type. The error continues a sentence about the tensor.
+    pub(super) fn bytes(self, shape: &[usize]) -> Result<u64, String> {
+        let (cols, outer) = shape.split_last().unwrap_or((&1, &[]));
+        if !cols.is_multiple_of(self.block_cols) {
+            return Err(format!("has rows that are not whole {self} blocks of {} elements", self.block_cols));
+        }
+        let factors = [cols / self.block_cols, self.block_bytes];
+        let bytes = factors.iter().chain(outer).try_fold(1usize, |bytes, factor| bytes.checked_mul(*factor));
+        match bytes {
+            Some(0) => Err("is empty".into()),
+            Some(bytes) => Ok(bytes as u64),
+            None => Err("is too large".into()),
+        }
+    }
+}
+
+impl From<DType> for TensorType {
+    fn from(dtype: DType) -> Self {
+        let number = FLOATS.iter().find(|float| float.1 == dtype).map(|float| float.0);
+        number.and_then(Self::of).expect("every float type is listed")
+    }
+}
+
+impl fmt::Display for TensorType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}

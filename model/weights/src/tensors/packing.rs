@@ -1,0 +1,297 @@
+//! How safetensors files hold quantized tensors.
+//!
+//! | source | stored as |
+//! |---|---|
+//! | ggml blocks, in blobs and exported folders | `NAME@Q4_K`: U8, with a row's bytes as the last dimension |
+//! | block FP8 | `NAME`: F8_E4M3, and `NAME_scale_inv`: one float per block |
+//! | MXFP4 | `NAME_blocks`: U8 `[.., cols / 32, 16]`, and `NAME_scales`: U8 `[.., cols / 32]` |
+//!
+//! The last two are the published forms. [`Tensors`] lists each under `NAME` with its logical shape. It keeps the scales
+//! under their own name, because they may come from another shard, but does not list them.
+
+use safetensors::Dtype;
+
+use super::{TensorView, Tensors};
+use crate::{error::LoadError, matrix::Matrix, packed::Encoding};
+
+const FP8_SCALES: &str = "_scale_inv";
+const MXFP4_VALUES: &str = "_blocks";
+const MXFP4_SCALES: &str = "_scales";
+/// Elements of an MXFP4 block.
+const MXFP4_BLOCK: usize = 32;
+
+/// How a tensor is stored that is neither floats nor slices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Packing {
+    /// ggml's blocks, which contain their scales.
+    Blocks(Encoding),
+    Fp8,
+    /// The values of MXFP4, two consecutive ones in a byte.
+    Mxfp4,
+    /// The scales of MXFP4, one byte each.
+    Exponents,
+}
+
+impl Packing {
+    /// The packing, plain name and logical shape of a tensor in a header; `None` if it is not packed in a known way.
+    pub fn of_stored<'a>(name: &'a str, dtype: Dtype, shape: &[usize]) -> Option<(Self, &'a str, Vec<usize>)> {
+        let with_cols =
+            |outer: &[usize], blocks: usize, cols: usize| Some([outer, &[blocks.checked_mul(cols)?]].concat());
+        if shape.is_empty() || shape.contains(&0) {
+            return None;
+        }
+        match (dtype, Self::of_name(name), shape) {
+            (Dtype::F8_E4M3, None, [_, _, ..]) => Some((Self::Fp8, name, shape.to_vec())),
+            (Dtype::U8, Some((packing @ Self::Blocks(encoding), plain)), [outer @ .., bytes]) => {
+                let blocks = bytes.is_multiple_of(encoding.block_bytes()).then(|| bytes / encoding.block_bytes())?;
+                Some((packing, plain, with_cols(outer, blocks, encoding.block_cols())?))
+            }
+            (Dtype::U8, Some((Self::Mxfp4, plain)), [outer @ .., blocks, 16]) => {
+                Some((Self::Mxfp4, plain, with_cols(outer, *blocks, MXFP4_BLOCK)?))
+            }
+            (Dtype::U8, Some((Self::Exponents, _)), _) => Some((Self::Exponents, name, shape.to_vec())),
+            _ => None,
+        }
+    }
+
+    /// What a stored name says about a tensor of bytes, and its plain name. The name of an FP8 tensor says nothing.
+    pub fn of_name(stored: &str) -> Option<(Self, &str)> {
+        if let Some((plain, encoding)) = stored.rsplit_once('@') {
+            let encoding = Encoding::from_name(encoding).filter(|encoding| encoding.ggml_type().is_some())?;
+            return Some((Self::Blocks(encoding), plain));
+        }
+        let values = stored.strip_suffix(MXFP4_VALUES).map(|plain| (Self::Mxfp4, plain));
+        values.or_else(|| stored.ends_with(MXFP4_SCALES).then_some((Self::Exponents, stored)))
+    }
+
+    pub fn stored_name(self, plain: &str) -> String {
+        match self {
+            Self::Blocks(encoding) => format!("{plain}@{encoding}"),
+            Self::Mxfp4 => format!("{plain}{MXFP4_VALUES}"),
+            Self::Fp8 | Self::Exponents => plain.to_owned(),
+        }
+    }
+
+    /// The type in a header.
+    pub fn stored_dtype(self) -> &'static str {
+        if self == Self::Fp8 { "F8_E4M3" } else { "U8" }
+    }
+
+    /// The shape in a header, whose elements are bytes, of a tensor whose rows are whole blocks.
+    pub fn stored_shape(self, shape: &[usize]) -> Vec<usize> {
+        match (self, shape) {
+            (Self::Blocks(encoding), [outer @ .., cols]) => {
+                [outer, &[cols / encoding.block_cols() * encoding.block_bytes()]].concat()
+            }
+            (Self::Mxfp4, [outer @ .., cols]) => [outer, &[cols / MXFP4_BLOCK, MXFP4_BLOCK / 2]].concat(),
+            _ => shape.to_vec(),
+        }
+    }
+
+    /// The name of the tensor with the scales of `plain`, if they are separate.
+    pub fn scales_name(self, plain: &str) -> Option<String> {
+        match self {
+            Self::Fp8 => Some(format!("{plain}{FP8_SCALES}")),
+            Self::Mxfp4 => Some(format!("{plain}{MXFP4_SCALES}")),
+            Self::Blocks(_) | Self::Exponents => None,
+        }
+    }
+
+    /// The encoding of the matrix that is made from it; `None` for scales.
+    pub fn encoding(self) -> Option<Encoding> {
+        match self {
+            Self::Blocks(encoding) => Some(encoding),
+            Self::Fp8 => Some(Encoding::FP8),
+            Self::Mxfp4 => Some(Encoding::MXFP4),
+            Self::Exponents => None,
+        }
+    }
+}
+
+/// The separate scales of a tensor.
+pub(super) struct Scales<'a> {
+    pub name: String,
+    pub view: &'a TensorView,
+    /// Rows and columns that share a scale.
+    pub block: [usize; 2],
+}
+
+impl Tensors {
+    /// Whether `name` holds the scales of another of these tensors.
+    pub(super) fn is_scales(&self, name: &str) -> bool {
+        let scales = |suffix, packing| name.strip_suffix(suffix).is_some_and(|of| self.packing(of) == Some(packing));
+        scales(FP8_SCALES, Packing::Fp8) || scales(MXFP4_SCALES, Packing::Mxfp4)
+    }
+
+    /// The separate scales of `name`, checked against its shape; `None` if it has none.
+    ///
+    /// A blob does not state the size of FP8's blocks. Their sides are powers of two, so the two shapes determine it.
+    pub(super) fn scales(&self, name: &str) -> Result<Option<Scales<'_>>, LoadError> {
+        let (Some(packing), Some(values)) = (self.packing(name), self.get(name)) else { return Ok(None) };
+        let Some(scales) = packing.scales_name(name) else { return Ok(None) };
+        let view = self.get(&scales).ok_or_else(|| self.missing(&scales))?;
+        let wanted = (packing == Packing::Mxfp4).then_some(Packing::Exponents);
+        if self.packing(&scales) != wanted || !matches!(view.element, super::ElementType::Weight(_)) {
+            return Err(self.wrong_type(&scales, view, if wanted.is_some() { "U8" } else { "BF16, F16 and F32" }));
+        }
+        let side = |length: usize, count: usize| {
+            let side = length.div_ceil(count.max(1)).checked_next_power_of_two()?;
+            (length.div_ceil(side) == count).then_some(side)
+        };
+        let block = match (&values.shape[..], &view.shape[..]) {
+            ([outer @ .., rows, cols], [same @ .., down, across]) if outer == same => {
+                side(*rows, *down).zip(side(*cols, *across)).map(<[usize; 2]>::from)
+            }
+            _ => None,
+        };
+        match block.filter(|block| packing == Packing::Fp8 || *block == [1, MXFP4_BLOCK]) {
+            Some(block) => Ok(Some(Scales { name: scales, view, block })),
+            None => {
+                let (found, shape) = (&view.shape, &values.shape);
+                let why =
+                    format!("tensor {scales} has shape {found:?}, which does not scale {name} of shape {shape:?}");
+                Err(LoadError::invalid(&self.sources[view.source], why))
+            }
+        }
+    }
+
+    /// Checks that `name` has its scales if they are separate, and that FP8's are for the `block` of `config.json`.
+    pub(crate) fn check_scales(&self, name: &str, block: Option<[usize; 2]>) -> Result<(), LoadError> {
+        let (Some(scales), Some(block), Some(Packing::Fp8)) = (self.scales(name)?, block, self.packing(name)) else {
+            return Ok(());
+        };
+        let mut sides = self.entries[name].shape.iter().rev().zip(block.iter().zip(scales.block).rev());
+        if sides.all(|(side, (stated, found))| *stated.min(side) == found.min(*side)) {
+            return Ok(());
+        }
+        let why = format!(
+            "tensor {} has shape {:?}, which does not fit weight_block_size {block:?}; its sides must be powers of two",
+            scales.name, scales.view.shape
+        );
+        Err(LoadError::invalid(&self.sources[scales.view.source], why))
+    }
+
+    /// The packed tensor `name` as a matrix. MXFP4 is copied into ggml's layout; the rest stays in place.
+    pub(super) fn packed_matrix(
+        &self,
+        name: &str,
+        view: &TensorView,
+        rows: usize,
+        cols: usize,
+    ) -> Result<Matrix, LoadError> {
+        let matrix = match (self.packing(name), self.scales(name)?) {
+            (Some(Packing::Blocks(encoding)), _) => Matrix::packed(view.bytes.clone(), encoding, rows, cols),
+            (Some(Packing::Fp8), Some(scales)) if view.shape.len() == 2 => {
+                Matrix::fp8(view.bytes.clone(), rows, cols, self.floats(&scales.name)?.1, scales.block)
+            }
+            (Some(Packing::Mxfp4), Some(scales)) => {
+                let blocks = mxfp4_blocks(view.bytes.as_slice(), scales.view.bytes.as_slice());
+                for copied in [view, scales.view] {
+                    copied.intact()?;
+                    copied.release();
+                }
+                Matrix::packed(blocks.into(), Encoding::MXFP4, rows, cols)
+            }
+            _ => None,
+        };
+        matrix.ok_or_else(|| self.wrong_type(name, view, "BF16, F16 and F32 there"))
+    }
+}
+
+/// Joins MXFP4 values and their scales into ggml's blocks: the scale, then elements `j` and `j + 16` in byte `j`.
+fn mxfp4_blocks(values: &[u8], scales: &[u8]) -> Vec<u8> {
+    let mut blocks = vec![[0; 17]; scales.len()];
+    for ((block, values), scale) in blocks.iter_mut().zip(values.as_chunks::<16>().0).zip(scales) {
+        block[0] = *scale;
+        for pair in 0..8 {
+            let (low, high) = (values[pair], values[pair + 8]);
+            block[1 + 2 * pair] = low & 0x0F | high << 4;
+            block[2 + 2 * pair] = low >> 4 | high & 0xF0;
+        }
+    }
+    blocks.into_flattened()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        layout::TensorSpec,
+        parts::{Entry, frame},
+        slices::Precision,
+    };
+
+    fn file(tensors: &[(&str, &'static str, &[usize], Vec<u8>)]) -> Result<Tensors, LoadError> {
+        let entries = tensors.iter().map(|(name, dtype, shape, bytes)| Entry {
+            name,
+            dtype,
+            shape: shape.to_vec(),
+            bytes: bytes.len() as u64,
+        });
+        let mut bytes = frame(None, &entries.collect::<Vec<_>>());
+        bytes.extend(tensors.iter().flat_map(|tensor| &tensor.3));
+        Tensors::parse(bytes.into(), "shard")
+    }
+
+    fn floats(values: impl IntoIterator<Item = f32>) -> Vec<u8> {
+        values.into_iter().flat_map(f32::to_le_bytes).collect()
+    }
+
+    fn spec(name: &str, shape: &[usize]) -> TensorSpec {
+        TensorSpec { name: name.into(), shape: shape.into() }
+    }
+
+    /// 1.0 in E4M3.
+    const ONE: u8 = 0x38;
+
+    #[test]
+    fn fp8_finds_its_scales_in_another_shard_and_has_partial_blocks() {
+        let values = file(&[("w", "F8_E4M3", &[3, 96], vec![ONE; 288])]).unwrap();
+        assert_eq!(values.floats("w").unwrap_err().to_string(), "shard: tensor w_scale_inv is missing");
+        let scales = file(&[("w_scale_inv", "F32", &[2, 2], floats([1.0, 2.0, 3.0, 4.0]))]).unwrap();
+        let tensors = Tensors::merge([values, scales]).unwrap().select(["w"]);
+        assert_eq!((tensors.len(), tensors.data_bytes()), (1, 288 + 16));
+        let row = |first: f32, second: f32| [vec![first; 64], vec![second; 32]].concat();
+        assert_eq!(tensors.floats("w").unwrap().1, [row(1.0, 2.0), row(1.0, 2.0), row(3.0, 4.0)].concat());
+
+        tensors.check_scales("w", Some([2, 64])).unwrap();
+        // Blocks of 48 columns would have as many scales.
+        let message = tensors.check_scales("w", Some([2, 48])).unwrap_err().to_string();
+        assert!(message.contains("tensor w_scale_inv") && message.contains("[2, 48]"), "{message}");
+
+        let sliced = tensors.sliced(Precision::Q8).unwrap();
+        assert_eq!((sliced.len(), sliced.is_packed(), sliced.precision()), (1, false, Precision::Q8));
+    }
+
+    #[test]
+    fn fused_fp8_is_cut_with_its_scales() {
+        let cut = |down: usize| {
+            let scales = ("w_scale_inv", "F32", &[2, down, 1][..], floats((1..=2 * down).map(|scale| scale as f32)));
+            let mut tensors = file(&[("w", "F8_E4M3", &[2, 4, 2], vec![ONE; 16]), scales])?;
+            let pieces = ["a", "b", "c", "d"].map(|name| spec(name, &[2, 2]));
+            tensors.cut(&spec("w", &[2, 4, 2]), Box::new(pieces.into_iter()))?;
+            tensors.floats("c").map(|(_, values)| values)
+        };
+        assert_eq!(cut(2).unwrap(), [3.0; 4]);
+        assert!(cut(1).unwrap_err().to_string().contains("tensor w has blocks of 4 rows"));
+        assert!(cut(3).unwrap_err().to_string().contains("tensor w_scale_inv has shape [2, 3, 1]"));
+    }
+
+    #[test]
+    fn mxfp4_has_its_published_values() {
+        const E2M1: [f32; 8] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0];
+        let code = |at: usize| (at * 7 + at / 16) as u8 % 16;
+        let blocks =
+            ("w_blocks", "U8", &[2, 1, 2, 16][..], (0..64).map(|at| code(2 * at) | code(2 * at + 1) << 4).collect());
+        let mut tensors = file(&[blocks.clone(), ("w_scales", "U8", &[2, 1, 2], vec![0, 0, 126, 129])]).unwrap();
+        tensors
+            .cut(&spec("w", &[2, 1, 64]), Box::new(["a", "b"].map(|name| spec(name, &[1, 64])).into_iter()))
+            .unwrap();
+        let value =
+            |at: usize| E2M1[code(at) as usize % 8] * [1.0, -1.0][code(at) as usize / 8] * [0.5, 4.0][at / 32 - 2];
+        assert_eq!(tensors.select(["b"]).floats("b").unwrap().1, (64..128).map(value).collect::<Vec<_>>());
+
+        let short = file(&[blocks, ("w_scales", "U8", &[2, 1, 1], vec![0; 2])]).unwrap();
+        assert!(short.floats("w").unwrap_err().to_string().contains("tensor w_scales has shape [2, 1, 1]"));
+    }
+}
