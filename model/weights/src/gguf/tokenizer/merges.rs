@@ -1,0 +1,54 @@
+//! The merges of a BPE model, by priority: as a GGUF file lists them, or derived from SentencePiece's scores.
+
+use super::Metadata;
+use super::vocabulary::{Vocabulary, key};
+
+/// Longer tokens get no merges from scores, which would take quadratic time. SentencePiece's have 16 characters by default.
+const SCORED_BYTES_MAX: usize = 256;
+/// Bounds the memory of derived merges. Published vocabularies have about two per token.
+const DERIVED_PER_TOKEN_MAX: usize = 16;
+
+pub(super) type Merge<'a> = (&'a str, &'a str);
+
+/// The listed merges, without those of tokens that the model does not have.
+pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Result<Vec<Merge<'a>>, String> {
+    let key = key("merges");
+    let mut merges = Vec::new();
+    for (index, merge) in metadata.strings(&key)?.ok_or_else(|| format!("{key} is missing"))?.iter().enumerate() {
+        let space = merge.match_indices(' ').map(|(at, _)| at).find(|at| *at > 0);
+        let space =
+            space.ok_or_else(|| format!("entry {index} of {key} is not two tokens with a space between them"))?;
+        let (left, right) = (&merge[..space], &merge[space + 1..]);
+        if [left, right, &[left, right].concat()].into_iter().all(|text| vocabulary.is_mergeable(text)) {
+            merges.push((left, right));
+        }
+    }
+    Ok(merges)
+}
+
+/// SentencePiece joins the two neighbours that make the token with the highest score, and the leftmost among equals. So every
+/// way to cut a token into two others is a merge.
+pub(super) fn from_scores<'a>(metadata: &Metadata, vocabulary: &'a Vocabulary) -> Result<Vec<Merge<'a>>, String> {
+    let (key, tokens) = (key("scores"), vocabulary.len());
+    let scores = metadata.floats(&key)?.unwrap_or_else(|| vec![0.0; tokens]);
+    if scores.len() < tokens {
+        return Err(format!("{key} has {} entries for {tokens} tokens", scores.len()));
+    }
+    let mut merges = Vec::new();
+    for (id, score) in scores.into_iter().enumerate().take(tokens) {
+        let text = vocabulary.text(id);
+        if text.len() > SCORED_BYTES_MAX || !vocabulary.is_mergeable(text) {
+            continue;
+        }
+        let cuts = text.char_indices().skip(1).map(|(at, _)| text.split_at(at));
+        let cuts = cuts.filter(|(left, right)| vocabulary.is_mergeable(left) && vocabulary.is_mergeable(right));
+        // Adding zero makes -0 equal to 0.
+        merges.extend(cuts.map(|merge| (score + 0.0, merge)));
+        if merges.len() > DERIVED_PER_TOKEN_MAX * tokens {
+            return Err(format!("the {tokens} tokens imply more than {DERIVED_PER_TOKEN_MAX} merges each"));
+        }
+    }
+    // Among equals, the token that has grown already is the leftmost. This decides how a run of spaces is cut.
+    merges.sort_by(|(a, (a_left, _)), (b, (b_left, _))| b.total_cmp(a).then(b_left.len().cmp(&a_left.len())));
+    Ok(merges.into_iter().map(|(_, merge)| merge).collect())
+}

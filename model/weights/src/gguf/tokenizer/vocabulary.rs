@@ -1,0 +1,166 @@
+//! The tokens of a GGUF file: their texts, which of them are control tokens, and which end a generation.
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
+
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+
+use super::Metadata;
+
+/// GGUF has room for three end tokens, and converters often fill only one. These end a generation in any model that has them.
+const END_TOKENS: [&str; 14] = [
+    "</s>",
+    "<eos>",
+    "<|endoftext|>",
+    "<|end_of_text|>",
+    "<|im_end|>",
+    "<|eot_id|>",
+    "<|eom_id|>",
+    "<|end|>",
+    "<|return|>",
+    "<|call|>",
+    "<end_of_turn>",
+    "<turn|>",
+    "<|tool_response>",
+    "<｜end▁of▁sentence｜>",
+];
+
+/// The full name of a tokenizer key.
+pub(super) fn key(name: &str) -> String {
+    format!("tokenizer.ggml.{name}")
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    /// Produced by merges.
+    Normal,
+    /// `<0x0A>` and the like.
+    Byte,
+    /// Matched as a whole, and not shown.
+    Control,
+    /// Matched as a whole, and shown.
+    UserDefined,
+    /// Fills an id that has no token.
+    Unused,
+}
+
+impl Kind {
+    fn of(stored: i64, text: &str) -> Self {
+        // Converters store some control tokens as user-defined so that llama.cpp prints them. Gemma opens with `<|` and
+        // closes with `|>`.
+        let looks_like_control = text.starts_with('<') && text.ends_with('>') && text.contains(['|', '｜']);
+        match stored {
+            2 | 3 => Self::Control,
+            4 if looks_like_control => Self::Control,
+            4 => Self::UserDefined,
+            5 => Self::Unused,
+            6 => Self::Byte,
+            _ => Self::Normal,
+        }
+    }
+}
+
+pub(super) struct Vocabulary<'a> {
+    /// By id, without the unused ones at the end.
+    tokens: Vec<(Cow<'a, str>, Kind)>,
+    ids: HashMap<Cow<'a, str>, usize>,
+    /// The tokens from here on are left out of the BPE model, which could otherwise produce them from plain text.
+    model_len: usize,
+    pub bos: Option<usize>,
+    pub eos: Option<usize>,
+    pub unknown: Option<usize>,
+    pub padding: Option<usize>,
+    /// All tokens that end a generation.
+    pub ends: BTreeSet<usize>,
+}
+
+impl<'a> Vocabulary<'a> {
+    pub fn read(metadata: &'a Metadata, is_sentencepiece: bool) -> Result<Self, String> {
+        let (texts_key, kinds_key) = (key("tokens"), key("token_type"));
+        let texts = metadata.strings(&texts_key)?.filter(|texts| !texts.is_empty());
+        let texts = texts.ok_or_else(|| format!("{texts_key} is missing or empty"))?;
+        let kinds = metadata.integers(&kinds_key)?.unwrap_or_else(|| vec![1; texts.len()]);
+        if kinds.len() < texts.len() {
+            return Err(format!("{kinds_key} has {} entries for {} tokens", kinds.len(), texts.len()));
+        }
+        let token = |(id, (text, kind)): (usize, (&'a String, i64))| match text.as_str() {
+            "" => (format!("[EMPTY_{id}]").into(), Kind::Unused),
+            text => (Cow::Borrowed(text), Kind::of(kind, text)),
+        };
+        let mut tokens: Vec<_> = texts.iter().zip(kinds).enumerate().map(token).collect();
+
+        // An id outside the vocabulary, such as -1, stands for none.
+        let id = |name: &str, sentencepiece_default: Option<i64>| {
+            let stored = metadata.integer(&key(&format!("{name}_token_id")))?;
+            let id = stored.or(sentencepiece_default.filter(|_| is_sentencepiece));
+            Ok::<_, String>(id.and_then(|id| usize::try_from(id).ok()).filter(|id| *id < texts.len()))
+        };
+        let (bos, eos) = (id("bos", Some(1))?, id("eos", Some(2))?);
+        let (unknown, padding) = (id("unknown", Some(0))?, id("padding", None)?);
+        let mut ends: BTreeSet<_> = [eos, id("eot", None)?, id("eom", None)?].into_iter().flatten().collect();
+        // In Qwen's and Gemma's vocabularies, `</s>` is an HTML tag.
+        let is_end = |(text, kind): &(Cow<str>, Kind)| *kind == Kind::Control && END_TOKENS.contains(&text.as_ref());
+        ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
+        for id in ends.iter().chain(&eos) {
+            tokens[*id].1 = Kind::Control;
+        }
+        // Some converters give an ordinary token as the BOS of a model that has none.
+        if let Some(id) = bos.filter(|id| tokens[*id].1 != Kind::Normal || tokens[*id].0.starts_with('<')) {
+            tokens[id].1 = Kind::Control;
+        }
+        if ends.iter().any(|id| tokens[*id].0 == "<|return|>") {
+            // In Harmony it ends one message of a reply.
+            ends.retain(|id| tokens[*id].0 != "<|end|>");
+        }
+
+        let after_last = |is_counted: fn(Kind) -> bool| {
+            tokens.iter().rposition(|(_, kind)| is_counted(*kind)).map_or(0, |last| last + 1)
+        };
+        let model_len = after_last(|kind| matches!(kind, Kind::Normal | Kind::Byte));
+        tokens.truncate(after_last(|kind| kind != Kind::Unused));
+        let mut ids = HashMap::with_capacity(tokens.len());
+        for (id, (text, _)) in tokens.iter().enumerate() {
+            if let Some(first) = ids.insert(text.clone(), id) {
+                return Err(format!("{texts_key} has the same text for tokens {first} and {id}"));
+            }
+        }
+        Ok(Self { tokens, ids, model_len, bos, eos, unknown, padding, ends })
+    }
+
+    pub fn len(&self) -> usize {
+        self.tokens.len()
+    }
+
+    pub fn text(&self, id: usize) -> &str {
+        &self.tokens[id].0
+    }
+
+    pub fn is_control(&self, id: usize) -> bool {
+        self.tokens.get(id).is_some_and(|(_, kind)| *kind == Kind::Control)
+    }
+
+    /// Whether merges may use or produce this text. They never produce a control token.
+    pub fn is_mergeable(&self, text: &str) -> bool {
+        self.ids.get(text).is_some_and(|id| *id < self.model_len && !self.is_control(*id))
+    }
+
+    /// The `added_tokens` of `tokenizer.json`. Readers number those beyond the model by position, so none of them is skipped.
+    pub fn added_tokens(&self) -> Vec<Value> {
+        let added = self.tokens.iter().enumerate();
+        let added =
+            added.filter(|(id, (_, kind))| *id >= self.model_len || matches!(kind, Kind::Control | Kind::UserDefined));
+        let describe = |(id, (text, kind)): (usize, &(Cow<str>, Kind))| {
+            json!({"id": id, "content": text, "single_word": false, "lstrip": false, "rstrip": false,
+                "normalized": false, "special": *kind != Kind::UserDefined})
+        };
+        added.map(describe).collect()
+    }
+}
+
+/// The `vocab` of the BPE model, in the order of ids.
+impl Serialize for Vocabulary<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map((0..self.model_len).map(|id| (self.text(id), id)))
+    }
+}
