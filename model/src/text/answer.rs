@@ -2,7 +2,8 @@
 //!
 //! Families write calls in their own ways: Qwen and most others as JSON between `<tool_call>` and `</tool_call>` (the form
 //! of Hermes), Qwen's coders as tags there, or with only the end of that marker, Mistral as a list after `[TOOL_CALLS]`, Granite as
-//! a list after `<|tool_call|>` or `<tool_call>`, some as JSON alone. They cannot be confused, so one parser reads all.
+//! a list after `<|tool_call|>` or `<tool_call>`, GLM as keys and values in tags, some as JSON alone. They cannot be confused, so one
+//! parser reads all. Formats that are made of control tokens have been rewritten by `markup` before they get here.
 //! The invariants: a call names a tool that there is, and is told once it is complete, unless calls are to be told
 //! [early](AnswerParser::tell_early); what only looks like one is text, to the character; and all parts together are the answer,
 //! apart from markers and the white space around them.
@@ -11,6 +12,7 @@
 
 mod arguments;
 mod growing;
+mod keyed;
 
 use std::collections::HashMap;
 
@@ -18,9 +20,12 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::json_schema::Document;
+use super::tokenizer::BREAK;
 pub use arguments::parse_arguments;
 use arguments::tagged_value;
+pub(crate) use growing::Object as JsonObject;
 use growing::{Object, after_call, beginning, whole_json};
+pub(crate) use keyed::{KEY as ARGUMENT_KEY, VALUE as ARGUMENT_VALUE};
 
 /// A piece of an answer.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,6 +45,10 @@ pub enum Part {
 }
 
 pub(super) const THOUGHT: (&str, &str) = ("<think>", "</think>");
+/// Precedes a reasoning that is not at the start of a reply, which only a markup can tell from text. A Unicode noncharacter.
+pub(super) const RESTART: char = '\u{fdd2}';
+/// The tags around the arguments of a GLM call.
+pub(super) const ARGUMENT_TAGS: [&str; 4] = [ARGUMENT_KEY.0, ARGUMENT_KEY.1, ARGUMENT_VALUE.0, ARGUMENT_VALUE.1];
 /// How a call begins and ends; what ends by itself has no marker.
 const CALLS: [(&str, &str); 4] =
     [("<tool_call>", "</tool_call>"), (LIST_MARKERS[0], ""), (LIST_MARKERS[1], ""), (FUNCTION.0, "")];
@@ -57,7 +66,7 @@ const BARE: [&str; 4] = [r#"{"name":""#, r#"{"arguments":"#, r#"[{"name":""#, r#
 
 /// Whether a token marks a part of an answer, so that the parser has to see it even if it is special.
 pub(crate) fn is_marker(token: &str) -> bool {
-    MARKERS.contains(&token) || LIST_MARKERS.contains(&token)
+    MARKERS.contains(&token) || LIST_MARKERS.contains(&token) || ARGUMENT_TAGS.contains(&token)
 }
 
 /// The format in which calls are written for a model: in its history, and where a call is required.
@@ -68,6 +77,18 @@ pub(crate) enum CallFormat {
     Hermes,
     /// This marker, then a JSON list of all calls.
     List(&'static str),
+    /// Qwen3.5's `<function=NAME>` and `<parameter=NAME>` tags.
+    Tagged,
+    /// GLM's `<arg_key>` and `<arg_value>` tags, each on a line of its own before GLM-4.7.
+    Keyed {
+        has_newlines: bool,
+    },
+    Harmony,
+    Gemma,
+    /// Before V3.1, the arguments are in a code fence.
+    DeepSeek {
+        is_fenced: bool,
+    },
 }
 
 /// Why a text does not begin with a call.
@@ -134,9 +155,15 @@ impl AnswerParser {
 
     /// Adds a piece of the answer and returns what is certain now.
     pub fn push(&mut self, piece: &str) -> Vec<Part> {
-        self.held.push_str(piece);
         let mut parts = Vec::new();
-        while self.step(&mut parts) {}
+        for (index, piece) in piece.split(RESTART).enumerate() {
+            if index > 0 {
+                parts.extend(self.finish());
+                self.state = State::Start;
+            }
+            self.held.push_str(piece);
+            while self.step(&mut parts) {}
+        }
         parts
     }
 
@@ -208,8 +235,9 @@ impl AnswerParser {
                     Some(end) => (self.held[..end].trim_end(), &self.held[end + THOUGHT.1.len()..]),
                     None => self.held.split_at(certain(&self.held, &[THOUGHT.1])),
                 };
+                let thought = thought.replace(BREAK, "");
                 if !thought.is_empty() {
-                    parts.push(Part::Thought(thought.to_owned()));
+                    parts.push(Part::Thought(thought));
                 }
                 self.held = rest.to_owned();
                 if end.is_some() {
@@ -272,9 +300,15 @@ impl AnswerParser {
                     if !body.contains(close) || self.is_incomplete(body) {
                         return false;
                     }
-                    let first = self.calls(body).map_or(0, |(_, length)| length);
-                    let Some(length) = body[first..].find(close).map(|at| first + at) else { return false };
-                    (self.all_calls(&body[..length]), start + length + close.len())
+                    match keyed::read(body, |name| self.tool(name).is_some()) {
+                        Ok(call) => (self.typed_call(call.name, call.arguments), self.held.len() - call.rest.len()),
+                        Err(NoCall::Yet) => return false,
+                        Err(NoCall::Never) => {
+                            let first = self.calls(body).map_or(0, |(_, length)| length);
+                            let Some(length) = body[first..].find(close).map(|at| first + at) else { return false };
+                            (self.all_calls(&body[..length]), start + length + close.len())
+                        }
+                    }
                 };
                 let rest = self.held.split_off(end);
                 let raw = std::mem::replace(&mut self.held, rest);
@@ -323,24 +357,32 @@ impl AnswerParser {
     /// `<function=NAME><parameter=NAME>VALUE</parameter></function>`.
     fn tagged(&self, text: &str) -> Result<(Vec<Part>, usize), NoCall> {
         let (name, mut rest) = tag(text, FUNCTION.0)?;
-        let schema = Document::new(&self.tool(name).ok_or(NoCall::Never)?["parameters"]);
-        let mut written = Vec::<(&str, &str)>::new();
+        self.tool(name).ok_or(NoCall::Never)?;
+        let mut written = Vec::new();
         loop {
             if let Some(rest) = rest.trim_start().strip_prefix(FUNCTION.1) {
-                let field = |(name, text): (&str, &str)| {
-                    format!("{}:{}", Value::from(name), tagged_value(text, &schema.argument(name)))
-                };
-                let arguments = format!("{{{}}}", written.into_iter().map(field).collect::<Vec<_>>().join(","));
-                return Ok((self.call(name, arguments).ok_or(NoCall::Never)?, text.len() - rest.len()));
+                return Ok((self.typed_call(name, written).ok_or(NoCall::Never)?, text.len() - rest.len()));
             }
             let (name, begun) = tag(rest, PARAMETER.0)?;
-            let (value, after) = value(begun)?;
-            match written.iter_mut().find(|(earlier, _)| *earlier == name) {
-                Some(repeated) => repeated.1 = value,
-                None => written.push((name, value)),
-            }
+            let (value, after) = value(begun, PARAMETER.1, [PARAMETER.0, FUNCTION.1])?;
+            let value = value.strip_prefix('\n').unwrap_or(value);
+            written.push((name, value.strip_suffix('\n').unwrap_or(value)));
             rest = after;
         }
+    }
+
+    /// The parts of a call whose arguments were written as text. The last value of a name counts.
+    fn typed_call(&self, tool: &str, written: Vec<(&str, &str)>) -> Option<Vec<Part>> {
+        let schema = Document::new(&self.tool(tool)?["parameters"]);
+        let mut arguments = Vec::<(&str, &str)>::new();
+        for (name, value) in written {
+            match arguments.iter_mut().find(|(earlier, _)| *earlier == name) {
+                Some(repeated) => repeated.1 = value,
+                None => arguments.push((name, value)),
+            }
+        }
+        let field = |(name, text)| format!("{}:{}", Value::from(name), tagged_value(text, &schema.argument(name)));
+        self.call(tool, format!("{{{}}}", arguments.into_iter().map(field).collect::<Vec<_>>().join(",")))
     }
 
     /// The parts of one call. `None` unless `arguments` is JSON.
@@ -418,10 +460,10 @@ fn tag<'a>(text: &'a str, open: &str) -> Result<(&'a str, &'a str), NoCall> {
     }
 }
 
-/// The value of a parameter, and what follows its end. Code may hold the same tags, so the end is where another tag follows.
-fn value(text: &str) -> Result<(&str, &str), NoCall> {
-    for (end, tag) in text.match_indices(PARAMETER.1) {
-        let (rest, next) = (&text[end + tag.len()..], [PARAMETER.0, FUNCTION.1]);
+/// The value of an argument, and what follows its end. Code may hold the same tags, so the end is where one of `next` follows.
+fn value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> Result<(&'a str, &'a str), NoCall> {
+    for (end, tag) in text.match_indices(close) {
+        let rest = &text[end + tag.len()..];
         let follows = rest.trim_start();
         if next.iter().any(|next| follows.starts_with(next)) {
             return Ok((&text[..end], rest));

@@ -8,9 +8,11 @@
 //! - `conversation`: what a template is given. `sources`: which templates a checkpoint has.
 //! - `jinja`: the environment that they run in. `tools`: what they do with tools, and the fallback for the rest.
 //! - `repairs`: chats in an order that a template refuses. `thinking`: turning reasoning off.
+//! - `markup`: what the templates of gpt-oss, Gemma 4 and DeepSeek need besides.
 
 mod conversation;
 mod jinja;
+mod markup;
 mod repairs;
 mod sources;
 mod thinking;
@@ -25,6 +27,7 @@ use minijinja::Value;
 use serde_json::{Map, Value as Json};
 
 use crate::text::answer::CallFormat;
+use crate::text::markup::Markup;
 use crate::text::tokenizer::config::{CONFIG, ConfigError, Files, TokenizerConfig};
 use jinja::{Program, from_json};
 use repairs::Repairs;
@@ -86,6 +89,8 @@ pub struct ChatTemplate {
     templates: BTreeMap<String, Result<Template, String>>,
     /// `bos_token`, `eos_token` and so on, as far as the checkpoint names them.
     special_tokens: Vec<(String, String)>,
+    /// That of the model's tokenizer.
+    markup: Option<Markup>,
 }
 
 struct Template {
@@ -117,7 +122,12 @@ impl ChatTemplate {
             templates.insert(name, template);
         }
         let special_tokens = config.named().map(|(name, token)| (name.to_owned(), token.to_owned())).collect();
-        Ok(Self { templates, special_tokens })
+        Ok(Self { templates, special_tokens, markup: None })
+    }
+
+    /// Call it before the first rendering.
+    pub(crate) fn with_markup(self, markup: Option<Markup>) -> Self {
+        Self { markup, ..self }
     }
 
     /// Whether there is a template: whether the model is one to chat with.
@@ -193,10 +203,14 @@ impl ChatTemplate {
         let render = |variables: &Map<String, Json>| {
             template.program.render(self.variables(conversation, variables, add_generation_prompt), now)
         };
-        match &conversation.variables {
-            variables if thinking::is_off(variables) => thinking::render_off(variables, add_generation_prompt, render),
-            variables => render(variables),
+        let is_off = thinking::is_off(&conversation.variables);
+        let variables = markup::variables(self.markup, &conversation.variables, is_off);
+        let mut prompt =
+            if is_off { thinking::render_off(&variables, add_generation_prompt, render) } else { render(&variables) }?;
+        if add_generation_prompt {
+            markup::finish_prompt(self.markup, is_off, &mut prompt);
         }
+        Ok(prompt)
     }
 
     /// How the model calls tools.
@@ -227,7 +241,7 @@ impl ChatTemplate {
 
     fn tool_support(&self, template: &Template) -> ToolSupport {
         let render = |probe: &Conversation| self.run(template, probe, true, NaiveDateTime::default());
-        *template.tools.get_or_init(|| ToolSupport::detect(|probe| render(probe).ok()))
+        *template.tools.get_or_init(|| ToolSupport::detect(self.markup, |probe| render(probe).ok()))
     }
 
     /// What transformers gives a template. Later entries replace earlier ones.

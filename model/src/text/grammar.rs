@@ -7,8 +7,10 @@
 //!
 //! It deliberately does not know logits: which tokens are allowed can be found while the model computes them.
 
+mod calls;
 mod constraint;
 mod gbnf;
+mod preamble;
 mod reasoning;
 mod schema;
 
@@ -22,7 +24,9 @@ use llguidance::{Logger, Matcher, ParserFactory, panic_utils};
 use serde_json::Value;
 
 use crate::text::answer::CallFormat;
+use crate::text::markup::Markers;
 use crate::text::tokenizer::Tokenizer;
+use calls::Style;
 pub use constraint::{Allowed, Constraint};
 
 /// A longer form is refused.
@@ -123,9 +127,9 @@ impl Form {
         on_large_stack(paths).unwrap_or_default()
     }
 
-    /// Whether it is a grammar that has `<think>` in it, perhaps as a token id.
+    /// Whether it is a grammar that has `<think>` or a channel in it, perhaps as a token id.
     fn describes_reasoning(&self) -> bool {
-        matches!(self, Self::Regex(text) | Self::Lark(text) if text.contains("think>") || text.contains("<["))
+        matches!(self, Self::Regex(text) | Self::Lark(text) if ["think>", "<[", "<|channel"].iter().any(|part| text.contains(part)))
     }
 }
 
@@ -153,11 +157,18 @@ struct Tokens {
     environment: TokEnv,
     /// Those with a `>`. No other can complete a marker of the reasoning.
     closing: Vec<u32>,
+    markers: Option<Markers>,
 }
 
 impl Tokens {
     fn trie(&self) -> &TokTrie {
         self.environment.tok_trie()
+    }
+
+    /// A marker of the model's markup, in Lark's syntax.
+    fn marker(&self, name: &str) -> String {
+        let id = self.markers.as_ref().and_then(|markers| markers.id(name));
+        id.map_or_else(|| lark_string(name), |id| format!("<[{id}]>"))
     }
 
     /// The bytes that a token adds to the text.
@@ -189,9 +200,11 @@ impl Grammars {
         let end = *ends.first().ok_or_else(|| {
             GrammarError("the model has no end-of-text token, which structured output needs in order to end".into())
         })?;
+        let markers = tokenizer.markers().cloned();
         let word = |token| {
             let bytes = tokenizer.token_bytes(token);
-            match (tokenizer.is_special(token), bytes.len()) {
+            let is_marker = markers.as_ref().is_some_and(|markers| markers.name(token).is_some());
+            match (tokenizer.is_special(token) || is_marker, bytes.len()) {
                 (_, TOKEN_BYTES_MAX..) => Vec::new(),
                 // No text holds this byte, so special tokens are no text.
                 (true, _) => [&[TokTrie::SPECIAL_TOKEN_MARKER], bytes].concat(),
@@ -205,30 +218,44 @@ impl Grammars {
         let mut factory = ParserFactory::new_simple(&environment).map_err(|error| GrammarError(error.to_string()))?;
         factory.quiet();
         let closing = (0..size).filter(|token| words[*token as usize].contains(&b'>')).collect();
-        Ok(Self { factory, tokens: Arc::new(Tokens { environment, closing }) })
+        Ok(Self { factory, tokens: Arc::new(Tokens { environment, closing, markers }) })
     }
 
     /// The beginning of an answer of this form.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
-        self.constrain_with(form, CallFormat::default)
+        self.constrain_with(form, CallFormat::default(), None)
     }
 
-    /// The same, with tool calls in the given format.
+    /// The same, with tool calls in the given format. `chat` has the prompt's tokens if this is the reply to a chat.
     pub(crate) fn constrain_with(
         &self,
         form: &Form,
-        format: impl FnOnce() -> CallFormat,
+        format: CallFormat,
+        chat: Option<(&[u32], &Tokenizer)>,
     ) -> Result<Constraint, GrammarError> {
         form.check_size()?;
-        let format = if matches!(form, Form::Calls { .. }) { format() } else { CallFormat::default() };
-        let matcher = on_large_stack(|| self.compile(form, format))?;
-        if let Some(error) = matcher.get_error() {
-            return Err(GrammarError::told(&error));
-        }
-        Ok(Constraint::new(matcher, self.tokens.clone(), form.describes_reasoning()))
+        let preamble = chat.and_then(|chat| preamble::grammar(form, format, chat, &self.tokens));
+        let style = Style { format, is_json_only: false, has_channel: preamble.is_some() };
+        let compile = |form: &Form, style| {
+            let matcher = on_large_stack(|| self.compile(form, style))?;
+            matcher.get_error().map_or(Ok(matcher), |error| Err(GrammarError::told(&error)))
+        };
+        let has_own_syntax = matches!(format, CallFormat::Tagged | CallFormat::Keyed { .. } | CallFormat::Gemma);
+        let matcher = match compile(form, style) {
+            // A part of a schema may fail alone and compile within the whole, such as an optional property without any value.
+            Err(_) if has_own_syntax && matches!(form, Form::Calls { .. }) => {
+                compile(form, Style { is_json_only: true, ..style })
+            }
+            compiled => compiled,
+        }?;
+        let constraint = Constraint::new(matcher, self.tokens.clone(), form.describes_reasoning());
+        Ok(match preamble {
+            Some((grammar, role)) => constraint.with_preamble(compile(&Form::Lark(grammar), style)?, role),
+            None => constraint,
+        })
     }
 
-    fn compile(&self, form: &Form, format: CallFormat) -> Result<Matcher, GrammarError> {
+    fn compile(&self, form: &Form, style: Style) -> Result<Matcher, GrammarError> {
         let (grammar, work_factor) = match form {
             Form::Json(schema) => {
                 (TopLevelGrammar::from_json_schema(schema::rewrite(schema)?.schema), SCHEMA_WORK_FACTOR)
@@ -239,7 +266,7 @@ impl Grammars {
             }
             Form::Lark(grammar) => (TopLevelGrammar::from_lark(grammar.clone()), 1),
             Form::Calls { tools, several } => {
-                (TopLevelGrammar::from_lark(calls(tools, *several, format)?), SCHEMA_WORK_FACTOR)
+                (TopLevelGrammar::from_lark(calls::grammar(tools, *several, style, &self.tokens)?), SCHEMA_WORK_FACTOR)
             }
         };
         let mut limits = ParserLimits { verbose_errors: false, ..ParserLimits::default() };
@@ -264,29 +291,6 @@ fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, GrammarError> + Send
 /// A string in Lark's syntax, which is JSON's without a bare DEL.
 fn lark_string(text: &str) -> String {
     Value::from(text).to_string().replace('\x7f', r"\u007f")
-}
-
-/// The grammar of calls. Each tool's arguments are a schema of their own, whose references stay valid.
-fn calls(tools: &[(String, Value)], several: bool, format: CallFormat) -> Result<String, GrammarError> {
-    let literal = lark_string;
-    let (open, separator, close) = match format {
-        CallFormat::Hermes => (literal("<tool_call>\n"), "\n</tool_call>\n<tool_call>\n", "\n</tool_call>"),
-        CallFormat::List(marker) => (format!("{} \" \"? \"[\"", literal(marker)), ", ", "]"),
-    };
-    let names: Vec<_> = (0..tools.len()).map(|index| format!("call_{index}")).collect();
-    let more = if several { format!("({} call)*", literal(separator)) } else { String::new() };
-    let mut grammar = format!("start: {open} call {more} {}\ncall: {}\n", literal(close), names.join(" | "));
-    for (name, (tool, schema)) in names.iter().zip(tools) {
-        let head = literal(&format!("{{\"name\": {}, \"arguments\": ", literal(tool)));
-        let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
-        let mut arguments = rewritten.schema;
-        if arguments["allOf"][0] == true {
-            // Arguments are an object even if the schema says nothing.
-            arguments["type"] = "object".into();
-        }
-        grammar.push_str(&format!("{name}: {head} args_{name} \"}}\"\nargs_{name}: %json {arguments}\n"));
-    }
-    Ok(grammar)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub mod answer;
 pub mod chat;
 pub mod grammar;
 mod json_schema;
+mod markup;
 pub mod model;
 pub mod query;
 pub mod sampling;

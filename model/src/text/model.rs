@@ -7,6 +7,7 @@
 //! What people write is text: of a chat's tokens, those that steer the model come from the template alone.
 
 mod guard;
+mod prefill;
 
 use std::{
     collections::BTreeMap,
@@ -62,6 +63,9 @@ pub struct TextModel {
 impl TextModel {
     /// Reads the files of an open checkpoint.
     pub fn open(checkpoint: &Checkpoint) -> Result<Self, TextError> {
+        if checkpoint.is_gguf() {
+            return Self::from_files(checkpoint.config(), &checkpoint.generated_files().iter().cloned().collect());
+        }
         Self::from_paths(checkpoint.config(), checkpoint.files())
     }
 
@@ -99,13 +103,23 @@ impl TextModel {
     }
 
     fn new(tokenizer: Tokenizer, chat: ChatTemplate, sampling: SamplingPreferences) -> Self {
+        let chat = chat.with_markup(tokenizer.markers().map(|markers| markers.markup));
         Self { tokenizer: Arc::new(tokenizer), chat: Arc::new(chat), sampling, grammars: Arc::default() }
     }
 
     /// The beginning of an answer of this form. It may take a while: run it where that holds up nobody.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
-        let grammars = self.grammars.get_or_init(|| Grammars::new(&self.tokenizer));
-        grammars.as_ref().map_err(Clone::clone)?.constrain_with(form, || self.chat.call_format())
+        self.grammars()?.constrain_with(form, self.chat.call_format(), None)
+    }
+
+    /// Like [`constrain`](Self::constrain), for the [reply](crate::text::sequence::Sequence::chat_reply) to a chat with these tokens.
+    /// The form follows the reasoning and the headers that the model writes first.
+    pub fn constrain_reply(&self, form: &Form, prompt: &[u32]) -> Result<Constraint, GrammarError> {
+        self.grammars()?.constrain_with(form, self.chat.call_format(), Some((prompt, &self.tokenizer)))
+    }
+
+    fn grammars(&self) -> Result<&Grammars, GrammarError> {
+        self.grammars.get_or_init(|| Grammars::new(&self.tokenizer)).as_ref().map_err(Clone::clone)
     }
 
     /// A conversation as the model was trained to read it, ending where the assistant's answer begins: text for

@@ -16,6 +16,7 @@ use std::sync::Arc;
 pub use params::{GenerateParams, LOGPROBS_MAX, STOP_BYTES_MAX, STOP_STRINGS_MAX};
 
 use crate::text::grammar::Allowed;
+use crate::text::markup::{Output, Reader};
 use crate::text::query::Query;
 use crate::text::sampling::{Choice, Logprobs, ParamError, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
@@ -104,6 +105,8 @@ pub struct Sequence {
     eos_logprobs: bool,
     sampler: Sampler,
     detokenizer: Detokenizer,
+    /// For a chat reply of a model that has a markup.
+    reader: Option<Reader>,
     stop: StopFilter,
     /// Whether stop strings are passed through for now.
     stops_suspended: bool,
@@ -141,6 +144,7 @@ impl Sequence {
             eos_logprobs: params.ignore_eos,
             sampler: Sampler::new(params.sampling),
             detokenizer: Detokenizer::continuing(tokenizer.clone()),
+            reader: None,
             stop: StopFilter::new(params.stop),
             stops_suspended: false,
             finish: None,
@@ -154,6 +158,14 @@ impl Sequence {
     #[must_use]
     pub fn starting_text(mut self) -> Self {
         self.detokenizer = Detokenizer::new(self.tokenizer.clone());
+        self
+    }
+
+    /// Reads the completion as a reply in a chat. Reasoning and calls that the model marks with control tokens (gpt-oss, Gemma 4,
+    /// DeepSeek-V3) become the tags that [`AnswerParser`](super::answer::AnswerParser) reads. Call it before the first step.
+    #[must_use]
+    pub fn chat_reply(mut self) -> Self {
+        self.reader = Reader::after(self.prompt(), &self.tokenizer);
         self
     }
 
@@ -263,6 +275,19 @@ impl Sequence {
         if self.stops_suspended { self.stop.finish() + piece } else { self.stop.push(piece) }
     }
 
+    /// The same for a piece of a chat reply, in which a marker may follow the text.
+    fn read(&mut self, piece: &str, marker: Option<&str>) -> String {
+        let Some(reader) = &mut self.reader else { return self.filter(piece) };
+        let outputs = [Some(reader.push(piece, None)), marker.map(|marker| reader.push("", Some(marker)))];
+        outputs.into_iter().flatten().map(|output| self.show(&output)).collect()
+    }
+
+    fn show(&mut self, output: &Output) -> String {
+        let has_structure = !output.structure.is_empty() && !self.stop.found();
+        let structure = if has_structure { self.stop.finish() + &output.structure } else { String::new() };
+        structure + &self.filter(&output.text)
+    }
+
     fn check_open(&self) -> Result<(), SequenceError> {
         self.finish.map_or(Ok(()), |_| Err(SequenceError::Finished))
     }
@@ -274,8 +299,13 @@ impl Sequence {
 
         let ends = self.tokenizer.is_eos(token);
         // An ignored end-of-text token is not shown either, special or not.
-        let piece = if ends { String::new() } else { self.detokenizer.push(token) };
-        let mut text = self.filter(&piece);
+        let marker = self.tokenizer.markers().filter(|_| self.reader.is_some()).and_then(|markers| markers.name(token));
+        let piece = match marker {
+            Some(_) => self.detokenizer.finish(),
+            None if ends => String::new(),
+            None => self.detokenizer.push(token),
+        };
+        let mut text = self.read(&piece, marker);
         self.finish = if self.stop.found() || (ends && !self.ignore_eos) {
             Some(FinishReason::Stop)
         } else if self.tokens.len() >= self.tokens_max {
@@ -285,7 +315,10 @@ impl Sequence {
         };
         if self.finish.is_some() && !self.stop.found() {
             let rest = self.detokenizer.finish();
-            text.push_str(&self.filter(&rest));
+            text.push_str(&self.read(&rest, None));
+            if let Some(held) = self.reader.as_mut().map(Reader::finish) {
+                text.push_str(&self.show(&held));
+            }
             text.push_str(&self.stop.finish());
             if self.stop.found() {
                 self.finish = Some(FinishReason::Stop);

@@ -14,6 +14,7 @@
 pub(crate) mod config;
 mod decoder;
 mod detokenizer;
+mod fragments;
 mod pieces;
 pub(crate) mod splice;
 
@@ -25,9 +26,11 @@ use tokenizers::{AddedToken, Model, OffsetType, PreTokenizer, TruncationDirectio
 
 pub use detokenizer::Detokenizer;
 
-use crate::text::answer::is_marker;
+use crate::text::answer::{ARGUMENT_TAGS, is_marker};
+use crate::text::markup::Markers;
 use config::{CONFIG, TokenizerConfig};
 use decoder::TokenDecoder;
+use fragments::Fragments;
 
 /// Ids above this are refused before a table of that length is allocated; the largest vocabularies in use
 /// have 2^18.
@@ -79,8 +82,9 @@ pub struct Tokenizer {
     special: BTreeSet<u32>,
     /// Finds the names of special tokens in a text.
     special_names: AhoCorasick,
-    /// The same.
-    names: Vec<String>,
+    /// The same names.
+    names: Fragments,
+    markers: Option<Markers>,
     eos: BTreeSet<u32>,
     /// How many leading spaces of a text are an artefact of the encoding, to be dropped when decoding.
     leading_spaces: usize,
@@ -118,12 +122,22 @@ impl Tokenizer {
         let added = encoder.get_added_tokens_decoder();
         let hidden = |token: &AddedToken| token.special && !is_marker(&token.content);
         let special = added.iter().filter(|(_, token)| hidden(token)).map(|(id, _)| *id).collect();
-        let steers = |token: &&AddedToken| token.special || TOOL_RESULTS.contains(&token.content.as_str());
-        let names = added.values().filter(steers).map(|token| token.content.clone());
-        let (names, special_names) = searched(names.collect())?;
+        let id =
+            |name: &str| encoder.token_to_id(name).filter(|id| added.contains_key(id) && (*id as usize) < vocab_size);
+        let markers = Markers::find(id);
+        let is_markup = |id: u32| markers.as_ref().is_some_and(|markers| markers.name(id).is_some());
+        let steering = added.iter().filter(|(id, token)| token.special || is_markup(**id) || steers(&token.content));
+        let (names, special_names) = searched(steering.map(|(_, token)| token.content.clone()).collect())?;
         let eos = config.named().filter(|(name, _)| *name == "eos_token");
-        let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token)).collect();
-        Ok(Self { encoder, bytes, ends, special, special_names, names, eos, leading_spaces: decoder.leading_spaces() })
+        let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token));
+        let eos = eos.chain(markers.iter().flat_map(Markers::ends)).collect();
+        let leading_spaces = decoder.leading_spaces();
+        Ok(Self { encoder, bytes, ends, special, special_names, names, markers, eos, leading_spaces })
+    }
+
+    /// The markup of the model's replies, if it has one.
+    pub(crate) fn markers(&self) -> Option<&Markers> {
+        self.markers.as_ref()
     }
 
     /// Adds the end-of-text ids which `config.json` or `generation_config.json` give to the one of the
@@ -157,15 +171,10 @@ impl Tokenizer {
     pub fn plain(&self, text: &str) -> String {
         let mut plain = self.break_names(text);
         // A template may write the rest of a name around it.
-        let (text, cuts) = (text.as_bytes(), |name: &str| 1..name.len());
-        let ends_name = |name: &String| cuts(name).any(|at| text.starts_with(&name.as_bytes()[at..]));
-        let begins_name = |name: &String| cuts(name).any(|at| text.ends_with(&name.as_bytes()[..at]));
-        let is_within =
-            |name: &String| !text.is_empty() && name.as_bytes().windows(text.len()).any(|part| part == text);
-        if self.names.iter().any(|name| ends_name(name) || is_within(name)) {
+        if self.names.may_continue_a_name(text) {
             plain.insert(0, BREAK);
         }
-        if self.names.iter().any(begins_name) {
+        if self.names.may_begin_a_name(text) {
             plain.push(BREAK);
         }
         plain
@@ -284,7 +293,7 @@ impl Tokenizer {
             vocab_size,
             "tokens were added to the tokenizer that the model does not have; they are not used"
         );
-        beyond.extend(self.names);
+        beyond.extend(self.names.into_names());
         (self.names, self.special_names) = searched(beyond.into_iter().collect())?;
         self.ends.truncate(vocab_size);
         self.eos.retain(|token| (*token as usize) < vocab_size);
@@ -292,12 +301,17 @@ impl Tokenizer {
     }
 }
 
+/// Whether an added token steers the model even if it is not declared special, as DeepSeek's roles are not.
+fn steers(name: &str) -> bool {
+    TOOL_RESULTS.contains(&name) || ARGUMENT_TAGS.contains(&name) || name.starts_with("<｜") && name.ends_with("｜>")
+}
+
 /// What finds `names` in a text, those that it can find: a break has to fit into them.
-fn searched(mut names: Vec<String>) -> Result<(Vec<String>, AhoCorasick), TokenizerError> {
+fn searched(mut names: Vec<String>) -> Result<(Fragments, AhoCorasick), TokenizerError> {
     names.retain(|name| name.chars().count() > 1);
     let searched = AhoCorasick::new(&names)
         .map_err(|error| TokenizerError::Unsupported(config::without_type_names(&error.to_string())))?;
-    Ok((names, searched))
+    Ok((Fragments::new(names), searched))
 }
 
 /// The bytes of every token, end to end by id, and where each ends.

@@ -5,10 +5,8 @@ use serde_json::Value;
 use super::growing::whole_json;
 use crate::text::json_schema::Values;
 
-/// The value of a `<parameter>` tag as JSON. Only the schema tells a string from what it may look like.
+/// A value that was written between tags, as JSON. Only the schema tells a string from what it may look like.
 pub(super) fn tagged_value(text: &str, allowed: &Values) -> String {
-    let text = text.strip_prefix('\n').unwrap_or(text);
-    let text = text.strip_suffix('\n').unwrap_or(text);
     let string = Value::from(text);
     if allowed.lists(&string) {
         return string.to_string();

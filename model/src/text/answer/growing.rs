@@ -35,7 +35,7 @@ pub(super) fn whole_json(text: &str) -> Option<String> {
 
 /// Where the reading of a JSON object or array is.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Object {
+pub(crate) struct Object {
     depth: usize,
     /// The quote that began the current string.
     quote: Option<char>,
@@ -48,7 +48,7 @@ pub(super) struct Object {
 
 impl Object {
     /// What `text` adds to the object, and what follows the object, once its end has come.
-    pub(super) fn read<'a>(&mut self, text: &'a str) -> (String, Option<&'a str>) {
+    pub(crate) fn read<'a>(&mut self, text: &'a str) -> (String, Option<&'a str>) {
         let mut piece = String::new();
         for (at, character) in text.char_indices() {
             if let Some(quote) = self.quote {

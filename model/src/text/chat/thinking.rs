@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 use crate::text::answer::MARKERS;
 
 /// The switches of Qwen and GLM, and of DeepSeek and Granite.
-const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
-const EFFORT: &str = "reasoning_effort";
+pub(super) const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
+pub(super) const EFFORT: &str = "reasoning_effort";
 
 /// Whether the variables ask for no reasoning. A switch takes precedence over the effort.
 pub(super) fn is_off(variables: &Map<String, Value>) -> bool {

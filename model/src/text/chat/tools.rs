@@ -3,15 +3,18 @@
 //! Support is detected by rendering probe chats and looking for their parts in the output. Whatever the template
 //! renders is left to it. A template that lists no tools gets the Hermes format, which most families were trained on: tools
 //! in the system message, calls between `<tool_call>` tags, results in a user message. Results never produce two user
-//! messages in a row, since strict templates want the roles to alternate.
+//! messages in a row, since strict templates want the roles to alternate. DeepSeek's templates list no tools either, but its
+//! models have a format of their own, which they get instead.
 
 use std::borrow::Cow;
 
 use serde_json::{Value, json};
 
 use super::jinja::json_text;
+use super::markup::complete_harmony_tools;
 use super::{Conversation, Message, ToolCall};
-use crate::text::answer::{CallFormat, LIST_MARKERS};
+use crate::text::answer::{ARGUMENT_KEY, CallFormat, LIST_MARKERS};
+use crate::text::markup::{Markup, deepseek, gemma};
 
 const INSTRUCTIONS: &str = "You may call one or more of these functions to help with the user's request. Each line \
     between <tools> and </tools> describes one of them as JSON:";
@@ -56,9 +59,63 @@ pub(super) fn result_as_text(result: &Message) -> Message {
     Message::user(format!("<tool_response>\n{}\n</tool_response>", result.content))
 }
 
+/// The format of a family that has its own, from the rendering of an offer and of a history with a call.
+fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Option<CallFormat> {
+    let shows = |parts: &[&str]| history.is_some_and(|history| history.contains(&parts.concat()));
+    Some(match markup {
+        Some(Markup::DeepSeek) if shows(&[PROBE_TOOL, deepseek::SEPARATOR]) => {
+            CallFormat::DeepSeek { is_fenced: false }
+        }
+        // The first V3 template shows calls only in a message whose content is null.
+        Some(Markup::DeepSeek)
+            if shows(&[deepseek::SEPARATOR, PROBE_TOOL]) || history.is_none() && offer.contains("<｜User｜>") =>
+        {
+            CallFormat::DeepSeek { is_fenced: true }
+        }
+        _ if !offer.contains(PROBE_TOOL) => return None,
+        Some(Markup::Harmony) if shows(&["to=functions.", PROBE_TOOL]) => CallFormat::Harmony,
+        Some(Markup::Gemma) if shows(&[gemma::OPEN_CALL, "call:", PROBE_TOOL]) => CallFormat::Gemma,
+        _ if shows(&["<tool_call>\n<function=", PROBE_TOOL]) => CallFormat::Tagged,
+        _ if shows(&["<tool_call>", PROBE_TOOL, "\n", ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: true },
+        _ if shows(&["<tool_call>", PROBE_TOOL, ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: false },
+        _ => return None,
+    })
+}
+
+/// The tools and how to call them, for the system message.
+fn describe(tools: &[Value], format: CallFormat) -> String {
+    let CallFormat::DeepSeek { is_fenced } = format else {
+        let lines: String = tools.iter().map(|tool| format!("{tool}\n")).collect();
+        return format!("{INSTRUCTIONS}\n<tools>\n{lines}</tools>\n{HOW_TO_CALL}");
+    };
+    // The headings are those that DeepSeek-V3.1 was trained with.
+    let section = |tool: &Value| {
+        let function = &tool["function"];
+        let [name, description] = ["name", "description"].map(|key| function[key].as_str().unwrap_or_default());
+        let parameters = function.get("parameters").map_or_else(|| "{}".to_owned(), json_text);
+        format!("### {name}\nDescription: {description}\n\nParameters: {parameters}\n\n")
+    };
+    let sections: String = tools.iter().map(section).collect();
+    let example = deepseek_calls([("tool_call_name".into(), "tool_call_arguments".into())].into_iter(), is_fenced);
+    format!(
+        "## Tools\nYou can call these tools:\n\n{sections}To call a tool, write exactly this, with its name and with JSON \
+         that follows its parameters:\n{example}"
+    )
+}
+
+/// Calls with these names and arguments.
+fn deepseek_calls(calls: impl Iterator<Item = (String, String)>, is_fenced: bool) -> String {
+    use deepseek::{CLOSE_CALL, CLOSE_CALLS, OPEN_CALL, OPEN_CALLS, SEPARATOR};
+    let written = calls.map(|(name, arguments)| match is_fenced {
+        true => format!("{OPEN_CALL}function{SEPARATOR}{name}\n```json\n{arguments}\n```{CLOSE_CALL}"),
+        false => format!("{OPEN_CALL}{name}{SEPARATOR}{arguments}{CLOSE_CALL}"),
+    });
+    format!("{OPEN_CALLS}{}{CLOSE_CALLS}", written.collect::<Vec<_>>().join(if is_fenced { "\n" } else { "" }))
+}
+
 impl ToolSupport {
     /// `render` gives the template's output, or nothing where it fails.
-    pub fn detect(render: impl Fn(&Conversation) -> Option<String>) -> Self {
+    pub fn detect(markup: Option<Markup>, render: impl Fn(&Conversation) -> Option<String>) -> Self {
         let mut chat = probe();
         let offer = render(&chat).or_else(|| {
             chat.messages.insert(0, Message::new("system", "Be brief."));
@@ -87,10 +144,11 @@ impl ToolSupport {
             Some((_, history)) => opens_list(history, *marker),
             None => offer.contains(marker),
         });
-        let format = marker.map_or(CallFormat::Hermes, CallFormat::List);
+        let rendered = history.as_ref().map(|(_, history)| history.as_str());
+        let format = own_format(markup, &offer, rendered).or(marker.map(CallFormat::List)).unwrap_or_default();
         let calls = history.map_or(Calls::Dropped, |(calls, _)| calls);
         // A template that knows neither tools nor calls may print any role, but its model has not seen `tool`.
-        let renders_results = (lists_tools || calls != Calls::Dropped)
+        let renders_results = (lists_tools || calls != Calls::Dropped || format != CallFormat::Hermes)
             && render(&Self { calls, format, ..native }.adapt(&chat)).is_some_and(|text| text.contains(PROBE_RESULT));
         Self { lists_tools, calls, renders_results, format }
     }
@@ -99,9 +157,14 @@ impl ToolSupport {
     pub fn adapt(self, conversation: &Conversation) -> Cow<'_, Conversation> {
         let describes_tools = !self.lists_tools && !conversation.tools.is_empty();
         // The history has to agree with the instructions.
-        let support = if describes_tools { Self::default() } else { self };
+        let is_deepseek = matches!(self.format, CallFormat::DeepSeek { .. });
+        let support = if describes_tools && !is_deepseek { Self::default() } else { self };
         if !describes_tools && support.calls == Calls::Rendered && support.renders_results {
-            return Cow::Borrowed(conversation);
+            let mut conversation = Cow::Borrowed(conversation);
+            if self.format == CallFormat::Harmony {
+                complete_harmony_tools(conversation.to_mut());
+            }
+            return conversation;
         }
         let mut messages = Vec::<Message>::new();
         let mut follows_result = false;
@@ -119,8 +182,7 @@ impl ToolSupport {
         }
         let mut tools = conversation.tools.clone();
         if describes_tools {
-            let lines: String = tools.drain(..).map(|tool| format!("{tool}\n")).collect();
-            let described = format!("{INSTRUCTIONS}\n<tools>\n{lines}</tools>\n{HOW_TO_CALL}");
+            let described = describe(&std::mem::take(&mut tools), self.format);
             match messages.first_mut().filter(|first| first.role == "system") {
                 Some(system) => system.content.extend(["\n\n", &described]),
                 None => messages.insert(0, Message::new("system", described)),
@@ -139,12 +201,16 @@ impl ToolSupport {
             }
             Calls::Dropped if message.calls.is_empty() => {}
             Calls::Dropped => {
+                if let CallFormat::DeepSeek { is_fenced } = self.format {
+                    let calls = message.calls.drain(..).map(|call| (call.name, json_text(&call.arguments)));
+                    let written = deepseek_calls(calls, is_fenced);
+                    message.content.push_str(&written);
+                    return message;
+                }
                 let calls = message.calls.drain(..).map(|call| json!({"name": call.name, "arguments": call.arguments}));
                 let written = match self.format {
                     CallFormat::List(marker) => format!("{marker}{}", json_text(&calls.collect::<Value>())),
-                    CallFormat::Hermes => {
-                        calls.map(|call| format!("<tool_call>\n{call}\n</tool_call>")).collect::<Vec<_>>().join("\n")
-                    }
+                    _ => calls.map(|call| format!("<tool_call>\n{call}\n</tool_call>")).collect::<Vec<_>>().join("\n"),
                 };
                 let separator = if message.content.is_empty() { "" } else { "\n" };
                 message.content.extend([separator, &written]);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use llguidance::Matcher;
 use llguidance::toktrie::SimpleVob;
 
+use super::preamble::Role;
 use super::reasoning::Reasoning;
 use super::{GrammarError, Tokens};
 
@@ -22,22 +23,36 @@ pub struct Constraint {
     is_waiting: bool,
     /// Whether the reply may open a reasoning of its own, which is then part of the grammar.
     may_reason: bool,
+    /// What the reply has before the form, until that has ended.
+    preamble: Option<(Matcher, Role)>,
+    /// Whether the preamble has a token.
+    has_begun: bool,
 }
 
 impl Constraint {
     pub(super) fn new(matcher: Matcher, tokens: Arc<Tokens>, may_reason: bool) -> Self {
-        Self { matcher, tokens, reasoning: Reasoning::Possible(Vec::new()), is_waiting: false, may_reason }
+        let reasoning = Reasoning::Possible(Vec::new());
+        Self { matcher, tokens, reasoning, is_waiting: false, may_reason, preamble: None, has_begun: false }
+    }
+
+    pub(super) fn with_preamble(self, matcher: Matcher, role: Role) -> Self {
+        Self { preamble: Some((matcher, role)), ..self }
+    }
+
+    /// Whether the next token has to continue the preamble.
+    fn is_in_preamble(&self) -> bool {
+        self.preamble.as_ref().is_some_and(|(_, role)| self.has_begun || *role == Role::Required)
     }
 
     /// For a prompt that ends inside the reasoning: the form begins after `</think>`. Call it before the first token.
     #[must_use]
     pub fn after_reasoning(self) -> Self {
-        Self { reasoning: Reasoning::Open(Vec::new()), is_waiting: true, ..self }
+        Self { reasoning: Reasoning::Open(Vec::new()), is_waiting: true, preamble: None, ..self }
     }
 
     /// Whether the next token belongs to the reasoning, where no stop string may end the answer.
     pub fn is_reasoning(&self) -> bool {
-        matches!(self.reasoning, Reasoning::Open(_))
+        self.is_in_preamble() || matches!(self.reasoning, Reasoning::Open(_))
     }
 
     /// The tokens that may follow those accepted. It may take a millisecond.
@@ -45,6 +60,17 @@ impl Constraint {
     /// # Errors
     /// A form can be compiled and still be too large to go on with, or have no answer.
     pub fn allowed(&mut self) -> Result<Allowed, GrammarError> {
+        let Some((preamble, _)) = &mut self.preamble else { return self.allowed_in_form() };
+        let mut allowed = preamble.compute_mask().map_err(|error| GrammarError::told(&error.to_string()))?;
+        // One that is not declared special would pass for text.
+        self.tokens.trie().eos_tokens().iter().for_each(|end| allowed.set(*end as usize, false));
+        if !self.is_in_preamble() {
+            allowed.or(&self.allowed_in_form()?.0);
+        }
+        Ok(Allowed(allowed))
+    }
+
+    fn allowed_in_form(&mut self) -> Result<Allowed, GrammarError> {
         let allowed = match self.is_waiting {
             true => Allowed::uniform(self.tokens.trie().vocab_size(), true),
             false => {
@@ -80,8 +106,27 @@ impl Constraint {
         }
     }
 
+    /// Returns whether the token belongs to the preamble.
+    fn accept_in_preamble(&mut self, token: u32) -> Result<bool, GrammarError> {
+        let is_due = self.is_in_preamble();
+        let Some((mut preamble, role)) = self.preamble.take() else { return Ok(false) };
+        if !is_due && !preamble.compute_mask().is_ok_and(|mask| Allowed(mask).contains(token as usize)) {
+            return Ok(false);
+        }
+        preamble.consume_token(token).map_err(|error| GrammarError::told(&error.to_string()))?;
+        if !preamble.is_stopped() {
+            (self.preamble, self.has_begun) = (Some((preamble, role)), true);
+        } else if role == Role::OpensReasoning {
+            (self.reasoning, self.is_waiting) = (Reasoning::Open(Vec::new()), true);
+        }
+        Ok(true)
+    }
+
     /// Goes on by a token that was allowed.
     pub fn accept(&mut self, token: u32) -> Result<(), GrammarError> {
+        if self.accept_in_preamble(token)? {
+            return Ok(());
+        }
         self.reasoning = self.reasoning.after(self.tokens.text(token));
         if self.is_waiting {
             self.is_waiting = self.is_reasoning();

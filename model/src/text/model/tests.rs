@@ -59,7 +59,7 @@ fn what_the_makers_of_a_model_recommend_is_known_as_far_as_it_is_valid() {
 }
 
 /// The bundled model's text side, with these files replaced or added and `padding` more embeddings.
-fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel, TextError> {
+pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel, TextError> {
     let read = |name: &str| fs::read(format!("{}/fixture/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let mut config = ModelConfig::parse(std::str::from_utf8(&read("config.json")).unwrap()).unwrap();
     config.vocab_size = fixture().vocab_size() + padding;

@@ -1,0 +1,40 @@
+//! GLM's calls: `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, where GLM-4.5 has line breaks
+//! between the tags.
+
+use super::{CALLS, HERMES, NoCall, value};
+
+pub(crate) const KEY: (&str, &str) = ("<arg_key>", "</arg_key>");
+pub(crate) const VALUE: (&str, &str) = ("<arg_value>", "</arg_value>");
+const END: &str = CALLS[HERMES].1;
+
+/// A call as it was written.
+pub(super) struct Keyed<'a> {
+    pub name: &'a str,
+    pub arguments: Vec<(&'a str, &'a str)>,
+    /// What follows its end.
+    pub rest: &'a str,
+}
+
+/// Reads what follows `<tool_call>`.
+pub(super) fn read(text: &str, is_tool: impl Fn(&str) -> bool) -> Result<Keyed<'_>, NoCall> {
+    let text = text.trim_start();
+    let (name, mut rest) = text.split_at(text.find(['<', '\n']).ok_or(NoCall::Yet)?);
+    let name = Some(name.trim_end()).filter(|name| is_tool(name)).ok_or(NoCall::Never)?;
+    let mut arguments = Vec::new();
+    loop {
+        match after(rest, END) {
+            Ok(rest) => return Ok(Keyed { name, arguments, rest }),
+            Err(NoCall::Yet) => return Err(NoCall::Yet),
+            Err(NoCall::Never) => {}
+        }
+        let (key, after_key) = after(rest, KEY.0)?.split_once(KEY.1).ok_or(NoCall::Yet)?;
+        let (text, after_value) = value(after(after_key, VALUE.0)?, VALUE.1, [KEY.0, END])?;
+        arguments.push((key.trim(), text));
+        rest = after_value;
+    }
+}
+
+fn after<'a>(text: &'a str, tag: &str) -> Result<&'a str, NoCall> {
+    let text = text.trim_start();
+    text.strip_prefix(tag).ok_or(if tag.starts_with(text) { NoCall::Yet } else { NoCall::Never })
+}

@@ -1,0 +1,72 @@
+//! What the templates of models with a [`Markup`] need so that ordinary requests work.
+
+use std::borrow::Cow;
+
+use serde_json::{Map, Value};
+
+use super::Conversation;
+use super::thinking::{EFFORT, SWITCHES};
+use crate::text::markup::Markup;
+use crate::text::markup::gemma::CLOSE_TURN;
+use crate::text::markup::harmony::{CHANNEL, END, MESSAGE, START};
+
+/// The request's wish for reasoning, in the variables that the template reads.
+pub(super) fn variables(
+    markup: Option<Markup>,
+    given: &Map<String, Value>,
+    is_off: bool,
+) -> Cow<'_, Map<String, Value>> {
+    let mut variables = Cow::Borrowed(given);
+    let effort = given.get(EFFORT).filter(|effort| !effort.is_null());
+    match markup {
+        // gpt-oss knows three efforts, and its template prints any.
+        Some(Markup::Harmony) => match effort.and_then(Value::as_str).map(str::to_ascii_lowercase).as_deref() {
+            _ if is_off => _ = variables.to_mut().insert(EFFORT.into(), "low".into()),
+            Some("none" | "minimal" | "low") => variables.to_mut()[EFFORT] = "low".into(),
+            Some("high" | "xhigh" | "max") => variables.to_mut()[EFFORT] = "high".into(),
+            _ if given.contains_key(EFFORT) => variables.to_mut()[EFFORT] = "medium".into(),
+            _ => {}
+        },
+        // These reason only on request, and each reads one of the switches.
+        Some(Markup::Gemma | Markup::DeepSeek) => {
+            let is_asked = effort.is_some() || SWITCHES.iter().any(|name| given.get(*name) == Some(&true.into()));
+            for name in SWITCHES.into_iter().filter(|name| given.get(*name).is_none_or(Value::is_null)) {
+                if is_asked && !is_off {
+                    variables.to_mut().insert(name.into(), true.into());
+                }
+            }
+        }
+        None => {}
+    }
+    variables
+}
+
+/// Makes a prompt end where the reply begins.
+pub(super) fn finish_prompt(markup: Option<Markup>, is_off: bool, prompt: &mut String) {
+    match markup {
+        // It has no switch, but goes on to the reply after an empty analysis.
+        Some(Markup::Harmony) if is_off && prompt.ends_with(&format!("{START}assistant")) => {
+            prompt.extend([CHANNEL, "analysis", MESSAGE, END, START, "assistant"]);
+        }
+        // After results of calls that had text beside them, the template closes the turn and opens no other.
+        Some(Markup::Gemma) if prompt.ends_with(&format!("{CLOSE_TURN}\n")) => prompt.push_str("<|turn>model\n"),
+        _ => {}
+    }
+}
+
+/// gpt-oss's template fails on a tool without a description, and on a choice whose default is not a string.
+pub(super) fn complete_harmony_tools(conversation: &mut Conversation) {
+    for function in conversation.tools.iter_mut().filter_map(|tool| tool.get_mut("function")?.as_object_mut()) {
+        if function.get("description").is_none_or(Value::is_null) {
+            function.insert("description".into(), "".into());
+        }
+        let properties =
+            function.get_mut("parameters").and_then(|schema| schema.get_mut("properties")?.as_object_mut());
+        for property in properties.into_iter().flat_map(Map::values_mut) {
+            let is_choice = property.get("enum").or(property.get("oneOf")).is_some();
+            if let Some(default) = property.get_mut("default").filter(|default| is_choice && !default.is_string()) {
+                *default = default.to_string().into();
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The Lark grammar of required tool calls, in each family's format.
+//!
+//! Qwen3.5, GLM and Gemma 4 do not write their arguments as JSON. Their own syntax is used where it can enforce the whole
+//! schema. Elsewhere the grammar asks for JSON, which the parsers of these formats read too, so no format enforces less.
+
+mod shape;
+
+use serde_json::Value;
+
+use super::{GrammarError, Tokens, lark_string as literal, schema};
+use crate::text::answer::{ARGUMENT_KEY, ARGUMENT_VALUE, CallFormat};
+use crate::text::markup::{deepseek, gemma, harmony};
+use shape::{Member, Schema, Shape};
+
+/// Gemma's values are written in its syntax down to this depth, which also ends recursive schemas.
+const DEPTH_MAX: usize = 6;
+/// Past this size of the grammar, the remaining tools get JSON. Each value that is JSON repeats the definitions that it uses.
+const NATIVE_BYTES_MAX: usize = 2 << 20;
+/// Larger bounds on the length of a string in tags make the lexer run out of states.
+const TAG_LENGTH_MAX: u64 = 256;
+
+/// How calls are written.
+#[derive(Clone, Copy)]
+pub(super) struct Style {
+    pub format: CallFormat,
+    /// Whether all arguments are JSON, whatever the format.
+    pub is_json_only: bool,
+    /// Whether a preamble has written the channel of a Harmony call.
+    pub has_channel: bool,
+}
+
+/// Each tool's arguments are a schema of their own, whose references stay valid.
+pub(super) fn grammar(
+    tools: &[(String, Value)],
+    several: bool,
+    style: Style,
+    tokens: &Tokens,
+) -> Result<String, GrammarError> {
+    let mut rules = Rules { style, tokens, text: "ANY: /(?s:.*)/\n".into(), count: 0 };
+    let mut calls = Vec::new();
+    for (tool, schema) in tools {
+        let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
+        let mut arguments = rewritten.schema;
+        if arguments["allOf"][0] == true {
+            // Arguments are an object even if the schema says nothing.
+            arguments["type"] = "object".into();
+        }
+        let call = rules.call(tool, &Schema::new(&arguments));
+        calls.push(rules.rule(&call));
+    }
+    let marker = |name| tokens.marker(name);
+    let (open, separator, close) = match style.format {
+        CallFormat::Hermes => {
+            (literal("<tool_call>\n"), Some(literal("\n</tool_call>\n<tool_call>\n")), literal("\n</tool_call>"))
+        }
+        CallFormat::List(marker) => (format!("{} \" \"? \"[\"", literal(marker)), Some(literal(", ")), literal("]")),
+        // Line breaks follow the reasoning.
+        CallFormat::Tagged | CallFormat::Keyed { has_newlines: true } => {
+            (r"/\n{1,2}/?".into(), Some(literal("\n")), String::new())
+        }
+        CallFormat::Keyed { has_newlines: false } | CallFormat::Gemma => Default::default(),
+        CallFormat::Harmony if style.has_channel => Default::default(),
+        CallFormat::Harmony => (format!("{} \"commentary\"", marker(harmony::CHANNEL)), None, String::new()),
+        CallFormat::DeepSeek { is_fenced } => {
+            (marker(deepseek::OPEN_CALLS), is_fenced.then(|| literal("\n")), marker(deepseek::CLOSE_CALLS))
+        }
+    };
+    // A Harmony reply ends with its first call.
+    let has_more = several && style.format != CallFormat::Harmony;
+    let more = if has_more { format!("({} call)*", separator.unwrap_or_default()) } else { String::new() };
+    Ok(format!("start: {open} call {more} {close}\ncall: {}\n{}", calls.join(" | "), rules.text))
+}
+
+struct Rules<'a> {
+    style: Style,
+    tokens: &'a Tokens,
+    text: String,
+    count: usize,
+}
+
+impl Rules<'_> {
+    fn rule(&mut self, body: &str) -> String {
+        self.define("rule", body)
+    }
+
+    fn define(&mut self, kind: &str, body: &str) -> String {
+        self.count += 1;
+        let name = format!("{kind}_{}", self.count);
+        self.text.extend([&name, ": ", body, "\n"]);
+        name
+    }
+
+    fn json(&mut self, schema: &Value) -> String {
+        self.rule(&format!("%json {schema}"))
+    }
+
+    fn may_be_native(&self) -> bool {
+        !self.style.is_json_only && self.text.len() < NATIVE_BYTES_MAX
+    }
+
+    fn call(&mut self, tool: &str, schema: &Schema) -> String {
+        let tokens = self.tokens;
+        let head = format!("{{\"name\": {}, \"arguments\": ", Value::from(tool));
+        match self.style.format {
+            CallFormat::Hermes | CallFormat::List(_) => {
+                format!("{} {} \"}}\"", literal(&head), self.json(schema.whole))
+            }
+            CallFormat::Tagged | CallFormat::Keyed { .. } => {
+                let native = self.call_in_tags(tool, schema);
+                let is_enough = matches!(schema.shape(schema.root()), Shape::Object { is_free: false, .. });
+                let json = (native.is_none() || !is_enough).then(|| {
+                    let (open, close) = (literal(&format!("<tool_call>\n{head}")), literal("}\n</tool_call>"));
+                    format!("{open} {} {close}", self.json(schema.whole))
+                });
+                native.into_iter().chain(json).collect::<Vec<_>>().join(" | ")
+            }
+            CallFormat::Harmony => {
+                let [constrain, message] = [harmony::CONSTRAIN, harmony::MESSAGE].map(|name| tokens.marker(name));
+                let recipient = literal(&format!(" to=functions.{tool} "));
+                format!("{recipient} {constrain} \"json\" {message} {}", self.json(schema.whole))
+            }
+            CallFormat::Gemma => {
+                let [open, close] = [gemma::OPEN_CALL, gemma::CLOSE_CALL].map(|name| tokens.marker(name));
+                let arguments = self.gemma_value(schema.root(), schema, 0).unwrap_or_else(|| self.json(schema.whole));
+                format!("{open} {} {arguments} {close}", literal(&format!("call:{tool}")))
+            }
+            CallFormat::DeepSeek { is_fenced } => {
+                use deepseek::{CLOSE_CALL, OPEN_CALL, SEPARATOR};
+                let [open, separator, close] = [OPEN_CALL, SEPARATOR, CLOSE_CALL].map(|name| tokens.marker(name));
+                let arguments = self.json(schema.whole);
+                if is_fenced {
+                    let name = literal(&format!("{tool}\n```json\n"));
+                    format!("{open} \"function\" {separator} {name} {arguments} \"\\n```\" {close}")
+                } else {
+                    format!("{open} {} {separator} {arguments} {close}", literal(tool))
+                }
+            }
+        }
+    }
+
+    /// A call of Qwen3.5 or GLM, if tags can express its schema.
+    fn call_in_tags(&mut self, tool: &str, schema: &Schema) -> Option<String> {
+        let Shape::Object { members, .. } = schema.shape(schema.root()) else { return None };
+        let is_qwen = self.style.format == CallFormat::Tagged;
+        let newline = if self.style.format == (CallFormat::Keyed { has_newlines: false }) { "" } else { "\n" };
+        let (open, close) = match is_qwen {
+            true => (format!("<tool_call>\n<function={tool}>\n"), "</function>\n</tool_call>"),
+            false => (format!("<tool_call>{tool}{newline}"), "</tool_call>"),
+        };
+        let mut parts = vec![literal(&open)];
+        for Member { name, schema: value, is_required } in members {
+            if !self.may_be_native() || name.contains(['<', '>']) || name.trim() != name {
+                return None;
+            }
+            let (open, close) = match is_qwen {
+                true => (format!("<parameter={name}>\n"), "\n</parameter>\n".to_owned()),
+                false => (
+                    [ARGUMENT_KEY.0, name, ARGUMENT_KEY.1, newline, ARGUMENT_VALUE.0].concat(),
+                    [ARGUMENT_VALUE.1, newline].concat(),
+                ),
+            };
+            let value = match schema.allows_strings(value) {
+                true => self.text_in_tags(value, schema, &close, 0)?,
+                false => format!("{} {}", self.json(&schema.part(value)), literal(&close)),
+            };
+            parts.push(format!("({} ({value})){}", literal(&open), if is_required { "" } else { "?" }));
+        }
+        parts.push(literal(close));
+        self.may_be_native().then(|| parts.join(" "))
+    }
+
+    /// A value that may be a string, and the tag that closes it. Strings have no quotes, so they can be told only from listed
+    /// values.
+    fn text_in_tags<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, close: &str, depth: usize) -> Option<String> {
+        let mut text = |counts: &str| {
+            let without_tag = format!("~(ANY {} ANY)", literal(close.trim()));
+            self.define("TEXT", &format!("(/(?s:.{counts})/ & {without_tag}) {}", literal(close)))
+        };
+        let alternatives: Option<Vec<_>> = match schema.shape(value) {
+            Shape::Any => Some(vec![text("*")]),
+            Shape::Text { lengths, is_nullable } if lengths.most.unwrap_or(lengths.least) <= TAG_LENGTH_MAX => {
+                let null = is_nullable.then(|| literal(&format!("null{close}")));
+                Some([text(&lengths.repetition())].into_iter().chain(null).collect())
+            }
+            Shape::Listed(values) => {
+                let written = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                let each = values.into_iter().map(written);
+                each.map(|text| (!text.contains(close.trim())).then(|| literal(&(text + close)))).collect()
+            }
+            Shape::Union(all) if depth == 0 => all.iter().map(|one| self.text_in_tags(one, schema, close, 1)).collect(),
+            _ => None,
+        };
+        Some(alternatives?.join(" | "))
+    }
+
+    /// A value in Gemma's syntax, unless it has to be JSON.
+    fn gemma_value<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, depth: usize) -> Option<String> {
+        if depth > DEPTH_MAX || !self.may_be_native() {
+            return None;
+        }
+        let quote = self.tokens.marker(gemma::QUOTE);
+        let inner = |this: &mut Self, value| {
+            this.gemma_value(value, schema, depth + 1).unwrap_or_else(|| this.json(&schema.part(value)))
+        };
+        let body = match schema.shape(value) {
+            Shape::Text { lengths, is_nullable } => {
+                let text = match lengths.most {
+                    Some(0) => String::new(),
+                    _ => format!(
+                        "/(?s:.{})/{}",
+                        lengths.at_least_one().repetition(),
+                        if lengths.least == 0 { "?" } else { "" }
+                    ),
+                };
+                format!("{quote} {text} {quote}{}", if is_nullable { " | \"null\"" } else { "" })
+            }
+            Shape::Listed(values) => {
+                let written = |value: &Value| match value {
+                    Value::String(text) => format!("{quote} {} {quote}", literal(text)),
+                    other => literal(&other.to_string()),
+                };
+                values.into_iter().map(written).collect::<Vec<_>>().join(" | ")
+            }
+            Shape::Union(all) => {
+                let each = all.iter().map(|one| self.gemma_value(one, schema, depth + 1));
+                each.collect::<Option<Vec<_>>>()?.join(" | ")
+            }
+            Shape::Array { items, counts } if counts.most != Some(0) => {
+                let item = inner(self, items);
+                let more = match counts.after_first() {
+                    more if more.most == Some(0) => String::new(),
+                    more => format!("(\",\" {item}){}", more.repetition()),
+                };
+                format!("\"[\" ({item} {more}){} \"]\"", if counts.least == 0 { "?" } else { "" })
+            }
+            Shape::Object { mut members, is_free: false } => {
+                let is_bare = |name: &str| {
+                    !name.is_empty() && name.trim() == name && !name.contains([':', ',', '"', '{', '}', '['])
+                };
+                if !members.iter().all(|member| is_bare(member.name)) {
+                    return None;
+                }
+                // The template sorts the properties.
+                members.sort_by_key(|member| member.name.to_lowercase());
+                // The members from here on, as the first of the object and after a comma.
+                let (mut first, mut later) = ("\"\"".to_owned(), String::new());
+                for Member { name, schema: value, is_required } in members.into_iter().rev() {
+                    let member = format!("{} {}", literal(&format!("{name}:")), inner(self, value));
+                    let (skipped, optional) =
+                        if is_required { (String::new(), "") } else { (format!(" | {first}"), "?") };
+                    first = self.rule(&format!("{member} {later}{skipped}"));
+                    later = self.rule(&format!("(\",\" {member}){optional} {later}"));
+                }
+                format!("\"{{\" {first} \"}}\"")
+            }
+            _ => return None,
+        };
+        Some(self.rule(&body))
+    }
+}

@@ -1,0 +1,67 @@
+//! What a model writes before the part of its reply that a form constrains: its reasoning, and the header of its message.
+
+use super::{Form, Tokens, lark_string};
+use crate::text::answer::{CallFormat, THOUGHT};
+use crate::text::markup::{Markup, Position, Reader, gemma, harmony};
+use crate::text::tokenizer::Tokenizer;
+
+/// Any text. Control tokens are not text.
+const TEXT: &str = "/(?s:.+)/?";
+/// This many tokens at the end of a prompt hold a tag of the reasoning and the white space after it.
+const TAIL_TOKENS: usize = 8;
+
+/// How a preamble relates to the form.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Role {
+    Required,
+    /// The reply may also begin with the form.
+    Optional,
+    /// It is optional, and only opens a reasoning that `</think>` ends.
+    OpensReasoning,
+}
+
+/// The Lark grammar of the preamble of a reply to `prompt`, if it has one.
+pub(super) fn grammar(
+    form: &Form,
+    format: CallFormat,
+    (prompt, tokenizer): (&[u32], &Tokenizer),
+    tokens: &Tokens,
+) -> Option<(String, Role)> {
+    if form.describes_reasoning() {
+        return None;
+    }
+    let markup = tokenizer.markers().map(|markers| markers.markup);
+    let position = Reader::after(prompt, tokenizer).map_or(Position::Text, |reader| reader.position());
+    let (rule, role) = match (markup, position) {
+        (Some(Markup::Harmony), Position::Header | Position::Reasoning) => {
+            use harmony::{CHANNEL, END, MESSAGE, START};
+            let [channel, end, message, start] = [CHANNEL, END, MESSAGE, START].map(|name| tokens.marker(name));
+            let rest = format!("{TEXT} {end} {start} \"assistant\"");
+            let analysis =
+                if position == Position::Header { format!("({channel} \"analysis\" {message} {rest})?") } else { rest };
+            let header = match (form, format) {
+                (Form::Calls { .. }, CallFormat::Harmony) => "\"commentary\"".to_owned(),
+                _ => format!("\"final\" {message}"),
+            };
+            (format!("{analysis} {channel} {header}"), Role::Required)
+        }
+        (Some(Markup::Gemma), _) => {
+            let [open, close] = [gemma::OPEN_CHANNEL, gemma::CLOSE_CHANNEL].map(|name| tokens.marker(name));
+            match position {
+                Position::Reasoning => (format!("{TEXT} {close}"), Role::Required),
+                _ if tokenizer.markers()?.name(*prompt.last()?) == Some(gemma::CLOSE_CHANNEL) => return None,
+                _ => (format!("{open} {} {TEXT} {close}", lark_string(gemma::LABEL)), Role::Optional),
+            }
+        }
+        // GLM-4.5 opens its reasoning itself, and was not trained to do without the tags.
+        _ if matches!(format, CallFormat::Keyed { .. }) => {
+            let tail = tokenizer.decode(&prompt[prompt.len().saturating_sub(TAIL_TOKENS)..]);
+            if [THOUGHT.0, THOUGHT.1].iter().any(|tag| tail.trim_end().ends_with(tag)) {
+                return None;
+            }
+            (format!("\"\\n\"? {}", lark_string(THOUGHT.0)), Role::OpensReasoning)
+        }
+        _ => return None,
+    };
+    Some((format!("start: {rule}\n"), role))
+}

@@ -1,0 +1,112 @@
+//! Rewrites the arguments of a Gemma 4 call as JSON while they are written.
+//!
+//! They are JSON with bare keys, and with strings between two quote tokens, in which nothing is escaped. Any part may also be
+//! written as JSON, which is how a constrained call gives a value that has no grammar in this form.
+
+use std::mem::take;
+
+use serde_json::Value;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Quoted {
+    ByToken,
+    AsJson { is_escaped: bool },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct GemmaArguments {
+    /// The brackets that will close the open objects and arrays.
+    closers: Vec<char>,
+    expects_key: bool,
+    /// A comma waits for what follows it, since JSON has no trailing ones.
+    has_comma: bool,
+    /// The bare key or value so far.
+    word: String,
+    string: Option<Quoted>,
+}
+
+impl GemmaArguments {
+    /// Reads the quote token.
+    pub fn quote(&mut self, json: &mut String) {
+        if self.string.take().is_none() {
+            self.word.clear();
+            self.separate(json);
+            self.string = Some(Quoted::ByToken);
+        }
+        json.push('"');
+    }
+
+    /// Reads text, and returns whether the arguments have ended.
+    pub fn read(&mut self, text: &str, json: &mut String) -> bool {
+        for character in text.chars() {
+            if let Some(quoted) = self.string {
+                self.read_in_string(character, quoted, json);
+                continue;
+            }
+            match character {
+                '"' | '{' | '[' if self.word.is_empty() => {
+                    self.separate(json);
+                    json.push(character);
+                    if character == '"' {
+                        self.string = Some(Quoted::AsJson { is_escaped: false });
+                    } else {
+                        self.expects_key = character == '{';
+                        self.closers.push(if self.expects_key { '}' } else { ']' });
+                    }
+                }
+                ':' if self.expects_key => {
+                    self.end_word(json);
+                    json.push(':');
+                    self.expects_key = false;
+                }
+                ',' => {
+                    self.end_word(json);
+                    (self.has_comma, self.expects_key) = (true, self.closers.last() == Some(&'}'));
+                }
+                _ if self.closers.last() == Some(&character) => {
+                    self.end_word(json);
+                    json.extend(self.closers.pop());
+                    (self.has_comma, self.expects_key) = (false, false);
+                    if self.closers.is_empty() {
+                        return true;
+                    }
+                }
+                _ if character.is_whitespace() && self.word.is_empty() => {}
+                _ => self.word.push(character),
+            }
+        }
+        false
+    }
+
+    fn read_in_string(&mut self, character: char, quoted: Quoted, json: &mut String) {
+        let is_plain = character >= ' ' && (quoted != Quoted::ByToken || !['"', '\\'].contains(&character));
+        if is_plain {
+            json.push(character);
+        } else {
+            let escaped = Value::from(character.to_string()).to_string();
+            json.push_str(&escaped[1..escaped.len() - 1]);
+        }
+        if let Quoted::AsJson { is_escaped } = quoted {
+            let ends = character == '"' && !is_escaped;
+            self.string = (!ends).then_some(Quoted::AsJson { is_escaped: character == '\\' && !is_escaped });
+        }
+    }
+
+    fn separate(&mut self, json: &mut String) {
+        json.extend(take(&mut self.has_comma).then_some(','));
+    }
+
+    fn end_word(&mut self, json: &mut String) {
+        let word = take(&mut self.word);
+        let written = match word.trim_end() {
+            "" => return,
+            key if self.expects_key => Value::from(key).to_string(),
+            // The template prints a null of an earlier call as Python does.
+            "None" => "null".to_owned(),
+            literal if serde_json::from_str::<Value>(literal).is_ok() => literal.to_owned(),
+            text => Value::from(text).to_string(),
+        };
+        self.separate(json);
+        json.push_str(&written);
+    }
+}

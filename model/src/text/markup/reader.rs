@@ -1,0 +1,270 @@
+//! Rewrites a reply in a model's [`Markup`] as tagged text, token by token.
+
+use std::mem::{replace, take};
+
+use serde_json::Value;
+
+use super::gemma_arguments::GemmaArguments;
+use super::{Markup, deepseek, gemma, harmony};
+use crate::text::answer::{JsonObject, RESTART, THOUGHT};
+use crate::text::tokenizer::{BREAK, Tokenizer};
+
+/// A longer header or name is text: the model does not follow its format.
+const HEADER_BYTES_MAX: usize = 512;
+const CLOSE_CALL: &str = "}</tool_call>";
+
+/// What a token adds to the reply: first the tags and calls, then the text.
+#[derive(Debug, Default)]
+pub(crate) struct Output {
+    /// The model did not write this, so stop strings do not apply.
+    pub structure: String,
+    pub text: String,
+}
+
+/// Where the next token lands.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Position {
+    /// Before the channel of a Harmony message.
+    Header,
+    Reasoning,
+    Text,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Text,
+    /// Holds the end of the reasoning, which may be the start of a closing tag.
+    Reasoning(String),
+    /// The header of a Harmony message so far.
+    Header(String),
+    /// The label of a Gemma channel so far.
+    Label(String),
+    /// What a call has before its arguments.
+    Name(String),
+    /// The body of a Harmony call, until it turns out to be an object.
+    Body(String),
+    Json(JsonObject),
+    Gemma(GemmaArguments),
+    /// Between the arguments and the end of the call.
+    Called,
+}
+
+#[derive(Debug)]
+pub(crate) struct Reader {
+    markup: Markup,
+    state: State,
+    /// Not returned yet.
+    output: Output,
+    /// Whether anything but white space has been returned.
+    has_output: bool,
+    /// Whether the last Harmony message was text.
+    follows_text: bool,
+}
+
+impl Reader {
+    /// For the reply that continues `prompt`, if the model has a markup.
+    pub fn after(prompt: &[u32], tokenizer: &Tokenizer) -> Option<Self> {
+        let markers = tokenizer.markers()?;
+        let new = |state| Self {
+            markup: markers.markup,
+            state,
+            output: Output::default(),
+            has_output: false,
+            follows_text: false,
+        };
+        let mut latest = (0..prompt.len()).rev().filter_map(|at| Some((at, markers.name(prompt[at])?)));
+        let start = match markers.markup {
+            Markup::Harmony => latest.find(|(_, marker)| *marker == harmony::START),
+            Markup::Gemma => latest.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
+            Markup::DeepSeek => None,
+        };
+        let mut replay = new(State::Text);
+        for &token in start.map_or(&[][..], |(at, _)| &prompt[at..]) {
+            replay.push(&tokenizer.token_text(token), markers.name(token));
+        }
+        let mut reader = new(replay.state);
+        if reader.position() == Position::Reasoning {
+            reader.output.structure.push_str(THOUGHT.0);
+        }
+        Some(reader)
+    }
+
+    pub fn position(&self) -> Position {
+        match self.state {
+            State::Header(_) => Position::Header,
+            State::Reasoning(_) | State::Label(_) => Position::Reasoning,
+            _ => Position::Text,
+        }
+    }
+
+    /// Reads one token: a marker, or else its text.
+    pub fn push(&mut self, text: &str, marker: Option<&str>) -> Output {
+        match marker {
+            Some(marker) => self.read_marker(marker),
+            None => self.read_text(text),
+        }
+        let output = take(&mut self.output);
+        self.has_output |= !output.structure.is_empty() || !output.text.trim().is_empty();
+        output
+    }
+
+    /// What was held back, once no token follows. A call that was cut off stays incomplete.
+    pub fn finish(&mut self) -> Output {
+        match take(&mut self.state) {
+            State::Header(header) => self.abandon_header(&header),
+            State::Name(text) | State::Body(text) => self.output.text.push_str(&text),
+            _ => {}
+        }
+        take(&mut self.output)
+    }
+
+    fn read_marker(&mut self, marker: &str) {
+        match (marker, &mut self.state) {
+            (harmony::CHANNEL | harmony::CONSTRAIN, State::Header(header)) => header.extend([" ", marker, " "]),
+            (harmony::MESSAGE, State::Header(header)) => {
+                let header = take(header);
+                self.open_message(&header);
+            }
+            (gemma::QUOTE, State::Gemma(arguments)) => arguments.quote(&mut self.output.structure),
+            (deepseek::SEPARATOR, State::Name(name)) => name.push(' '),
+            (harmony::CONSTRAIN | harmony::MESSAGE | gemma::QUOTE | deepseek::SEPARATOR, _) => {}
+            _ => {
+                self.close();
+                self.state = match marker {
+                    harmony::START | harmony::END => State::Header(String::new()),
+                    harmony::CHANNEL => State::Header(format!("{marker} ")),
+                    gemma::OPEN_CHANNEL => {
+                        self.open_reasoning();
+                        State::Label(String::new())
+                    }
+                    gemma::OPEN_CALL | deepseek::OPEN_CALL => State::Name(String::new()),
+                    _ => State::Text,
+                };
+            }
+        }
+    }
+
+    fn read_text(&mut self, text: &str) {
+        let structure = &mut self.output.structure;
+        let has_ended = match &mut self.state {
+            State::Text => return self.output.text.push_str(text),
+            State::Called => return,
+            State::Reasoning(tail) => return escape_reasoning(text, tail, &mut self.output.text),
+            State::Json(object) => {
+                let (piece, rest) = object.read(text);
+                structure.push_str(&piece);
+                rest.is_some()
+            }
+            State::Gemma(arguments) => arguments.read(text, structure),
+            State::Header(held) | State::Label(held) | State::Name(held) | State::Body(held) => {
+                held.push_str(text);
+                return self.read_held();
+            }
+        };
+        if has_ended {
+            self.close();
+            self.state = State::Called;
+        }
+    }
+
+    /// Leaves a state that holds text back, once that text says what comes next.
+    fn read_held(&mut self) {
+        match take(&mut self.state) {
+            State::Label(held) if !gemma::LABEL.starts_with(&held) || held == gemma::LABEL => {
+                self.state = State::Reasoning(String::new());
+                self.read_text(held.strip_prefix(gemma::LABEL).unwrap_or(&held));
+            }
+            State::Name(held) if held.contains('{') => {
+                let (head, arguments) = held.split_at(held.find('{').unwrap_or_default());
+                self.open_call(call_name(head));
+                self.state = match self.markup {
+                    Markup::Gemma => State::Gemma(GemmaArguments::default()),
+                    _ => State::Json(JsonObject::default()),
+                };
+                self.read_text(arguments);
+            }
+            State::Body(held) if held.trim_start().starts_with('{') => {
+                self.state = State::Json(JsonObject::default());
+                self.read_text(&held);
+            }
+            State::Header(held) if held.len() > HEADER_BYTES_MAX => self.abandon_header(&held),
+            State::Name(held) if held.len() > HEADER_BYTES_MAX => self.output.text.push_str(&held),
+            state => self.state = state,
+        }
+    }
+
+    fn open_message(&mut self, header: &str) {
+        let words = || header.split_whitespace();
+        let recipient = words().find_map(|word| word.strip_prefix("to=")).filter(|name| !name.is_empty());
+        let channel = words().skip_while(|word| *word != harmony::CHANNEL).nth(1);
+        self.state = if let Some(recipient) = recipient {
+            self.open_call(recipient.strip_prefix("functions.").unwrap_or(recipient));
+            State::Body(String::new())
+        } else if channel.is_some_and(|channel| channel.starts_with("analysis")) {
+            self.open_reasoning();
+            State::Reasoning(String::new())
+        } else {
+            // Commentary without a recipient is meant for the user too.
+            if replace(&mut self.follows_text, true) {
+                self.output.structure.push_str("\n\n");
+            }
+            State::Text
+        };
+    }
+
+    /// Shows a header that no message follows, if the model wrote its text there.
+    fn abandon_header(&mut self, header: &str) {
+        let text = header.strip_prefix("assistant").unwrap_or(header);
+        let is_cut_off = text.contains(harmony::CHANNEL) || text.trim_start().starts_with("to=");
+        if !is_cut_off || text.len() > HEADER_BYTES_MAX / 2 {
+            self.output.text.push_str(&text.replace(harmony::CHANNEL, ""));
+        }
+    }
+
+    fn open_reasoning(&mut self) {
+        self.output.structure.extend(self.has_output.then_some(RESTART));
+        self.output.structure.push_str(THOUGHT.0);
+    }
+
+    fn open_call(&mut self, name: &str) {
+        self.output.structure.push_str(&format!("<tool_call>{{\"name\": {}, \"arguments\": ", Value::from(name)));
+    }
+
+    /// Ends the current part.
+    fn close(&mut self) {
+        match take(&mut self.state) {
+            State::Text | State::Called => {}
+            State::Header(header) => self.abandon_header(&header),
+            State::Reasoning(_) | State::Label(_) => self.output.structure.push_str(THOUGHT.1),
+            State::Name(head) => {
+                self.open_call(call_name(&head));
+                self.output.structure.extend(["{}", CLOSE_CALL]);
+            }
+            State::Body(body) if body.trim().is_empty() => self.output.structure.extend(["{}", CLOSE_CALL]),
+            State::Body(body) => self.output.structure.extend([&Value::from(body).to_string(), CLOSE_CALL]),
+            State::Json(_) | State::Gemma(_) => self.output.structure.push_str(CLOSE_CALL),
+        }
+    }
+}
+
+/// The name in `call:NAME`, in `NAME`, or in `function NAME` before a code fence.
+fn call_name(head: &str) -> &str {
+    let name = head.split('`').next().unwrap_or_default().split_whitespace().last().unwrap_or_default();
+    name.strip_prefix("call:").unwrap_or(name)
+}
+
+/// Copies reasoning, with a break in every `</think>` that it mentions. The parser drops the break.
+fn escape_reasoning(text: &str, tail: &mut String, output: &mut String) {
+    for character in text.chars() {
+        if character == '<' {
+            tail.clear();
+        }
+        tail.push(character);
+        output.extend((tail == THOUGHT.1).then_some(BREAK));
+        output.push(character);
+        if !THOUGHT.1.starts_with(tail.as_str()) {
+            tail.clear();
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Writes the beginning of a reply into a prompt, as the model would have written it.
+
+use super::TextModel;
+use crate::text::answer::THOUGHT;
+use crate::text::chat::Message;
+use crate::text::markup::Markup;
+use crate::text::markup::gemma::{CLOSE_CHANNEL, LABEL, OPEN_CHANNEL};
+use crate::text::markup::harmony::{CHANNEL, END, MESSAGE, START};
+
+impl TextModel {
+    /// Appends the reasoning and the content of `prefill` to a prompt from [`render`](Self::render). Returns whether the prompt
+    /// now ends inside `<think>`, which the reply's text then lacks.
+    pub fn open_reply(&self, prompt: &mut String, prefill: Option<&Message>) -> bool {
+        let markup = self.tokenizer.markers().map(|markers| markers.markup);
+        let is_harmony = markup == Some(Markup::Harmony) && prompt.ends_with(&format!("{START}assistant"));
+        let is_gemma = markup == Some(Markup::Gemma);
+        let (open, close, open_text, mut is_open) = if is_harmony {
+            let open = |channel| format!("{CHANNEL}{channel}{MESSAGE}");
+            (open("analysis"), format!("{END}{START}assistant"), open("final"), false)
+        } else if is_gemma {
+            let open = format!("{OPEN_CHANNEL}{LABEL}");
+            let is_open = prompt.ends_with(&open);
+            (open, format!("\n{CLOSE_CHANNEL}"), String::new(), is_open)
+        } else {
+            let is_open = prompt.trim_end().ends_with(THOUGHT.0);
+            (format!("{}\n", THOUGHT.0), format!("\n{}\n\n", THOUGHT.1), String::new(), is_open)
+        };
+        if let Some(reasoning) = prefill.and_then(|message| message.reasoning.as_ref()) {
+            if !std::mem::replace(&mut is_open, true) {
+                prompt.push_str(&open);
+            }
+            prompt.push_str(&self.tokenizer.plain(reasoning));
+        }
+        if let Some(content) = prefill.map(|message| &message.content).filter(|content| !content.is_empty()) {
+            if std::mem::take(&mut is_open) {
+                prompt.push_str(&close);
+            }
+            prompt.extend([open_text, self.tokenizer.plain(content)]);
+        }
+        is_open && !is_harmony && !is_gemma
+    }
+}
