@@ -148,6 +148,7 @@ fn reply(
         prefixes: prefixes.flat_map(|prefix| vec![prefix; asked.answers]).collect(),
         ignored,
         callable,
+        source_type: app.service.source_type(model),
     };
     let answers = (prompts, asked.answers);
     Box::new(Completion::new((shape, name), (entropy, created), spell.clone(), answers, wishes))

@@ -47,6 +47,9 @@ impl Catalog {
             "max_model_len": app.service.max_model_len(&one.model.id),
             "coel": { "id": one.model.id, "name": one.model.name },
         });
+        if let Some(source_type) = app.service.source_type(&one.model.id) {
+            model["coel"]["source_type"] = source_type.into();
+        }
         if let Some((name, version)) = one.adapter {
             model["parent"] = Selected { adapter: None, ..one }.public_id(&self.models).into();
             model["coel"]["adapter"] = json!(AdapterUsage::new(name, &version));

@@ -235,6 +235,11 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// The type of a quantized source, such as `Q4_K_M` or `MXFP4`, once the model is known here.
+    fn source_type(&self, _model: &str) -> Option<String> {
+        None
+    }
+
     /// Whether a request would be served now, and if not, how far it is.
     fn readiness(&self) -> Readiness;
 

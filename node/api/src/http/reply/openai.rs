@@ -67,6 +67,8 @@ pub struct Wishes {
     pub ignored: Vec<String>,
     /// What a chat's answers may call.
     pub callable: Callable,
+    /// The type of the model's source, if that is quantized.
+    pub source_type: Option<String>,
 }
 
 /// The answers to one request on their way into a reply.
@@ -105,7 +107,9 @@ impl Completion {
     fn usage(&self) -> UsageField {
         let reasoning = self.answers.iter().map(|(answer, _)| answer.reasoning_tokens()).sum();
         let reasoning = (self.head.shape == Shape::Chat).then_some(reasoning);
-        UsageField::Counts(UsageCounts::new(self.usage.clone(), reasoning, self.route.clone()).into())
+        let mut counts = UsageCounts::new(self.usage.clone(), reasoning, self.route.clone());
+        counts.coel.source_type.clone_from(&self.wishes.source_type);
+        UsageField::Counts(counts.into())
     }
 
     fn remarks(&self) -> Option<Remarks> {

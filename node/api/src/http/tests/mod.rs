@@ -61,6 +61,7 @@ struct Script {
     cancelled: Arc<Notify>,
     overview: watch::Sender<Arc<Overview>>,
     route: Option<RouteUsage>,
+    source_type: Option<String>,
     nodes: Vec<NodeApi>,
 }
 
@@ -83,6 +84,7 @@ impl Default for Script {
             cancelled: Arc::default(),
             overview: watch::Sender::default(),
             route: None,
+            source_type: None,
             nodes: Vec::new(),
         }
     }
@@ -101,6 +103,10 @@ impl Script {
 impl Service for Script {
     fn models(&self) -> Vec<ModelInfo> {
         self.models.clone()
+    }
+
+    fn source_type(&self, _model: &str) -> Option<String> {
+        self.source_type.clone()
     }
 
     fn readiness(&self) -> Readiness {

@@ -21,6 +21,14 @@ async fn usage_has_the_route_and_the_failovers_of_all_completions() {
 }
 
 #[tokio::test]
+async fn usage_and_the_models_name_the_type_of_a_quantized_source() {
+    let server = Server::start(Script { source_type: Some("Q4_K_M".into()), ..Script::default() }).await;
+    let reply = json_of(server.post(CHAT, &chat_body(json!({}))).await).await;
+    assert_eq!(reply["usage"]["coel"]["source_type"], "Q4_K_M");
+    assert_eq!(json_of(server.get("/v1/models").await).await["data"][0]["coel"]["source_type"], "Q4_K_M");
+}
+
+#[tokio::test]
 async fn other_nodes_need_the_key_and_loopback_addresses_a_local_client() {
     let nodes = [("near", "127.0.0.1:1"), ("far", "[fd00::2]:2")];
     let nodes = nodes.map(|(name, address)| NodeApi::new(name.into(), address.parse().unwrap())).into();

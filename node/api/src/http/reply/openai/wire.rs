@@ -114,6 +114,9 @@ pub struct CoelUsage {
     pub rows_local: u64,
     pub rows_remote: u64,
     pub precisions: BTreeSet<Precision>,
+    /// What `exact` stands for, if the source is quantized.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_type: Option<String>,
     pub other_classes: Vec<String>,
     /// The same request gives the same bits whatever else the nodes compute.
     pub batch_invariant: bool,
@@ -146,6 +149,7 @@ impl UsageCounts {
                 rows_local,
                 rows_remote,
                 precisions,
+                source_type: None,
                 other_classes,
                 batch_invariant,
                 gate_biased,
