@@ -24,7 +24,7 @@ use crate::{
     tools::generate::LocalModel,
 };
 use coel_weights::{
-    config::ModelConfig,
+    config::{ModelConfig, ModelSpec},
     layout::{self, ExpertId},
 };
 
@@ -157,7 +157,7 @@ impl<'a> Bench<'a> {
         let trunk_bytes = self.engine().memory().trunk_bytes;
         let config = self.engine().config();
         let counted = !config.tie_word_embeddings && !self.engine().offload_stats().embedding_on_disk;
-        let embeddings = if counted { embedding_bytes(config, trunk_bytes) } else { 0 };
+        let embeddings = if counted { embedding_bytes(self.engine().spec(), trunk_bytes) } else { 0 };
         let per_layer = config.num_experts_per_tok as u64;
         let layers: u64 = sparse_layers(config);
         let experts = layout::experts(config).count() as u64;
@@ -169,11 +169,11 @@ fn sparse_layers(config: &ModelConfig) -> u64 {
     layout::experts(config).filter(|ExpertId { index, .. }| *index == 0).count() as u64
 }
 
-/// The embedding table's share of a trunk, all matrices being held alike.
-fn embedding_bytes(config: &ModelConfig, trunk_bytes: u64) -> u64 {
+/// The embedding table's share of a trunk. It assumes one type for all matrices, so it is an estimate for a GGUF file.
+fn embedding_bytes(model: &ModelSpec, trunk_bytes: u64) -> u64 {
     let elements = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>();
-    let all: u64 = layout::trunk(config).iter().map(|spec| elements(&spec.shape)).sum();
-    let table: u64 = layout::embeddings(config).iter().map(|spec| elements(&spec.shape)).sum();
+    let all: u64 = layout::trunk_tensors(model).iter().map(|spec| elements(&spec.shape)).sum();
+    let table: u64 = layout::embeddings(model.config()).iter().map(|spec| elements(&spec.shape)).sum();
     (trunk_bytes as f64 * table as f64 / all as f64) as u64
 }
 

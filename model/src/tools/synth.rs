@@ -21,7 +21,7 @@ use coel_weights::{
     input::{self, fault, target},
     layout::{self, Role, TensorSpec},
     matrix::DType,
-    parts::{Entry, Part, TensorRange, frame, kinds},
+    parts::{Entry, Part, TensorRange, frame, part_kinds},
     slicing::{Material, ReadAt, SlicingError, write_slices},
 };
 
@@ -76,8 +76,12 @@ impl SynthSpec {
             true => (qwen(), bundled_files()),
             false => read_shape(like)?,
         };
+        // Random weights are never quantized.
+        if let Some(keys) = json.as_object_mut() {
+            keys.retain(|key, _| key != "quantization_config" && key != "gguf");
+        }
         if let Some(layers) = layers {
-            set_layers(&mut json, layers);
+            set_layers(if json["text_config"].is_object() { &mut json["text_config"] } else { &mut json }, layers);
         }
         let parsed = ModelSpec::parse(&json.to_string());
         let model = parsed.map_err(|source| SynthError::Config { file: format!("{like}/config.json"), source })?;
@@ -172,7 +176,7 @@ impl SynthSpec {
             TensorRange { name, dtype, shape, file: fills.len() - 1, offset: 0, bytes }
         };
         let part = |(kind, specs): (_, Vec<_>)| Part { kind, tensors: specs.into_iter().map(&mut range).collect() };
-        let parts = kinds(self.config()).into_iter().map(part).collect();
+        let parts = part_kinds(&self.model).into_iter().map(part).collect();
         (parts, Weights { dtype, gauss: Gauss::new(dtype, deviation), fills })
     }
 
@@ -193,12 +197,13 @@ impl SynthSpec {
     }
 }
 
-/// The names of the weights of all norms.
+/// The names of the weights of all norms and scales.
 fn norms(model: &ModelSpec) -> BTreeSet<String> {
-    let is_norm =
-        |role: &Role| matches!(role, Role::InputNorm | Role::FeedForwardNorm | Role::QueryNorm | Role::KeyNorm);
     let tensors = (0..model.layers().len()).flat_map(|layer| layout::layer_tensors(model, layer));
-    tensors.filter(|(role, _)| is_norm(role)).map(|(_, tensor)| tensor.name).chain([layout::NORM.into()]).collect()
+    let is_norm = |(role, tensor): &(Role, TensorSpec)| {
+        tensor.name.contains("norm") || matches!(role, Role::RouterNorm | Role::ExpertScales | Role::LayerScale)
+    };
+    tensors.filter(is_norm).map(|(_, tensor)| tensor.name).chain([layout::NORM.into()]).collect()
 }
 
 /// How a tensor is filled.
@@ -273,9 +278,14 @@ fn read_shape(like: &str) -> Result<(Value, Files), SynthError> {
 /// Another number of layers, also where the configuration lists them.
 fn set_layers(json: &mut Value, layers: usize) {
     json["num_hidden_layers"] = json!(layers);
-    if let Some(Value::Array(types)) = json.get_mut("layer_types") {
-        let last = types.last().cloned().unwrap_or(Value::Null);
-        types.resize(layers, last);
+    for key in ["layer_types", "mlp_layer_types"] {
+        if let Some(Value::Array(types)) = json.get_mut(key) {
+            let last = types.last().cloned().unwrap_or(Value::Null);
+            types.resize(layers, last);
+        }
+    }
+    if let Some(Value::Object(sizes)) = json.get_mut("per_layer_config") {
+        sizes.retain(|layer, _| layer.parse().is_ok_and(|layer: usize| layer < layers));
     }
     if let Some(Value::Array(dense)) = json.get_mut("mlp_only_layers") {
         dense.retain(|layer| layer.as_u64().is_some_and(|layer| layer < layers as u64));
