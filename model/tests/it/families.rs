@@ -46,6 +46,9 @@ use crate::{
 /// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the order of
 /// additions differs.
 const LOGIT_ERROR_MAX: f64 = 1e-5;
+/// The same with delta nets. They norm each head's output, which magnifies rounding where a query is nearly orthogonal to
+/// the keys.
+const RECURRENT_ERROR_MAX: f64 = 1e-4;
 
 /// The names of the checkpoints in `tests/families`.
 static FAMILIES: LazyLock<Vec<String>> = LazyLock::new(|| {
@@ -91,7 +94,9 @@ fn check_families(executor: ExecutorKind) {
         let checkpoint = open(name);
         let report = compare(&checkpoint, &family(name).join("reference.safetensors"), executor);
         let routes = 48 * checkpoint.config().sparse_layers().count();
-        assert!(report.max_rel_logit_error <= LOGIT_ERROR_MAX, "{name}: {report:?}");
+        let is_recurrent = checkpoint.spec().layers().iter().any(|layer| layer.delta_net().is_some());
+        let error_max = if is_recurrent { RECURRENT_ERROR_MAX } else { LOGIT_ERROR_MAX };
+        assert!(report.max_rel_logit_error <= error_max, "{name}: {report:?}");
         assert_eq!((report.greedy_equal, report.greedy_total), (48, 48), "{name}: {report:?}");
         assert_eq!((report.routes_equal, report.routes_total), (routes, routes), "{name}: {report:?}");
         assert!(report.passed);
