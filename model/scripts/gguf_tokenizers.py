@@ -37,36 +37,19 @@ SPACES = [
 
 
 def texts(model: Path, added: list[str], count: int) -> list[str]:
-    paragraphs = [
-        part
-        for page in sorted(ROOT.glob("docs/*.md"))
-        for part in page.read_text("utf-8").split("\n\n")
-    ]
+    paragraphs = [part for page in sorted(ROOT.glob("docs/*.md")) for part in page.read_text("utf-8").split("\n\n")]
     published = model.with_name(model.name + ".inp")
-    cases = (
-        published.read_text("utf-8").split("\n__ggml_vocab_test__\n")
-        if published.exists()
-        else []
-    )
+    cases = published.read_text("utf-8").split("\n__ggml_vocab_test__\n") if published.exists() else []
     draw = random.Random(1)
-    parts = (
-        WORDS.split(" ")
-        + SYMBOLS.split(" ")
-        + SPACES
-        + draw.sample(added, min(len(added), 4))
-    )
-    mixtures = [
-        "".join(draw.choices(parts, k=draw.randint(1, 16))) for _ in range(count)
-    ]
+    parts = WORDS.split(" ") + SYMBOLS.split(" ") + SPACES + draw.sample(added, min(len(added), 4))
+    mixtures = ["".join(draw.choices(parts, k=draw.randint(1, 16))) for _ in range(count)]
     return cases + paragraphs[:count] + mixtures
 
 
 def compare(model: Path, files: Path, count: int) -> bool:
     ours = Tokenizer.from_file(str(files / "tokenizer.json"))
     theirs = llama_cpp.Llama(str(model), vocab_only=True, verbose=False)
-    added = [
-        token.content for _, token in sorted(ours.get_added_tokens_decoder().items())
-    ]
+    added = [token.content for _, token in sorted(ours.get_added_tokens_decoder().items())]
     all_texts = texts(model, added, count)
     tokens, different = 0, []
     for text in all_texts:
@@ -75,26 +58,17 @@ def compare(model: Path, files: Path, count: int) -> bool:
         if ours.encode(text).ids != expected:
             different.append(text)
     example = f", such as {min(different, key=len)!r}" if different else ""
-    print(
-        f"{model.name}: {len(different)} of {len(all_texts)} texts ({tokens} tokens) differ{example}"
-    )
+    print(f"{model.name}: {len(different)} of {len(all_texts)} texts ({tokens} tokens) differ{example}")
     return not different
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="the GGUF files")
     parser.add_argument("written", type=Path, help="what the test wrote for them")
-    parser.add_argument(
-        "--texts", type=int, default=500, help="paragraphs, and random texts"
-    )
+    parser.add_argument("--texts", type=int, default=500, help="paragraphs, and random texts")
     args = parser.parse_args()
-    results = [
-        compare(args.folder / files.name, files, args.texts)
-        for files in sorted(args.written.iterdir())
-    ]
+    results = [compare(args.folder / files.name, files, args.texts) for files in sorted(args.written.iterdir())]
     sys.exit(0 if results and all(results) else 1)
 
 

@@ -50,6 +50,13 @@ fn control_tokens_keep_their_ids_and_stay_out_of_the_model() {
 }
 
 #[test]
+fn glm_ends_with_the_next_role() {
+    let tokens = [("a", 1), ("<|user|>", 3), ("<|assistant|>", 3), ("<|observation|>", 3), ("[gMASK]", 3)];
+    let ends = |tokens| parsed(&metadata("gpt2", tokens, &[]))[2]["eos_token_id"].clone();
+    assert_eq!([ends(&tokens), ends(&tokens[..3])], [json!([1, 3]), json!([])]);
+}
+
+#[test]
 fn templates_and_sampling_settings_are_carried_over() {
     let mut metadata = byte_level();
     metadata.insert(TEMPLATE, "one");

@@ -102,7 +102,12 @@ impl<'a> Vocabulary<'a> {
         // In Qwen's and Gemma's vocabularies, `</s>` is an HTML tag.
         let is_end = |(text, kind): &(Cow<str>, Kind)| *kind == Kind::Control && END_TOKENS.contains(&text.as_ref());
         ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
-        for id in ends.iter().chain(&eos) {
+        // GLM ends its turn by opening the next one.
+        let find = |name: &str| tokens.iter().position(|(text, kind)| *kind == Kind::Control && text == name);
+        if let (Some(user), Some(observation), Some(_)) = (find("<|user|>"), find("<|observation|>"), find("[gMASK]")) {
+            ends.extend([user, observation]);
+        }
+        for id in &ends {
             tokens[*id].1 = Kind::Control;
         }
         // Some converters give an ordinary token as the BOS of a model that has none.
