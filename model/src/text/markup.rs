@@ -18,6 +18,8 @@ pub(crate) mod harmony {
     pub const END: &str = "<|end|>";
     pub const CALL: &str = "<|call|>";
     pub const RETURN: &str = "<|return|>";
+    /// What turns reasoning off at the end of a prompt.
+    pub const NO_ANALYSIS: [&str; 6] = [CHANNEL, "analysis", MESSAGE, END, START, "assistant"];
 }
 
 /// Reasoning is `OPEN_CHANNEL LABEL text CLOSE_CHANNEL`, and a call `OPEN_CALL call:name{key:QUOTE text QUOTE} CLOSE_CALL`.

@@ -8,7 +8,7 @@ use super::Conversation;
 use super::thinking::{EFFORT, SWITCHES};
 use crate::text::markup::Markup;
 use crate::text::markup::gemma::CLOSE_TURN;
-use crate::text::markup::harmony::{CHANNEL, END, MESSAGE, START};
+use crate::text::markup::harmony::{NO_ANALYSIS, START};
 
 /// The request's wish for reasoning, in the variables that the template reads.
 pub(super) fn variables(
@@ -46,7 +46,7 @@ pub(super) fn finish_prompt(markup: Option<Markup>, is_off: bool, prompt: &mut S
     match markup {
         // It has no switch, but goes on to the reply after an empty analysis.
         Some(Markup::Harmony) if is_off && prompt.ends_with(&format!("{START}assistant")) => {
-            prompt.extend([CHANNEL, "analysis", MESSAGE, END, START, "assistant"]);
+            prompt.extend(NO_ANALYSIS);
         }
         // After results of calls that had text beside them, the template closes the turn and opens no other.
         Some(Markup::Gemma) if prompt.ends_with(&format!("{CLOSE_TURN}\n")) => prompt.push_str("<|turn>model\n"),

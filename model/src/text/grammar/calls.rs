@@ -19,6 +19,9 @@ const NATIVE_BYTES_MAX: usize = 2 << 20;
 /// Larger bounds on the length of a string in tags make the lexer run out of states.
 const TAG_LENGTH_MAX: u64 = 256;
 
+/// Any bytes. The lexer sees at once that nothing is left of its complement, which it does not for any UTF-8 text.
+const ANY: &str = "ANY: ~/[^\\s\\S]/\n";
+
 /// How calls are written.
 #[derive(Clone, Copy)]
 pub(super) struct Style {
@@ -36,7 +39,7 @@ pub(super) fn grammar(
     style: Style,
     tokens: &Tokens,
 ) -> Result<String, GrammarError> {
-    let mut rules = Rules { style, tokens, text: "ANY: /(?s:.*)/\n".into(), count: 0 };
+    let mut rules = Rules { style, tokens, text: ANY.into(), count: 0 };
     let mut calls = Vec::new();
     for (tool, schema) in tools {
         let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
@@ -44,6 +47,9 @@ pub(super) fn grammar(
         if arguments["allOf"][0] == true {
             // Arguments are an object even if the schema says nothing.
             arguments["type"] = "object".into();
+        } else if let Some(root) = arguments["allOf"][0].as_object_mut().filter(|root| root.contains_key("properties"))
+        {
+            root.entry("type").or_insert("object".into());
         }
         let call = rules.call(tool, &Schema::new(&arguments));
         calls.push(rules.rule(&call));

@@ -7,8 +7,8 @@ use crate::text::tokenizer::Tokenizer;
 
 /// Any text. Control tokens are not text.
 const TEXT: &str = "/(?s:.+)/?";
-/// This many tokens at the end of a prompt hold a tag of the reasoning and the white space after it.
-const TAIL_TOKENS: usize = 8;
+/// The end of a prompt that tells whether reasoning is open or turned off.
+const TAIL_TOKENS: usize = 32;
 
 /// How a preamble relates to the form.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -30,15 +30,20 @@ pub(super) fn grammar(
     if form.describes_reasoning() {
         return None;
     }
-    let markup = tokenizer.markers().map(|markers| markers.markup);
+    let markers = tokenizer.markers();
     let position = Reader::after(prompt, tokenizer).map_or(Position::Text, |reader| reader.position());
-    let (rule, role) = match (markup, position) {
+    let (rule, role) = match (markers.map(|markers| markers.markup), position) {
         (Some(Markup::Harmony), Position::Header | Position::Reasoning) => {
             use harmony::{CHANNEL, END, MESSAGE, START};
             let [channel, end, message, start] = [CHANNEL, END, MESSAGE, START].map(|name| tokens.marker(name));
             let rest = format!("{TEXT} {end} {start} \"assistant\"");
-            let analysis =
-                if position == Position::Header { format!("({channel} \"analysis\" {message} {rest})?") } else { rest };
+            let tail: String = tail(prompt).iter().map(|token| tokenizer.token_text(*token)).collect();
+            let is_off = tail.ends_with(&harmony::NO_ANALYSIS.concat());
+            let analysis = match position {
+                Position::Header if is_off => String::new(),
+                Position::Header => format!("({channel} \"analysis\" {message} {rest})?"),
+                _ => rest,
+            };
             let header = match (form, format) {
                 (Form::Calls { .. }, CallFormat::Harmony) => "\"commentary\"".to_owned(),
                 _ => format!("\"final\" {message}"),
@@ -49,13 +54,13 @@ pub(super) fn grammar(
             let [open, close] = [gemma::OPEN_CHANNEL, gemma::CLOSE_CHANNEL].map(|name| tokens.marker(name));
             match position {
                 Position::Reasoning => (format!("{TEXT} {close}"), Role::Required),
-                _ if tokenizer.markers()?.name(*prompt.last()?) == Some(gemma::CLOSE_CHANNEL) => return None,
+                _ if markers?.name(*prompt.last()?) == Some(gemma::CLOSE_CHANNEL) => return None,
                 _ => (format!("{open} {} {TEXT} {close}", lark_string(gemma::LABEL)), Role::Optional),
             }
         }
         // GLM-4.5 opens its reasoning itself, and was not trained to do without the tags.
         _ if matches!(format, CallFormat::Keyed { .. }) => {
-            let tail = tokenizer.decode(&prompt[prompt.len().saturating_sub(TAIL_TOKENS)..]);
+            let tail = tokenizer.decode(tail(prompt));
             if [THOUGHT.0, THOUGHT.1].iter().any(|tag| tail.trim_end().ends_with(tag)) {
                 return None;
             }
@@ -64,4 +69,8 @@ pub(super) fn grammar(
         _ => return None,
     };
     Some((format!("start: {rule}\n"), role))
+}
+
+fn tail(prompt: &[u32]) -> &[u32] {
+    &prompt[prompt.len().saturating_sub(TAIL_TOKENS)..]
 }

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use rand::{Rng, SeedableRng};
 use serde_json::{Map, Value, json};
 
 use super::*;
@@ -110,6 +111,10 @@ impl Prompt {
 
     /// The parts of a reply, as `[kind, content]`.
     fn parts(&self, reply: &str, stop: &[&str], is_streamed: bool) -> Value {
+        self.parts_of(&self.encode(reply), stop, is_streamed)
+    }
+
+    fn parts_of(&self, reply: &[u32], stop: &[&str], is_streamed: bool) -> Value {
         let params = GenerateParams { stop: stop.iter().map(ToString::to_string).collect(), ..Default::default() };
         let sequence = Sequence::new(self.tokens.clone(), params, 1 << 16, self.model.tokenizer.clone());
         let (mut sequence, mut parser) = (sequence.unwrap().chat_reply(), AnswerParser::new(tools()));
@@ -117,12 +122,12 @@ impl Prompt {
             parser.tell_early();
         }
         let mut parts = parser.push(if self.is_in_think { "<think>" } else { "" });
-        for token in self.encode(reply) {
+        for &token in reply {
             if sequence.finish().is_none() {
                 parts.extend(parser.push(&sequence.accept_choice(Choice { token, logprobs: None }).unwrap().text));
             }
         }
-        assert!(sequence.finish().is_some(), "{reply}");
+        assert!(sequence.finish().is_some(), "{reply:?}");
         let mut joined = Vec::<(String, String)>::new();
         for part in parts.into_iter().chain(parser.finish()) {
             match (part, joined.last_mut()) {
@@ -295,6 +300,61 @@ fn required_calls_have_the_format_of_the_family_and_the_schema_of_the_tool() {
             assert!(prompt.admits(&several, &reply) && !prompt.admits(&one, &reply), "{format:?}");
         }
     }
+}
+
+#[test]
+fn whatever_a_required_call_allows_is_parsed_as_a_valid_call() {
+    let text = json!({"type": "string", "minLength": 2, "maxLength": 6});
+    let list = json!({"type": "array", "items": {"enum": [1, "1", null]}, "minItems": 1, "maxItems": 2});
+    let properties = json!({"city": text, "days": {"enum": [1, 10]}, "near": list, "unit": {"enum": ["C", null]}});
+    let schema = json!({"properties": properties, "required": ["city", "near"], "additionalProperties": false});
+    let form = Form::Calls { tools: vec![("weather".into(), schema)], several: false };
+    let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
+    for Family { model, reasoning, .. } in families() {
+        let (prompt, tokenizer) = (Prompt::new(model, None), &model.tokenizer);
+        let mut begun = prompt.constrain(&form);
+        let reasoning = tokenizer.encode(reasoning, false).unwrap();
+        reasoning.iter().for_each(|token| begun.accept(*token).unwrap());
+        for _ in 0..8 {
+            let (mut constraint, mut tokens) = (begun.clone(), reasoning.clone());
+            while !tokenizer.is_eos(*tokens.last().unwrap()) {
+                let allowed = constraint.allowed().unwrap();
+                let allowed: Vec<_> = (0..tokenizer.vocab_size()).filter(|token| allowed.contains(*token)).collect();
+                let token = allowed[random.random_range(0..allowed.len())] as u32;
+                constraint.accept(token).unwrap();
+                tokens.push(token);
+            }
+            let parts = prompt.parts_of(&tokens, &[], random.random());
+            let (call, length) = (&parts[1][1], |text: &Value| text.as_str().map_or(0, |text| text.chars().count()));
+            assert!(parts[1][0] == "weather" && parts[2].is_null(), "{parts}");
+            assert!(
+                (2..=6).contains(&length(&call["city"])) && call["near"].is_array(),
+                "{parts} {:?}",
+                tokenizer.decode(&tokens)
+            );
+        }
+    }
+}
+
+#[test]
+fn a_long_string_in_tags_can_end() {
+    let schema = json!({"properties": {"a": {"type": "string", "minLength": 30, "maxLength": 256}}});
+    let prompt = Prompt::new(&QWEN, None);
+    let constraint = prompt.constrain(&Form::Calls { tools: vec![("now".into(), schema)], several: false });
+    let call = |text: &str| {
+        format!("</think><tool_call>\n<function=now>\n<parameter=a>\n{text}\n</parameter>\n</function>\n</tool_call>")
+    };
+    assert!(prompt.admits(&constraint, &call(&"a < b ".repeat(6))) && !prompt.admits(&constraint, &call("short")));
+}
+
+#[test]
+fn harmony_without_reasoning_goes_straight_to_the_form() {
+    let tokens = HARMONY.chat_prompt(&chat(&json!({"reasoning_effort": "none"}))).unwrap();
+    let prompt = Prompt { model: &HARMONY, tokens, is_in_think: false };
+    let constraint = prompt.constrain(&Form::Regex("5".into()));
+    let [Family { reasoning, before_text, .. }, ..] = families();
+    assert!(prompt.admits(&constraint, &format!("{before_text}5")));
+    assert!(!prompt.admits(&constraint, &format!("{reasoning}{before_text}5")));
 }
 
 #[test]
