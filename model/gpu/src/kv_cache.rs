@@ -1,13 +1,14 @@
 //! The KV cache on the device, and attention over it.
 //!
-//! Owns [`GpuCache`]: for each layer a buffer of keys and one of values, `[pages, kv_heads, page_tokens]` of stored rows, all
-//! reserved when it is made. Attention is two launches, the runs of all rows and their combination; rows are taken a
+//! Owns [`PagedCache`]: for each layer a buffer of keys and one of values, `[pages, kv_heads, page_tokens]` of stored rows, all
+//! reserved when it is made. A latent cache has keys only. Attention is two launches, the runs of all rows and their combination; rows are taken a
 //! bounded number at a time, so that what lies between the two is bounded.
 
 use std::{cell::RefCell, ops::Range, sync::Arc};
 
 use coel_kernels::{
-    angles::Rotary,
+    angles::{Angles, Rotary},
+    attention::Attend,
     kv::{CacheShape, KvPrecision, Span},
 };
 use cubecl::{CubeCount, Runtime};
@@ -28,12 +29,14 @@ const PARTS_MOST: usize = 16 << 20;
 
 /// Keys and values of all sessions on one device.
 #[derive(Debug)]
-pub struct GpuCache {
+pub(crate) struct PagedCache {
     shape: CacheShape,
+    /// Keys and values. In a latent cache both are the same buffer.
     layers: Vec<[Words; 2]>,
+    is_latent: bool,
     /// Of the latest batch, for all of its layers: [`table`] and [`tiles`]; cosines and sines.
     spans: RefCell<Uploaded>,
-    angles: Uploaded,
+    angles: RefCell<Uploaded>,
 }
 
 /// Two tables on the device.
@@ -52,11 +55,16 @@ fn table(spans: &[Span<'_>]) -> Vec<u32> {
     table
 }
 
-/// The first row of each tile, and the end of the last. A tile is a few rows of one session.
-fn tiles(spans: &[Span<'_>]) -> Vec<u32> {
+/// The fewest rows whose queries for one head of keys fill whole cubes.
+fn tile_rows(shape: CacheShape) -> usize {
+    attention::QUERIES >> (shape.heads / shape.kv_heads).trailing_zeros().min(attention::QUERIES.ilog2())
+}
+
+/// The first row of each tile, and the end of the last. A tile is up to `rows` rows of one session.
+fn tiles(spans: &[Span<'_>], rows: usize) -> Vec<u32> {
     let (mut tiles, mut first) = (Vec::new(), 0);
     for span in spans {
-        tiles.extend((first..first + span.rows as u32).step_by(attention::QUERIES));
+        tiles.extend((first..first + span.rows as u32).step_by(rows));
         first += span.rows as u32;
     }
     tiles.push(first);
@@ -70,11 +78,15 @@ fn runs(spans: &[Span<'_>], window: u32) -> Range<usize> {
     first.unwrap_or(0)..end.unwrap_or(0)
 }
 
-impl GpuCache {
-    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: CacheShape) -> Self {
+impl PagedCache {
+    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: CacheShape, is_latent: bool) -> Self {
+        assert!(!is_latent || shape.kv_heads == 1);
         let words = shape.pages * shape.kv_heads * shape.page_tokens * Self::row_words(shape);
-        let layers = (0..shape.layers).map(|_| [queue.reserve(words), queue.reserve(words)]).collect();
-        Self { shape, layers, spans: RefCell::default(), angles: Memo::default() }
+        let layers = (0..shape.layers).map(|_| {
+            let keys = queue.reserve(words);
+            [keys.clone(), if is_latent { keys } else { queue.reserve(words) }]
+        });
+        Self { shape, layers: layers.collect(), is_latent, spans: RefCell::default(), angles: RefCell::default() }
     }
 
     /// Of one head of a stored row.
@@ -93,7 +105,15 @@ impl GpuCache {
 
     /// The table and the tiles of `spans` on the device.
     fn spans<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>]) -> Arc<[Words; 2]> {
-        self.spans.borrow_mut().get([table(spans), tiles(spans)], |[table, tiles]| queue.upload_all([table, tiles]))
+        let tables = [table(spans), tiles(spans, tile_rows(self.shape))];
+        self.spans.borrow_mut().get(tables, |[table, tiles]| queue.upload_all([table, tiles]))
+    }
+
+    /// The cosines and sines of `n` rows on the device.
+    fn angles<R: Runtime>(&self, queue: &Queue<R>, angles: &Angles, n: usize) -> Arc<[Words; 2]> {
+        assert!(2 * angles.half() <= self.shape.head_dim && angles.cos().len() == n * angles.half());
+        let angles = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
+        self.angles.borrow_mut().get(angles, |[cos, sin]| queue.upload_all([cos, sin]))
     }
 
     fn pages<R: Runtime>(&self, table: &Words) -> PagesLaunch<R> {
@@ -103,7 +123,7 @@ impl GpuCache {
 
     /// Stores the keys and values of the rows of `spans`, and gives their queries as attention takes them.
     pub(crate) fn append<R: Runtime>(
-        &mut self,
+        &self,
         queue: &Queue<R>,
         layer: usize,
         spans: &[Span<'_>],
@@ -113,9 +133,8 @@ impl GpuCache {
         let CacheShape { heads, kv_heads, head_dim, .. } = self.shape;
         let n: usize = spans.iter().map(|span| span.rows).sum();
         assert_eq!([q.len(), k.len(), v.len()], [heads, kv_heads, kv_heads].map(|heads| n * heads * head_dim));
-        assert_eq!(angles.cos().len(), n * (head_dim / 2));
-        let angles = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
-        let angles = self.angles.get(angles, |[cos, sin]| queue.upload_all([cos, sin]));
+        assert!(!self.is_latent, "a latent cache stores no values");
+        let (half, angles) = (angles.half(), self.angles(queue, angles, n));
         let projected = |values: &Words, which: usize, heads: usize| {
             let norm = norms.map_or(values, |norms| &norms[which].words);
             ProjectedLaunch::new(values.arg(), norm.arg(), norm.len() as u32, heads as u32)
@@ -139,7 +158,8 @@ impl GpuCache {
                     keys.arg(),
                     values.arg(),
                     eps,
-                    clip.unwrap_or(-1.0)
+                    clip.unwrap_or(-1.0),
+                    half as u32
                 ],
                 [norms.is_some(), Self::kind(self.shape), head_dim]
             );
@@ -147,21 +167,72 @@ impl GpuCache {
         queries
     }
 
-    /// Attention of `q`, the rows of `spans`, each over the last `window` positions up to its own, to `out` in both forms.
+    /// Stores the latent rows of `spans`, normed by `norm` and rotated, and gives their queries as attention takes them.
+    pub(crate) fn append_latent<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        layer: usize,
+        spans: &[Span<'_>],
+        [absorbed, rotary, compressed]: [Words; 3],
+        (norm, eps): (&GpuVector, f32),
+        angles: &Angles,
+    ) -> Words {
+        let CacheShape { heads, head_dim, .. } = self.shape;
+        let (n, rank, half) = (spans.iter().map(|span| span.rows).sum::<usize>(), norm.values.len(), angles.half());
+        assert!(self.is_latent && rank + 2 * half == head_dim);
+        let widths = [heads * rank, heads * 2 * half, head_dim];
+        assert_eq!([&absorbed, &rotary, &compressed].map(Words::len), widths.map(|width| n * width));
+        let (angles, queries) = (self.angles(queue, angles, n), queue.empty(n * heads * head_dim));
+        // SAFETY: pages of spans are pages of this cache, which the caller has checked.
+        unsafe {
+            launch!(
+                append::append_latent::AppendLatent,
+                queue,
+                CubeCount::Static(heads as u32 + 1, n as u32, 1),
+                append::THREADS,
+                [
+                    absorbed.arg(),
+                    rotary.arg(),
+                    compressed.arg(),
+                    norm.words.arg(),
+                    angles[0].arg(),
+                    angles[1].arg(),
+                    self.pages(&self.spans(queue, spans)[0]),
+                    queries.arg(),
+                    self.layers[layer][0].arg(),
+                    eps,
+                    half as u32
+                ],
+                [Self::kind(self.shape), head_dim]
+            );
+        }
+        queries
+    }
+
+    pub(crate) fn shape(&self) -> CacheShape {
+        self.shape
+    }
+
+    /// Attention of `q`, the rows of `spans`, to `out` in both forms.
     pub(crate) fn attend<R: Runtime>(
         &self,
         queue: &Queue<R>,
         layer: usize,
         spans: &[Span<'_>],
-        window: u32,
+        Attend { scale, window, sinks, latent, .. }: Attend<'_, GpuVector>,
         q: &Words,
         (out, int8_at): &(Words, u32),
     ) {
-        let CacheShape { heads, head_dim, .. } = self.shape;
+        let CacheShape { heads, kv_heads, head_dim, .. } = self.shape;
+        let (value_dim, tile_rows) = (latent.unwrap_or(head_dim), tile_rows(self.shape));
+        assert!(latent.is_some() == self.is_latent && value_dim <= head_dim);
+        assert!(sinks.is_none_or(|sinks| sinks.values.len() == heads));
+        let window = window.and_then(|window| u32::try_from(window).ok()).unwrap_or(u32::MAX);
+        let eights = tile_rows * (heads / kv_heads) / attention::QUERIES;
         let ([keys, values], [table, tiles_there]) = (&self.layers[layer], &*self.spans(queue, spans));
-        let (runs, tiles) = (runs(spans, window), tiles(spans));
-        let row_floats = heads * runs.len() * (head_dim + 2);
-        let together = (PARTS_MOST / row_floats).max(attention::QUERIES).min(tiles[tiles.len() - 1] as usize);
+        let (runs, tiles) = (runs(spans, window), tiles(spans, tile_rows));
+        let row_floats = heads * runs.len() * (value_dim + 2);
+        let together = (PARTS_MOST / row_floats).max(tile_rows).min(tiles[tiles.len() - 1] as usize);
         let parts = queue.empty(together * row_floats);
         let mut first = 0;
         while first + 1 < tiles.len() {
@@ -172,7 +243,7 @@ impl GpuCache {
                 launch!(
                     attention::run::Run,
                     queue,
-                    CubeCount::Static(runs.len() as u32, heads as u32, (end - first) as u32),
+                    CubeCount::Static(runs.len() as u32, (kv_heads * eights) as u32, (end - first) as u32),
                     attention::RUN,
                     [
                         q.arg(),
@@ -184,18 +255,20 @@ impl GpuCache {
                         first as u32,
                         window,
                         runs.start as u32,
-                        1.0 / (head_dim as f32).sqrt()
+                        heads as u32,
+                        scale
                     ],
-                    [Self::kind(self.shape), head_dim]
+                    [Self::kind(self.shape), head_dim, value_dim]
                 );
                 launch!(
                     attention::combine::Combine,
                     queue,
-                    cubes((rows * heads * head_dim).div_ceil(quantize::THREADS)),
+                    cubes((rows * heads * value_dim).div_ceil(quantize::THREADS)),
                     quantize::THREADS,
                     [
                         parts.arg(),
                         table.arg(),
+                        sinks.map_or(table, |sinks| &sinks.words).arg(),
                         out.arg(),
                         *int8_at,
                         tiles[first],
@@ -205,7 +278,7 @@ impl GpuCache {
                         window,
                         runs.start as u32
                     ],
-                    [head_dim]
+                    [sinks.is_some(), value_dim]
                 );
             }
             first = end;

@@ -8,6 +8,7 @@ use cubecl::prelude::*;
 use crate::device::{
     append::{Projected, ProjectedLaunch},
     attention::{Pages, PagesLaunch},
+    delta::{Rates, RatesLaunch},
     norm::{Norm, NormLaunch},
     product::{Product, ProductLaunch},
 };
@@ -39,6 +40,7 @@ arguments! {
     PagesLaunch<R> => Pages,
     ProductLaunch<R> => Product,
     ProjectedLaunch<R> => Projected,
+    RatesLaunch<R> => Rates,
 }
 
 /// `launch!(module::kernel::Kernel, queue, cubes, threads, [arguments], [constants])` on the runtime `R`. Unsafe: bounds are not checked.

@@ -6,7 +6,8 @@
 //! | [`hardware`] | what drivers say about a device and its memory |
 //! | [`kernels`] | [`GpuKernels`](kernels::GpuKernels), the implementation of `Kernels` and `Routing` |
 //! | `device` | the kernels themselves, in CubeCL |
-//! | `arena`, `ranges`, `matrix`, `kv_cache` | device memory: slabs, the ranges in them, matrices, keys and values |
+//! | `arena`, `ranges`, `matrix` | device memory: slabs, the ranges in them, matrices |
+//! | `cache`, `kv_cache`, `state_pool` | keys and values, latent rows, recurrent state |
 //! | `tables` | where matrices lie and which rows pass them, as kernels read it |
 //! | `queue`, `launch`, [`watch`] | uploads, launches and reads; how they fail |
 //! | [`pools`], [`reclaim`] | what temporary buffers cost; freeing the memory of an ended thread |
@@ -15,6 +16,7 @@
 //! where else an expert is.
 
 mod arena;
+mod cache;
 #[cfg(target_os = "linux")]
 pub mod cuda;
 mod device;
@@ -27,6 +29,7 @@ pub mod pools;
 mod queue;
 mod ranges;
 pub mod reclaim;
+mod state_pool;
 mod tables;
 pub mod vulkan;
 pub mod watch;

@@ -3,20 +3,25 @@
 //! Owns [`GpuMatrix`] and [`GpuVector`]. A matrix lies in the arena as it lies in its blob or checkpoint, packed, base
 //! slice and refine slice one behind the other; rows of an exact one are padded to sixteen columns where they are not a multiple
 //! already. One that is larger than a place is cut between blocks of rows. No other copy of a weight exists on the device.
+//! FP8's scales and an expert's bias follow the rows of each part.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    borrow::Cow,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use cubecl::Runtime;
 
 use crate::{
     arena::{Arena, SlabRange},
-    device::exact,
+    device::{exact, packed},
     queue::{Queue, Words},
     ranges::ALIGNED,
 };
 use coel_weights::{
-    matrix::{DType, Matrix},
+    matrix::{Activation, DType, Matrix},
     memory::Buffer,
+    packed::Encoding,
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
 };
 
@@ -28,6 +33,75 @@ pub(crate) enum Form {
     Sliced {
         refined: bool,
     },
+    /// Any encoding that [`packed`] knows.
+    Packed {
+        int8: bool,
+    },
+}
+
+impl Form {
+    /// Whether the matrix multiplies the int8 form of its input, as on the CPU.
+    pub(crate) fn reads_int8(self) -> bool {
+        matches!(self, Self::Sliced { .. } | Self::Packed { int8: true })
+    }
+}
+
+/// What [`packed`] needs to know about a matrix.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Blocks {
+    /// The kernel's number for the encoding.
+    pub(crate) code: usize,
+    pub(crate) bytes: usize,
+    /// For FP8, the rows and columns that share a scale, and how many scales there are.
+    pub(crate) scaled: [usize; 2],
+    scales: usize,
+}
+
+impl Blocks {
+    /// `None` for floats, and for a packed matrix that the kernel cannot read.
+    fn of(matrix: &Matrix) -> Option<Self> {
+        let encoding = matrix.encoding()?;
+        let code = match encoding {
+            Encoding::Q4_0 => packed::Q4_0,
+            Encoding::Q4_1 => packed::Q4_1,
+            Encoding::Q5_0 => packed::Q5_0,
+            Encoding::Q5_1 => packed::Q5_1,
+            Encoding::Q8_0 => packed::Q8_0,
+            Encoding::Q2_K => packed::Q2_K,
+            Encoding::Q3_K => packed::Q3_K,
+            Encoding::Q4_K => packed::Q4_K,
+            Encoding::Q5_K => packed::Q5_K,
+            Encoding::Q6_K => packed::Q6_K,
+            Encoding::IQ4_NL => packed::IQ4_NL,
+            Encoding::IQ4_XS => packed::IQ4_XS,
+            Encoding::MXFP4 => packed::MXFP4,
+            Encoding::FP8 => return Self::of_fp8(matrix),
+            _ => return None,
+        };
+        Some(Self { code, bytes: encoding.block_bytes(), ..Self::default() })
+    }
+
+    /// The kernel reads whole groups with one scale each.
+    fn of_fp8(matrix: &Matrix) -> Option<Self> {
+        let (scales, rows, cols) = (matrix.scales()?, matrix.rows(), matrix.cols());
+        let [down, across] = [scales.block()[0].min(rows), scales.block()[1].min(cols)];
+        if rows == 0 || cols == 0 || !cols.is_multiple_of(GROUP) || !across.is_multiple_of(GROUP) {
+            return None;
+        }
+        // A range of another matrix's rows may begin inside a block. Every row then gets scales of its own.
+        let down = if std::ptr::eq(scales.of_row(0), scales.of_row(down - 1)) { down } else { 1 };
+        let scales = rows.div_ceil(down) * cols.div_ceil(across);
+        Some(Self { code: packed::FP8, bytes: GROUP, scaled: [down, across], scales })
+    }
+}
+
+/// What a matrix was made of, where its [`Form`] does not say.
+#[derive(Debug)]
+enum Source {
+    Plain,
+    Packed(Encoding, Blocks),
+    /// A packed matrix that the kernel cannot read. The device holds it as F32, and the host keeps the original.
+    Widened(Box<Matrix>),
 }
 
 /// Tells a matrix or a vector from every other, also from one that takes its place later.
@@ -49,6 +123,9 @@ pub struct GpuMatrix {
     pub(crate) cols: usize,
     pub(crate) form: Form,
     pub(crate) parts: Vec<MatrixPart>,
+    pub(crate) activation: Activation,
+    has_bias: bool,
+    source: Source,
 }
 
 /// Whole blocks of a matrix's rows.
@@ -59,20 +136,79 @@ pub(crate) struct MatrixPart {
     pub(crate) place: SlabRange,
     /// The first word of its refine slice, if it has one.
     pub(crate) refine_at: u32,
+    /// The first word after its rows, where the scales and the bias of the whole matrix are.
+    pub(crate) floats_at: u32,
 }
 
 impl GpuMatrix {
     pub(crate) fn new<R: Runtime>(queue: &Queue<R>, arena: &mut Arena, weight: &Weight) -> Self {
-        match weight {
-            Weight::Exact(matrix) => Self::exact(queue, arena, matrix),
-            Weight::Sliced(sliced) => Self::sliced(queue, arena, sliced),
+        let (bias, has_bias) = (weight.bias().unwrap_or_default(), weight.bias().is_some());
+        let (source, (form, parts)) = match weight {
+            Weight::Sliced(sliced) => (Source::Plain, put_sliced(queue, arena, sliced, bias)),
+            Weight::Exact(matrix) => match (matrix.encoding(), Blocks::of(matrix)) {
+                (None, _) => (Source::Plain, put_floats(queue, arena, matrix, bias)),
+                (Some(encoding), Some(blocks)) => {
+                    let form = Form::Packed { int8: encoding.has_integer_kernel() };
+                    (Source::Packed(encoding, blocks), (form, put_packed(queue, arena, matrix, blocks, bias)))
+                }
+                (Some(_), None) => {
+                    (Source::Widened(Box::new(matrix.clone())), put_floats(queue, arena, &matrix.widened(), bias))
+                }
+            },
+        };
+        let (rows, cols, activation) = (weight.rows(), weight.cols(), weight.activation());
+        Self { id: Id::new(), rows, cols, form, parts, activation, has_bias, source }
+    }
+
+    /// All zeros unless the matrix is packed.
+    pub(crate) fn blocks(&self) -> Blocks {
+        match self.source {
+            Source::Packed(_, blocks) => blocks,
+            Source::Plain | Source::Widened(_) => Blocks::default(),
         }
+    }
+
+    /// The word of the slab of `part` where the matrix's bias begins.
+    pub(crate) fn bias_at(&self, part: &MatrixPart) -> Option<usize> {
+        self.has_bias.then(|| part.floats_at as usize + self.blocks().scales)
     }
 
     /// What it was made of, read back.
     pub(crate) fn weight<R: Runtime>(&self, queue: &Queue<R>, arena: &Arena) -> Weight {
+        if let Source::Widened(original) = &self.source {
+            return Weight::Exact(Matrix::clone(original));
+        }
+        let count = self.blocks().scales + if self.has_bias { self.rows } else { 0 };
+        let mut scales = match self.parts.first().filter(|_| count > 0) {
+            Some(part) => {
+                queue.read(vec![arena.slab(part.place.slab()).part(part.floats_at as usize, count)])()[0].to_vec()
+            }
+            None => Vec::new(),
+        };
+        let bias = scales.split_off(self.blocks().scales);
+        let weight = self.elements(queue, arena, scales).with_activation(self.activation);
+        if self.has_bias { weight.with_bias(bias).expect("one value for each row") } else { weight }
+    }
+
+    /// The weight without its bias and activation.
+    fn elements<R: Runtime>(&self, queue: &Queue<R>, arena: &Arena, scales: Vec<f32>) -> Weight {
         let Self { rows, cols, form, parts, .. } = self;
         match form {
+            Form::Packed { .. } => {
+                let Source::Packed(encoding, blocks) = self.source else { unreachable!("the form of a packed source") };
+                let row = encoding.row_bytes(*cols).expect("whole blocks");
+                let mut bytes = buffer(rows * row);
+                for part in parts {
+                    let count = part.rows * row;
+                    let found = arena.get(queue, &part.place, count.next_multiple_of(4));
+                    bytes.as_mut_slice()[part.first * row..][..count].copy_from_slice(&found[..count]);
+                }
+                let matrix = match encoding {
+                    Encoding::FP8 => Matrix::fp8(bytes.into(), *rows, *cols, scales, blocks.scaled),
+                    _ => Matrix::packed(bytes.into(), encoding, *rows, *cols),
+                };
+                Weight::Exact(matrix.expect("the shape is the one that was put there"))
+            }
             Form::Sliced { refined } => {
                 let cells = |rows: usize| rows.div_ceil(BLOCK_ROWS) * cols / GROUP;
                 let mut base = buffer(cells(*rows) * BASE_CELL);
@@ -108,50 +244,93 @@ impl GpuMatrix {
             }
         }
     }
+}
 
-    fn sliced<R: Runtime>(queue: &Queue<R>, arena: &mut Arena, sliced: &Sliced) -> Self {
-        let groups = sliced.groups();
-        let refined = sliced.refine().is_some();
-        let cell = BASE_CELL + if refined { REFINE_CELL } else { 0 };
-        let parts = cut(sliced.rows(), BLOCK_ROWS, groups * cell, arena.place_most());
-        let parts = parts.into_iter().map(|(first, rows)| {
-            let cells = first / BLOCK_ROWS * groups..(first + rows).div_ceil(BLOCK_ROWS) * groups;
-            let base = &sliced.base()[cells.start * BASE_CELL..cells.end * BASE_CELL];
-            let refine = sliced.refine().map(|refine| &refine[cells.start * REFINE_CELL..cells.end * REFINE_CELL]);
-            let place = arena.put(queue, &[base, refine.unwrap_or_default()]);
-            let refine_at = place.at() + (base.len() / 4) as u32;
-            MatrixPart { first, rows, place, refine_at }
-        });
-        let parts = parts.collect();
-        Self { id: Id::new(), rows: sliced.rows(), cols: sliced.cols(), form: Form::Sliced { refined }, parts }
+impl MatrixPart {
+    /// Brings `rows` to the device: their `bytes`, their `refine` slice, which may be empty, and then `floats`.
+    fn put<R: Runtime>(
+        queue: &Queue<R>,
+        arena: &mut Arena,
+        (first, rows): (usize, usize),
+        [bytes, refine]: [&[u8]; 2],
+        floats: &[f32],
+    ) -> Self {
+        let (words, rest) = bytes.split_at(bytes.len() / 4 * 4);
+        let mut last = rest.to_vec();
+        last.resize(rest.len().next_multiple_of(4), 0);
+        let place = arena.put(queue, &[words, &last, refine, bytemuck::cast_slice(floats)]);
+        let refine_at = place.at() + bytes.len().div_ceil(4) as u32;
+        Self { first, rows, place, refine_at, floats_at: refine_at + (refine.len() / 4) as u32 }
     }
+}
 
-    fn exact<R: Runtime>(queue: &Queue<R>, arena: &mut Arena, matrix: &Matrix) -> Self {
-        let (kind, size) = match matrix.dtype() {
-            DType::BF16 => (exact::BF16, 2),
-            DType::F16 => (exact::F16, 2),
-            DType::F32 => (exact::F32, 4),
-        };
-        let (rows, cols) = (matrix.rows(), matrix.cols());
-        let padded = padded(cols, matrix.dtype());
-        let parts = cut(rows, BLOCK_ROWS, BLOCK_ROWS * padded, arena.place_most());
-        let parts = parts.into_iter().map(|(first, rows)| {
-            let bytes = matrix.rows_bytes(first..first + rows);
-            let place = match padded == cols * size {
-                true => arena.put(queue, &[bytes]),
-                false => {
-                    let mut wide = vec![0; rows * padded];
-                    for (to, from) in wide.chunks_exact_mut(padded).zip(bytes.chunks_exact(cols * size)) {
-                        to[..from.len()].copy_from_slice(from);
-                    }
-                    arena.put(queue, &[&wide])
-                }
-            };
-            MatrixPart { first, rows, place, refine_at: 0 }
-        });
-        let parts = parts.collect();
-        Self { id: Id::new(), rows, cols, form: Form::Exact(kind), parts }
-    }
+/// Most bytes of the rows of a part that also holds `floats`.
+fn part_most(arena: &Arena, floats: &[f32]) -> usize {
+    arena.place_most().saturating_sub(size_of_val(floats))
+}
+
+fn put_sliced<R: Runtime>(
+    queue: &Queue<R>,
+    arena: &mut Arena,
+    sliced: &Sliced,
+    bias: &[f32],
+) -> (Form, Vec<MatrixPart>) {
+    let groups = sliced.groups();
+    let refined = sliced.refine().is_some();
+    let cell = BASE_CELL + if refined { REFINE_CELL } else { 0 };
+    let parts = cut(sliced.rows(), BLOCK_ROWS, groups * cell, part_most(arena, bias));
+    let parts = parts.into_iter().map(|(first, rows)| {
+        let cells = first / BLOCK_ROWS * groups..(first + rows).div_ceil(BLOCK_ROWS) * groups;
+        let base = &sliced.base()[cells.start * BASE_CELL..cells.end * BASE_CELL];
+        let refine = sliced.refine().map(|refine| &refine[cells.start * REFINE_CELL..cells.end * REFINE_CELL]);
+        MatrixPart::put(queue, arena, (first, rows), [base, refine.unwrap_or_default()], bias)
+    });
+    (Form::Sliced { refined }, parts.collect())
+}
+
+fn put_floats<R: Runtime>(
+    queue: &Queue<R>,
+    arena: &mut Arena,
+    matrix: &Matrix,
+    bias: &[f32],
+) -> (Form, Vec<MatrixPart>) {
+    let kind = match matrix.dtype() {
+        DType::BF16 => exact::BF16,
+        DType::F16 => exact::F16,
+        DType::F32 => exact::F32,
+    };
+    let padded = padded(matrix.cols(), matrix.dtype());
+    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * padded, part_most(arena, bias));
+    let parts = parts.into_iter().map(|(first, rows)| {
+        let mut bytes = Cow::from(matrix.rows_bytes(first..first + rows));
+        if padded != matrix.row_bytes() {
+            let mut wide = vec![0; rows * padded];
+            for (to, from) in wide.chunks_exact_mut(padded).zip(bytes.chunks_exact(matrix.row_bytes())) {
+                to[..from.len()].copy_from_slice(from);
+            }
+            bytes = wide.into();
+        }
+        MatrixPart::put(queue, arena, (first, rows), [&bytes, &[]], bias)
+    });
+    (Form::Exact(kind), parts.collect())
+}
+
+fn put_packed<R: Runtime>(
+    queue: &Queue<R>,
+    arena: &mut Arena,
+    matrix: &Matrix,
+    blocks: Blocks,
+    bias: &[f32],
+) -> Vec<MatrixPart> {
+    let scales = matrix.scales().into_iter();
+    let scales =
+        scales.flat_map(|scales| (0..matrix.rows()).step_by(blocks.scaled[0]).flat_map(|row| scales.of_row(row)));
+    let floats: Vec<f32> = scales.chain(bias).copied().collect();
+    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes(), part_most(arena, &floats));
+    let put = |(first, rows)| {
+        MatrixPart::put(queue, arena, (first, rows), [matrix.rows_bytes(first..first + rows), &[]], &floats)
+    };
+    parts.into_iter().map(put).collect()
 }
 
 /// Bytes of a row of an exact matrix.
@@ -162,10 +341,13 @@ fn padded(cols: usize, dtype: DType) -> usize {
 /// Bytes that a matrix takes, in one place.
 pub(crate) fn bytes(weight: &Weight) -> u64 {
     let bytes = match weight {
-        Weight::Exact(matrix) => matrix.rows() * padded(matrix.cols(), matrix.dtype()),
+        Weight::Exact(matrix) => match Blocks::of(matrix) {
+            Some(blocks) => matrix.bytes().len().next_multiple_of(4) + 4 * blocks.scales,
+            None => matrix.rows() * padded(matrix.cols(), matrix.dtype()),
+        },
         Weight::Sliced(_) => weight.bytes(),
     };
-    bytes.next_multiple_of(4 * ALIGNED as usize) as u64
+    (bytes + weight.bias().map_or(0, size_of_val)).next_multiple_of(4 * ALIGNED as usize) as u64
 }
 
 /// Memory to read back into, which goes back to the system when it is dropped.

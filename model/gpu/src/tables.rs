@@ -4,21 +4,50 @@
 //! takes all matrices of one form in the slabs that it can bind, so the experts of a layer are mostly one launch. How work
 //! is shared out changes no result. Pure.
 
+use std::ops::Range;
+
 use coel_weights::slices::GROUP;
 
 use crate::{
     device::product::{
-        AT, BIAS, COLUMNS, ENTRY, FIRST, LAUNCH, NONE, OFFSET, OUTPUTS, REFINE_AT, SLAB, UNIT_HEAD, WIDTH,
+        AT, BIAS, BLOCK_BYTES, COLUMNS, ENCODING, ENTRY, FIRST, HEAD, HEADS, LAUNCH, NONE, OFFSET, OUTPUTS, OWN_BIAS,
+        REFINE_AT, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, SLAB, UNIT_HEAD, WIDTH,
     },
-    matrix::{Form, GpuMatrix},
+    matrix::{Form, GpuMatrix, MatrixPart},
 };
+
+/// What is added to a matrix's outputs.
+#[derive(Clone, Copy)]
+pub(crate) enum Bias<'a> {
+    None,
+    /// These values, which are copied into the table.
+    Given(&'a [f32]),
+    /// The bias that is stored with the matrix, if it has one.
+    Own,
+}
 
 /// A matrix in a table.
 pub(crate) struct Entry<'a> {
     pub(crate) matrix: &'a GpuMatrix,
-    pub(crate) bias: Option<&'a [f32]>,
+    pub(crate) bias: Bias<'a>,
     /// Where its outputs begin, in multiples of the product's stride.
     pub(crate) offset: usize,
+    /// Its rows are the matrices of so many heads, each with an input of its own.
+    pub(crate) heads: usize,
+}
+
+impl Entry<'_> {
+    /// Its rows, cut at the ends of parts and of heads, each range with its part and its head.
+    fn pieces(&self) -> impl Iterator<Item = (&MatrixPart, usize, Range<usize>)> {
+        let Self { matrix, heads, .. } = *self;
+        assert!(matrix.rows.is_multiple_of(heads) && (heads == 1 || !matches!(matrix.form, Form::Sliced { .. })));
+        let each = matrix.rows / heads;
+        matrix.parts.iter().flat_map(move |part| {
+            let end = part.first + part.rows;
+            let rows = move |head: usize| part.first.max(head * each)..end.min((head + 1) * each);
+            (part.first / each..end.div_ceil(each)).map(move |head| (part, head, rows(head)))
+        })
+    }
 }
 
 /// One launch of a product.
@@ -43,33 +72,51 @@ impl<W> Table<W> {
     pub(crate) fn has_sliced(&self) -> bool {
         self.launches.iter().any(|launch| matches!(launch.form, Form::Sliced { .. }))
     }
+
+    pub(crate) fn reads_int8(&self) -> bool {
+        self.launches.iter().any(|launch| launch.form.reads_int8())
+    }
 }
 
 impl Table<Vec<u32>> {
     /// Of `experts`, each with its matrices or with none. A launch binds at most `slabs_max` slabs.
     pub(crate) fn new(experts: &[Vec<Entry<'_>>], slabs_max: usize) -> Self {
-        let parts = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.matrix.parts.len()).sum::<usize>();
+        let parts = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.pieces().count()).sum::<usize>();
         let parts = experts.iter().map(parts).max().unwrap_or(0).max(1);
         let (mut words, mut launches) = (vec![NONE; experts.len() * parts * ENTRY], Vec::new());
         for (expert, entries) in experts.iter().enumerate() {
             let mut at = expert * parts * ENTRY;
-            for Entry { matrix, bias, offset } in entries {
-                let bias_at = bias.map_or(NONE as usize, |_| words.len());
-                words.extend(bias.iter().copied().flatten().map(|value| value.to_bits()));
-                for part in &matrix.parts {
+            for entry @ Entry { matrix, bias, offset, heads } in entries {
+                let mut bias_at = NONE as usize;
+                if let Bias::Given(values) = bias {
+                    bias_at = words.len();
+                    words.extend(values.iter().map(|value| value.to_bits()));
+                }
+                for (part, head, rows) in entry.pieces() {
                     let (launch, slab) = bind(&mut launches, matrix.form, part.place.slab(), slabs_max);
-                    launches[launch].outputs = launches[launch].outputs.max(part.rows);
+                    launches[launch].outputs = launches[launch].outputs.max(rows.len());
+                    let own_bias = matrix.bias_at(part).filter(|_| matches!(bias, Bias::Own));
+                    let blocks = matrix.blocks();
                     let fields = [
                         (LAUNCH, launch),
                         (SLAB, slab),
                         (AT, part.place.at() as usize / 4),
                         (REFINE_AT, part.refine_at as usize / 4),
                         (COLUMNS, matrix.cols),
-                        (OUTPUTS, part.rows),
-                        (FIRST, part.first),
+                        (OUTPUTS, rows.len()),
+                        (FIRST, rows.start),
                         (WIDTH, matrix.rows),
                         (OFFSET, *offset),
                         (BIAS, bias_at),
+                        (OWN_BIAS, own_bias.unwrap_or(NONE as usize)),
+                        (HEADS, *heads),
+                        (HEAD, head),
+                        (SKIPPED, rows.start - part.first),
+                        (ENCODING, blocks.code),
+                        (BLOCK_BYTES, blocks.bytes),
+                        (SCALES_AT, part.floats_at as usize),
+                        (SCALE_ROWS, blocks.scaled[0]),
+                        (SCALE_COLUMNS, blocks.scaled[1]),
                     ];
                     fields.into_iter().for_each(|(field, value)| words[at + field] = value as u32);
                     at += ENTRY;

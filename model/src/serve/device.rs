@@ -198,7 +198,8 @@ mod tests {
         }
         let check = probe::examine(Device::Vulkan(0), ExecutorKind::Tuned).unwrap();
         let cases: Vec<_> = check.0.iter().map(|comparison| comparison.case.as_str()).collect();
-        assert_eq!(cases, ["exact prefill", "exact decode", "quantized prefill", "quantized decode"]);
+        let phases = |name| [format!("{name} prefill"), format!("{name} decode")];
+        assert_eq!(cases, ["exact", "quantized", "recurrent", "latent"].map(phases).concat());
         assert_eq!(check.verdict(), Ok(()), "{check:?}");
     }
 }

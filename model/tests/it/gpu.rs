@@ -74,6 +74,33 @@ fn windows_yarn_and_multipliers_are_those_of_the_reference() {
 }
 
 #[test]
+fn the_newer_families_match_transformers() {
+    if gpu().is_none() {
+        return;
+    }
+    // With the round trips of a token, where the device routes by itself. The MXFP4 kernel rounds its inputs to 8 bits.
+    for (name, error_max, round_trips) in [
+        ("qwen3_5-moe", 1e-4, Some(1)),
+        ("gpt-oss", 1e-4, Some(1)),
+        ("gemma4", 1e-4, None),
+        ("deepseek-v3", 1e-4, Some(1)),
+        ("glm4-moe", 1e-4, Some(1)),
+        ("glm4-moe-lite", 1e-4, Some(1)),
+        ("../quantized/deepseek-v3-fp8", 1e-4, Some(1)),
+        ("../quantized/gpt-oss-mxfp4", 0.05, Some(1)),
+    ] {
+        let dir = families::family(name);
+        let model = LocalModel::open(&dir, device()).unwrap();
+        let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
+        assert!(report.max_rel_logit_error <= error_max && (report.passed || error_max > 1e-4), "{name}: {report:?}");
+        println!("{name}: logit error {:.1e}", report.max_rel_logit_error);
+        if let Some(expected) = round_trips {
+            assert_eq!(counts_of_a_token(&model.engine).round_trips, expected, "{name}");
+        }
+    }
+}
+
+#[test]
 fn slices_mean_what_they_mean_to_the_cpu() {
     if gpu().is_none() {
         return;

@@ -4,7 +4,7 @@ use cubecl::prelude::*;
 
 use super::{
     attention::{F16, F32, Pages, place},
-    norm::inverse_rms,
+    norm::{inverse_rms, turns},
     numbers::f32_to_half,
 };
 
@@ -76,10 +76,10 @@ fn rotate(
     head: &mut SharedMemory<f32>,
     eps: f32,
     limit: f32,
+    half: usize,
     #[comptime] normed: bool,
     #[comptime] dim: usize,
 ) {
-    let half = comptime!(dim / 2);
     let row = CUBE_POS_Y as usize;
     let from = (row * x.heads as usize + CUBE_POS_X as usize) * dim;
     let within = from % x.run as usize;
@@ -96,20 +96,26 @@ fn rotate(
         head[index] = clipped(value, limit);
         index += THREADS;
     }
+    turn(head, 0usize, half, cos, sin);
+}
+
+/// Rotates the `2 * half` values of `head` from `from` on by the angles of row `CUBE_POS_Y`, between two barriers.
+#[cube]
+fn turn(head: &mut SharedMemory<f32>, from: usize, half: usize, cos: &Array<f32>, sin: &Array<f32>) {
     sync_cube();
     let mut index = UNIT_POS as usize;
     while index < half {
-        let (first, second) = (head[index], head[index + half]);
-        let angle = row * half + index;
-        head[index] = first * cos[angle] - second * sin[angle];
-        head[index + half] = second * cos[angle] + first * sin[angle];
+        let (first, second) = (head[from + index], head[from + index + half]);
+        let angle = CUBE_POS_Y as usize * half + index;
+        head[from + index] = first * cos[angle] - second * sin[angle];
+        head[from + index + half] = second * cos[angle] + first * sin[angle];
         index += THREADS;
     }
     sync_cube();
 }
 
 /// For each head (`CUBE_POS_X`) and row (`CUBE_POS_Y`): its query to `queries`, its key and value to the last position that the
-/// row sees. `cos` and `sin` are `[n, dim / 2]`.
+/// row sees. `cos` and `sin` are `[n, half]`, and the first `2 * half` values of a head are rotated.
 #[cube(launch_unchecked)]
 pub fn append(
     q: &Projected,
@@ -123,6 +129,7 @@ pub fn append(
     values: &mut Array<u32>,
     eps: f32,
     limit: f32,
+    half: u32,
     #[comptime] normed: bool,
     #[comptime] kind: u32,
     #[comptime] dim: usize,
@@ -131,7 +138,7 @@ pub fn append(
     let mut query = SharedMemory::<f32>::new(dim);
     let mut key = SharedMemory::<f32>::new(dim);
     let mut value = SharedMemory::<f32>::new(dim);
-    rotate(q, cos, sin, &mut query, eps, limit, normed, dim);
+    rotate(q, cos, sin, &mut query, eps, limit, half as usize, normed, dim);
     let mut index = UNIT_POS as usize;
     while index < dim {
         queries[(row * q.heads as usize + head) * dim + index] = query[index];
@@ -141,13 +148,67 @@ pub fn append(
         index += THREADS;
     }
     if head < k.heads as usize {
-        rotate(k, cos, sin, &mut key, eps, limit, normed, dim);
+        rotate(k, cos, sin, &mut key, eps, limit, half as usize, normed, dim);
         let to = place(pages, row, pages.spans[2usize * row] as usize - 1usize, head);
         let mut word = UNIT_POS as usize;
         while word < pages.row_words as usize {
             keys[to + word] = packed(&key, word, kind, dim);
             values[to + word] = packed(&value, word, kind, dim);
             word += THREADS;
+        }
+    }
+}
+
+/// For each row (`CUBE_POS_Y`): the query of head `CUBE_POS_X` to `queries`, as its `absorbed` part and then its rotated one. One
+/// more cube stores the row's `compressed` vector, normed, and its rotated key.
+#[cube(launch_unchecked)]
+pub fn append_latent(
+    absorbed: &Array<f32>,
+    rotary: &Array<f32>,
+    compressed: &Array<f32>,
+    norm: &Array<f32>,
+    cos: &Array<f32>,
+    sin: &Array<f32>,
+    pages: &Pages,
+    queries: &mut Array<f32>,
+    keys: &mut Array<u32>,
+    eps: f32,
+    half: u32,
+    #[comptime] kind: u32,
+    #[comptime] dim: usize,
+) {
+    let (row, heads, rope) = (CUBE_POS_Y as usize, CUBE_COUNT_X as usize - 1usize, 2usize * half as usize);
+    let (head, rank) = (row * heads + CUBE_POS_X as usize, dim - rope);
+    let mut held = SharedMemory::<f32>::new(dim);
+    if CUBE_POS_X as usize == heads {
+        let scale = inverse_rms(compressed, row * dim, rank, eps);
+        for step in 0..turns(dim) {
+            let index = step * THREADS + UNIT_POS as usize;
+            let mut value = compressed[row * dim + index];
+            if index < rank {
+                value = norm[index] * (value * scale);
+            }
+            held[index] = value;
+        }
+        turn(&mut held, rank, half as usize, cos, sin);
+        let to = place(pages, row, pages.spans[2usize * row] as usize - 1usize, 0usize);
+        for step in 0..turns(pages.row_words as usize) {
+            let word = step * THREADS + UNIT_POS as usize;
+            keys[to + word] = packed(&held, word, kind, dim);
+        }
+    } else {
+        for step in 0..turns(dim) {
+            let index = step * THREADS + UNIT_POS as usize;
+            if index < rank {
+                held[index] = absorbed[head * rank + index];
+            } else {
+                held[index] = rotary[head * rope + index - rank];
+            }
+        }
+        turn(&mut held, rank, half as usize, cos, sin);
+        for step in 0..turns(dim) {
+            let index = step * THREADS + UNIT_POS as usize;
+            queries[head * dim + index] = held[index];
         }
     }
 }

@@ -6,7 +6,9 @@
 //! of depends on its position alone. In a layer with a sliding window a row's first run begins where its window does, and
 //! no cube computes the `skipped` runs that no row of the call sees.
 //!
-//! A cube reads its run once for [`QUERIES`] queries: neighbouring rows of a prompt, and heads that share their keys.
+//! A cube reads its run once for [`QUERIES`] queries: neighbouring rows of a prompt, and heads that share their keys. Large
+//! heads pass through shared memory in pieces, which changes no sum. A latent cache has no values: the first `value_dim`
+//! elements of its keys stand in for them.
 
 use cubecl::prelude::*;
 
@@ -23,8 +25,9 @@ pub const QUERIES: usize = 8;
 const LANES: usize = 16;
 /// Threads of a query while scores are computed.
 const SHARE: usize = RUN / QUERIES;
-/// Floats of shared memory for queries and positions together: with the rest, less than the 32 KiB that devices have.
-const HELD: usize = 5160;
+/// Most values of a head in shared memory at a time: for all queries and [`SHARE`] positions, and with the rest, less than the
+/// 32 KiB that devices have.
+const PIECE: usize = 128;
 
 /// What a word of a row holds: one of F32, two of F16, four of Q8 behind a first word with their scale.
 pub const F32: u32 = 0;
@@ -62,19 +65,22 @@ fn visible(pages: &Pages, row: usize, origin: usize, window: u32) -> (usize, usi
     (min(max(beginning(seen, window), origin) - origin, RUN), min(max(seen, origin) - origin, RUN))
 }
 
-/// Widens `count` stored rows, at `places` from `first` on, to `held [count, dim + 1]`.
+/// Widens the `piece` values from `offset` on of `count` stored rows, at `places` from `first` on, to `held [count, piece + 1]`.
+/// What would be beyond a row's `dim` values means nothing.
 #[cube]
 fn widen(
     cache: &Array<u32>,
     places: &SharedMemory<u32>,
     first: usize,
     count: usize,
+    offset: usize,
     held: &mut SharedMemory<f32>,
     #[comptime] kind: u32,
+    #[comptime] piece: usize,
     #[comptime] dim: usize,
 ) {
     let per_word = comptime!(1usize << kind);
-    let words = comptime!(dim.div_ceil(per_word));
+    let words = comptime!(piece.div_ceil(per_word));
     // All loads of a thread are on their way before the first is used.
     let together = comptime!((SHARE * words).div_ceil(RUN).min(8));
     let mut next = UNIT_POS as usize;
@@ -84,7 +90,8 @@ fn widen(
         for turn in 0..together {
             let index = min(next + turn * RUN, count * words - 1usize);
             let at = places[first + index / words] as usize;
-            loaded[turn] = cache[at + comptime!(usize::from(kind == Q8)) + index % words];
+            let word = min(offset / per_word + index % words, comptime!((dim - 1) / per_word));
+            loaded[turn] = cache[at + comptime!(usize::from(kind == Q8)) + word];
         }
         #[unroll]
         for turn in 0..together {
@@ -92,8 +99,8 @@ fn widen(
             #[unroll]
             for part in 0..per_word {
                 let index = next % words * per_word + part;
-                if position < count && index < dim {
-                    held[position * comptime!(dim + 1) + index] = if comptime!(kind == F32) {
+                if position < count && index < piece {
+                    held[position * comptime!(piece + 1) + index] = if comptime!(kind == F32) {
                         f32::reinterpret(loaded[turn])
                     } else if comptime!(kind == F16) {
                         half_to_f32((loaded[turn] >> comptime!(16 * part as u32)) & 0xFFFFu32)
@@ -108,35 +115,60 @@ fn widen(
     }
 }
 
-/// A query times a key: sixteen partial sums, then the fixed tree.
+/// Copies the `piece` values from `offset` on of `head` of `q` to this thread's query.
 #[cube]
-fn dot(queries: &SharedMemory<f32>, query: usize, keys: &SharedMemory<f32>, key: usize, #[comptime] dim: usize) -> f32 {
-    let mut lanes = Array::<f32>::new(LANES);
-    #[unroll]
-    for lane in 0..LANES {
-        lanes[lane] = 0.0f32;
+fn load_query(
+    q: &Array<f32>,
+    head: usize,
+    offset: usize,
+    queries: &mut SharedMemory<f32>,
+    #[comptime] piece: usize,
+    #[comptime] dim: usize,
+) {
+    let (query, lane) = (UNIT_POS as usize / SHARE, UNIT_POS as usize % SHARE);
+    for turn in 0..(min(dim - offset, piece) + (SHARE - 1) - lane) / SHARE {
+        queries[query * piece + turn * SHARE + lane] = q[head * dim + offset + turn * SHARE + lane];
     }
-    for step in 0..comptime!(dim.div_ceil(LANES)) {
+}
+
+/// Adds the products of a piece of this thread's query and key to sixteen partial `sums`.
+#[cube]
+fn add_products(
+    queries: &SharedMemory<f32>,
+    keys: &SharedMemory<f32>,
+    offset: usize,
+    sums: &mut Array<f32>,
+    #[comptime] piece: usize,
+    #[comptime] dim: usize,
+) {
+    let (query, key) = (UNIT_POS as usize / SHARE * piece, UNIT_POS as usize % SHARE * comptime!(piece + 1));
+    let left = min(dim - offset, piece);
+    for step in 0..comptime!(piece.div_ceil(LANES)) {
         #[unroll]
         for lane in 0..LANES {
             let index = step * LANES + lane;
-            if index < dim {
-                lanes[lane] = fma(queries[query * dim + index], keys[key * comptime!(dim + 1) + index], lanes[lane]);
+            if index < left {
+                sums[lane] = fma(queries[query + index], keys[key + index], sums[lane]);
             }
         }
     }
+}
+
+/// The fixed tree over sixteen partial `sums`.
+#[cube]
+fn total(sums: &mut Array<f32>) -> f32 {
     #[unroll]
     for level in 0..4usize {
         #[unroll]
         for lane in 0..comptime!(8usize >> level) {
-            lanes[lane] += lanes[comptime!(lane + (8 >> level))];
+            sums[lane] += sums[comptime!(lane + (8 >> level))];
         }
     }
-    lanes[0usize]
+    sums[0usize]
 }
 
 /// For each run (`CUBE_POS_X`, after those skipped) and tile (`CUBE_POS_Z`, from `first_tile` on): the values mixed by the
-/// exponentials of scores, unscaled, then the highest score and the sum of exponentials, to `parts [rows, heads, runs, dim + 2]`.
+/// exponentials of scores, unscaled, then the highest score and the sum of exponentials, to `parts [rows, heads, runs, value_dim + 2]`.
 ///
 /// `tiles` has the first row of each tile, and the end of the last. `CUBE_POS_Y` counts the heads of keys, and within one the
 /// tile's queries in eights.
@@ -151,27 +183,30 @@ pub fn run(
     first_tile: u32,
     window: u32,
     skipped: u32,
+    heads: u32,
     scale: f32,
     #[comptime] kind: u32,
     #[comptime] dim: usize,
+    #[comptime] value_dim: usize,
 ) {
-    let round = comptime!((HELD / (dim + 1)).saturating_sub(QUERIES).clamp(1, SHARE));
-    let outputs = comptime!((QUERIES * dim).div_ceil(RUN));
-    let heads = CUBE_COUNT_Y as usize;
+    let piece = comptime!(dim.min(PIECE));
+    let outputs = comptime!((QUERIES * piece).div_ceil(RUN));
+    let heads = heads as usize;
     let group = heads / pages.kv_heads as usize;
-    let kv_head = CUBE_POS_Y as usize / group;
+    let eights = (CUBE_COUNT_Y / pages.kv_heads) as usize;
+    let kv_head = CUBE_POS_Y as usize / eights;
     let tile = (first_tile + CUBE_POS_Z) as usize;
     // Queries of this head of keys count row by row.
     let end_query = tiles[tile + 1usize] as usize * group;
-    let first_query = min(tiles[tile] as usize * group + CUBE_POS_Y as usize % group * QUERIES, end_query);
+    let first_query = min(tiles[tile] as usize * group + CUBE_POS_Y as usize % eights * QUERIES, end_query);
     let count = min(end_query - first_query, QUERIES);
     let last_query = first_query + count - 1usize;
     let origin = (CUBE_POS_X + skipped) as usize * RUN;
     let (start, _first_end) = visible(pages, min(first_query, last_query) / group, origin, window);
     let (_last_start, end) = visible(pages, last_query / group, origin, window);
     if count > 0usize && start < end {
-        let mut queries = SharedMemory::<f32>::new_aligned(comptime!(QUERIES * dim), 16usize);
-        let mut held = SharedMemory::<f32>::new(comptime!(round * (dim + 1)));
+        let mut queries = SharedMemory::<f32>::new_aligned(comptime!(QUERIES * piece), 16usize);
+        let mut held = SharedMemory::<f32>::new(comptime!(SHARE * (piece + 1)));
         let mut places = SharedMemory::<u32>::new(RUN);
         let mut weights = SharedMemory::<f32>::new(QUERIES * RUN);
         let mut lanes = SharedMemory::<f32>::new(RUN);
@@ -184,14 +219,14 @@ pub fn run(
         let (from, until) = visible(pages, number / group, origin, window);
         let until = select(query < count, until, from);
         let part = (head - tiles[first_tile as usize] as usize * heads) * CUBE_COUNT_X as usize + CUBE_POS_X as usize;
-        let part = part * comptime!(dim + 2);
+        let part = part * comptime!(value_dim + 2);
         if lane == 0usize {
             bounds[3usize * query] = from as u32;
             bounds[3usize * query + 1usize] = until as u32;
             bounds[3usize * query + 2usize] = part as u32;
         }
-        for turn in 0..(comptime!(dim + SHARE - 1) - lane) / SHARE {
-            queries[query * dim + turn * SHARE + lane] = q[head * dim + turn * SHARE + lane];
+        if comptime!(dim == piece) {
+            load_query(q, head, 0usize, &mut queries, piece, dim);
         }
         if thread >= start && thread < end {
             places[thread] = place(pages, last_query / group, origin + thread, kv_head) as u32;
@@ -201,15 +236,30 @@ pub fn run(
         let mut most = f32::new(-3.0e38);
         let mut first = start;
         while first < end {
-            widen(keys, &places, first, min(end - first, round), &mut held, kind, dim);
-            sync_cube();
-            if lane < round && first + lane >= from && first + lane < until {
-                let score = dot(&queries, query, &held, lane, dim) * scale;
+            let seen = first + lane >= from && first + lane < until;
+            let mut sums = Array::<f32>::new(LANES);
+            #[unroll]
+            for index in 0..LANES {
+                sums[index] = 0.0f32;
+            }
+            for index in 0..comptime!(dim.div_ceil(piece)) {
+                let offset = index * piece;
+                if comptime!(dim > piece) {
+                    load_query(q, head, offset, &mut queries, piece, dim);
+                }
+                widen(keys, &places, first, min(end - first, SHARE), offset, &mut held, kind, piece, dim);
+                sync_cube();
+                if seen {
+                    add_products(&queries, &held, offset, &mut sums, piece, dim);
+                }
+                sync_cube();
+            }
+            if seen {
+                let score = total(&mut sums) * scale;
                 weights[query * RUN + first + lane] = score;
                 most = max(most, score);
             }
-            sync_cube();
-            first += round;
+            first += SHARE;
         }
         lanes[thread] = most;
         sync_cube();
@@ -229,51 +279,56 @@ pub fn run(
         }
         sync_cube();
         if lane == 0usize && query < count {
-            parts[part + dim] = most;
-            parts[part + dim + 1usize] = tree(&lanes, thread);
+            parts[part + value_dim] = most;
+            parts[part + value_dim + 1usize] = tree(&lanes, thread);
         }
 
         // From here on a thread has some values of the outputs.
-        let mine = turns(count * dim);
-        let mut sums = Array::<f32>::new(outputs);
-        #[unroll]
-        for output in 0..outputs {
-            sums[output] = 0.0f32;
-        }
-        let mut first = start;
-        while first < end {
-            widen(values, &places, first, min(end - first, round), &mut held, kind, dim);
-            sync_cube();
+        let mine = turns(count * piece);
+        for index in 0..comptime!(value_dim.div_ceil(piece)) {
+            let offset = index * piece;
+            let mut sums = Array::<f32>::new(outputs);
             #[unroll]
             for output in 0..outputs {
-                if output < mine {
-                    let (query, index) = ((output * RUN + thread) / dim, (output * RUN + thread) % dim);
-                    let from = max(bounds[3usize * query] as usize, first);
-                    let until = min(bounds[3usize * query + 1usize] as usize, first + round);
-                    for position in from..until {
-                        let value = held[(position - first) * comptime!(dim + 1) + index];
-                        sums[output] = fma(weights[query * RUN + position], value, sums[output]);
+                sums[output] = 0.0f32;
+            }
+            let mut first = start;
+            while first < end {
+                widen(values, &places, first, min(end - first, SHARE), offset, &mut held, kind, piece, dim);
+                sync_cube();
+                #[unroll]
+                for output in 0..outputs {
+                    if output < mine {
+                        let (query, index) = ((output * RUN + thread) / piece, (output * RUN + thread) % piece);
+                        let from = max(bounds[3usize * query] as usize, first);
+                        let until = min(bounds[3usize * query + 1usize] as usize, first + SHARE);
+                        for position in from..until {
+                            let value = held[(position - first) * comptime!(piece + 1) + index];
+                            sums[output] = fma(weights[query * RUN + position], value, sums[output]);
+                        }
                     }
                 }
+                sync_cube();
+                first += SHARE;
             }
-            sync_cube();
-            first += round;
-        }
-        #[unroll]
-        for output in 0..outputs {
-            if output < mine {
-                let (query, index) = ((output * RUN + thread) / dim, (output * RUN + thread) % dim);
-                parts[bounds[3usize * query + 2usize] as usize + index] = sums[output];
+            #[unroll]
+            for output in 0..outputs {
+                let (query, index) = ((output * RUN + thread) / piece, offset + (output * RUN + thread) % piece);
+                if output < mine && index < value_dim {
+                    parts[bounds[3usize * query + 2usize] as usize + index] = sums[output];
+                }
             }
         }
     }
 }
 
-/// Puts the runs of the rows `first..end` together, in ascending order, and quantizes them: a thread for each value.
+/// Puts the runs of the rows `first..end` together, in ascending order, and quantizes them: a thread for each value. If
+/// `has_sinks`, each head's softmax has one more logit, without a value.
 #[cube(launch_unchecked)]
 pub fn combine(
     parts: &Array<f32>,
     spans: &Array<u32>,
+    sinks: &Array<f32>,
     out: &mut Array<u32>,
     int8_at: u32,
     first: u32,
@@ -282,6 +337,7 @@ pub fn combine(
     runs: u32,
     window: u32,
     skipped: u32,
+    #[comptime] has_sinks: bool,
     #[comptime] dim: usize,
 ) {
     let (width, words) = (heads as usize * dim, comptime!(dim + 2));
@@ -296,6 +352,11 @@ pub fn combine(
         most = max(most, parts[at + run * words + dim]);
     }
     let mut sum = 0.0f32;
+    if comptime!(has_sinks) {
+        let sink = sinks[value % width / dim];
+        most = max(most, sink);
+        sum = exp(sink - most);
+    }
     let mut mixed = 0.0f32;
     for run in 0..count {
         let part = at + run * words;

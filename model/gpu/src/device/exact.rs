@@ -8,7 +8,7 @@ use cubecl::prelude::*;
 
 use super::{
     numbers::{half_to_f32, tree},
-    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, fetch, field, input, locate, store},
+    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, SKIPPED, bias, fetch, field, input, locate, store},
 };
 
 /// Partial sums of an output.
@@ -57,7 +57,7 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         let thread = UNIT_POS as usize;
         let (lane, share) = (thread / SHARE, thread % SHARE);
         let output = min(CUBE_POS_X as usize * BLOCK + lane, field(product, &tile, OUTPUTS) - 1usize);
-        let from = field(product, &tile, AT) + output * (padded / per_quad);
+        let from = field(product, &tile, AT) + (field(product, &tile, SKIPPED) + output) * (padded / per_quad);
         // For the rows, the threads are shared out anew.
         let copiers = comptime!(THREADS / rows);
         let copied = thread / copiers;
@@ -103,7 +103,8 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         sync_cube();
         if thread < tile.rows * BLOCK {
             let output = CUBE_POS_X as usize * BLOCK + thread % BLOCK;
-            store(product, &tile, thread / BLOCK, output, tree(&lanes, thread * STRIDE), out);
+            let sum = tree(&lanes, thread * STRIDE);
+            store(product, &tile, thread / BLOCK, output, sum, bias(product, &tile, output), out);
         }
     }
 }

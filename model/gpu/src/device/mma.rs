@@ -10,7 +10,7 @@
 use cubecl::prelude::*;
 
 use super::{
-    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, REFINE_AT, fetch, field, locate, store},
+    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, REFINE_AT, bias, fetch, field, locate, store},
     quantize::{GROUP, GROUP_WORDS, STEP, SUM},
     sliced::{BASE, REFINE, constants, int8_input},
 };
@@ -169,10 +169,16 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
             sync_cube();
             first += ROUND;
         }
+        let mut biases = Array::<f32>::new(2usize);
+        #[unroll]
+        for half in 0..2usize {
+            biases[half] = bias(product, &tile, block * BLOCK + g + 8usize * half);
+        }
         #[unroll]
         for index in 0..ROWS / 2 {
             let row = 2usize * t + comptime!(index / 4 * 8 + index % 2);
-            store(product, &tile, row, block * BLOCK + g + comptime!(index / 2 % 2 * 8), sums[index], out);
+            let half = comptime!(index / 2 % 2);
+            store(product, &tile, row, block * BLOCK + g + comptime!(8 * half), sums[index], biases[half], out);
         }
     }
 }

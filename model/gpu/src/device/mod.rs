@@ -2,7 +2,8 @@
 //!
 //! Nothing here knows tensors, slabs' owners or launches; a kernel sees arrays of words, tables that say where things
 //! lie, and numbers fixed when it is compiled. The arithmetic is that of the CPU kernels, operation for operation, so where a
-//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits. The invariant: what is
+//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits; [`packed`] and [`delta`]
+//! have an order of their own. The invariant: what is
 //! written for a row depends on that row, and the order in which it is added is fixed by the shape of a matrix or by
 //! positions, never by the batch or by who else runs.
 //!
@@ -15,6 +16,8 @@
 
 pub(crate) mod append;
 pub(crate) mod attention;
+pub(crate) mod delta;
+pub(crate) mod elementwise;
 pub(crate) mod exact;
 pub(crate) mod low_rank;
 pub(crate) mod memory;
@@ -22,6 +25,7 @@ pub(crate) mod mix;
 pub(crate) mod mma;
 pub(crate) mod norm;
 pub(crate) mod numbers;
+pub(crate) mod packed;
 pub(crate) mod product;
 pub(crate) mod quantize;
 pub(crate) mod route;
@@ -32,6 +36,8 @@ pub(crate) mod sliced;
 pub(crate) const SOURCES: &[&str] = &[
     include_str!("append.rs"),
     include_str!("attention.rs"),
+    include_str!("delta.rs"),
+    include_str!("elementwise.rs"),
     include_str!("exact.rs"),
     include_str!("low_rank.rs"),
     include_str!("memory.rs"),
@@ -39,6 +45,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("mma.rs"),
     include_str!("norm.rs"),
     include_str!("numbers.rs"),
+    include_str!("packed.rs"),
     include_str!("product.rs"),
     include_str!("quantize.rs"),
     include_str!("route.rs"),

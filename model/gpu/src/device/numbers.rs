@@ -62,6 +62,37 @@ pub fn silu(x: f32) -> f32 {
     x / (1.0f32 + exp(-x))
 }
 
+/// `kernels::math::sigmoid`.
+#[cube]
+pub fn sigmoid(x: f32) -> f32 {
+    1.0f32 / (1.0f32 + exp(-x))
+}
+
+/// `kernels::math::tanh`.
+#[cube]
+pub fn tanh(x: f32) -> f32 {
+    let s = x * x;
+    let series =
+        x + x * s * (-0.333_333_34f32 + s * (0.133_333_34f32 + s * (-0.053_968_254f32 + s * 0.021_869_488f32)));
+    let e = exp(-2.0f32 * f32::abs(x));
+    let quotient = (1.0f32 - e) / (1.0f32 + e);
+    select(s < 0.0625f32, series, select(x < 0.0f32, -quotient, quotient))
+}
+
+/// `kernels::math::softplus`.
+#[cube]
+pub fn softplus(x: f32) -> f32 {
+    let e = exp(-f32::abs(x));
+    let t = e / (2.0f32 + e);
+    let s = t * t;
+    let mut series = 0.066_666_67f32;
+    #[unroll]
+    for term in 0..7u32 {
+        series = series * s + comptime!(1.0 / (13 - 2 * term) as f32);
+    }
+    select(x > 0.0f32, x, 0.0f32) + 2.0f32 * t * series
+}
+
 /// The fixed tree over sixteen partial sums at `at`, as `kernels::lanes` adds.
 #[cube]
 pub fn tree(lanes: &SharedMemory<f32>, at: usize) -> f32 {

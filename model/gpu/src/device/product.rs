@@ -1,4 +1,4 @@
-//! What the three kernels of products share: which matrix and which rows a cube takes, and where its outputs go.
+//! What the kernels of products share: which matrix and which rows a cube takes, and where its outputs go.
 //!
 //! A *pair* is a row and an expert. A *unit* is some pairs of one expert. `CUBE_POS_Y` counts units, or tiles of them where a
 //! kernel takes fewer rows at a time; `CUBE_POS_Z` counts the parts of the expert's matrices; `CUBE_POS_X` counts blocks of
@@ -13,7 +13,7 @@ pub type Quad = Vector<u32, Const<4>>;
 pub const BLOCK: usize = 16;
 
 /// Words of an entry of a table, which describes a part of a matrix.
-pub const ENTRY: usize = 10;
+pub const ENTRY: usize = 19;
 /// The launch that computes it, or [`NONE`] where the device does not hold the expert.
 pub const LAUNCH: usize = 0;
 /// Its slab, among those of that launch.
@@ -30,6 +30,20 @@ pub const WIDTH: usize = 7;
 pub const OFFSET: usize = 8;
 /// Where its bias begins in the table, or [`NONE`].
 pub const BIAS: usize = 9;
+/// The word of the slab where the bias of an expert's matrix begins, or [`NONE`].
+pub const OWN_BIAS: usize = 10;
+/// A row of inputs has so many heads of [`COLUMNS`] values, and this entry reads one of them.
+pub const HEADS: usize = 11;
+pub const HEAD: usize = 12;
+/// Stored rows between [`AT`] and its first output. Zero in a sliced matrix.
+pub const SKIPPED: usize = 13;
+/// For [packed](super::packed) matrices: the encoding and the bytes of a block.
+pub const ENCODING: usize = 14;
+pub const BLOCK_BYTES: usize = 15;
+/// For FP8: the word of the slab where the scales begin, and the rows and columns that share one.
+pub const SCALES_AT: usize = 16;
+pub const SCALE_ROWS: usize = 17;
+pub const SCALE_COLUMNS: usize = 18;
 pub const NONE: u32 = u32::MAX;
 
 /// Stages: projections of every row, and the two halves of experts.
@@ -124,7 +138,7 @@ fn pair(product: &Product, tile: &Tile, row: usize) -> usize {
 pub fn input(product: &Product, tile: &Tile, row: usize) -> usize {
     let pair = pair(product, tile, row);
     let columns = field(product, tile, COLUMNS);
-    let mut at = pair * columns;
+    let mut at = (pair * field(product, tile, HEADS) + field(product, tile, HEAD)) * columns;
     if product.stage == GATE_UP {
         at = product.pairs[2usize * pair] as usize * columns;
     } else if product.stage == DOWN {
@@ -133,9 +147,42 @@ pub fn input(product: &Product, tile: &Tile, row: usize) -> usize {
     at
 }
 
-/// Writes `sum` and its bias, if the tile has such a row and such an output.
+/// Word `at` of the tile's slab.
 #[cube]
-pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32, out: &mut Array<f32>) {
+pub fn slab_word(product: &Product, tile: &Tile, at: usize) -> u32 {
+    let slab = field(product, tile, SLAB);
+    let mut found = 0u32;
+    #[unroll]
+    for index in 0..product.slabs.len() {
+        if slab == index {
+            let slab = product.slabs.index(index);
+            let quad = slab[at / 4usize];
+            #[unroll]
+            for word in 0..4usize {
+                found = select(at % 4usize == word, quad[word], found);
+            }
+        }
+    }
+    found
+}
+
+/// The bias of one of the tile's outputs. Without one it is negative zero, whose addition changes no bit.
+#[cube]
+pub fn bias(product: &Product, tile: &Tile, output: usize) -> f32 {
+    let output = field(product, tile, FIRST) + min(output, field(product, tile, OUTPUTS) - 1usize);
+    let (listed, own) = (product.table[tile.entry + BIAS], product.table[tile.entry + OWN_BIAS]);
+    let mut bits = 0x8000_0000u32;
+    if listed != NONE {
+        bits = product.table[listed as usize + output];
+    } else if own != NONE {
+        bits = slab_word(product, tile, own as usize + output);
+    }
+    f32::reinterpret(bits)
+}
+
+/// Writes `sum` plus its [`bias`], if the tile has such a row and such an output.
+#[cube]
+pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32, bias: f32, out: &mut Array<f32>) {
     if row < tile.rows && output < field(product, tile, OUTPUTS) {
         let pair = pair(product, tile, row);
         let mut at = pair * field(product, tile, WIDTH);
@@ -143,12 +190,7 @@ pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32
             at = product.pairs[2usize * pair + 1usize] as usize;
         }
         let output = field(product, tile, FIRST) + output;
-        let bias = product.table[tile.entry + BIAS];
-        let mut value = sum;
-        if bias != NONE {
-            value += f32::reinterpret(product.table[bias as usize + output]);
-        }
-        out[field(product, tile, OFFSET) * product.stride as usize + at + output] = value;
+        out[field(product, tile, OFFSET) * product.stride as usize + at + output] = sum + bias;
     }
 }
 

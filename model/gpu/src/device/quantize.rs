@@ -5,7 +5,7 @@
 
 use cubecl::prelude::*;
 
-use super::numbers::{INFINITE, NAN, magnitude, silu};
+use super::numbers::{INFINITE, NAN, magnitude, sigmoid, silu};
 
 /// Values of a group.
 pub const GROUP: usize = 32;
@@ -76,10 +76,37 @@ pub fn quantize(x: &Array<f32>, out: &mut Array<u32>, values: u32) {
     emit(x[min(at, end - 1usize)], at, end, out, values);
 }
 
-/// `silu(gate) * up` in both forms; `gates_ups` has so many `values` of gates, and then as many of ups.
+/// The variants of `coel_weights::matrix::Activation`.
+pub const SILU: u32 = 0;
+pub const GELU_TANH: u32 = 1;
+pub const CLAMPED_SWIGLU: u32 = 2;
+
+/// The hidden values `first..end` in both forms; `first` begins a group. `gates_ups` has so many `values` of gates, and then as
+/// many of ups. Only [`CLAMPED_SWIGLU`] reads `alpha` and `limit`.
 #[cube(launch_unchecked)]
-pub fn activate(gates_ups: &Array<f32>, out: &mut Array<u32>, values: u32) {
-    let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
-    let gate = min(at, end - 1usize);
-    emit(silu(gates_ups[gate]) * gates_ups[end + gate], at, end, out, values);
+pub fn activate(
+    gates_ups: &Array<f32>,
+    out: &mut Array<u32>,
+    values: u32,
+    first: u32,
+    end: u32,
+    alpha: f32,
+    limit: f32,
+    #[comptime] kind: u32,
+) {
+    let (at, end) = (first as usize + CUBE_POS * THREADS + UNIT_POS as usize, end as usize);
+    let from = min(at, end - 1usize);
+    let (gate, up) = (gates_ups[from], gates_ups[values as usize + from]);
+    let hidden = if comptime!(kind == SILU) {
+        silu(gate) * up
+    } else if comptime!(kind == GELU_TANH) {
+        // (1 + tanh(y)) / 2 is the sigmoid of 2 y.
+        gate * sigmoid(1.595_769f32 * (gate + 0.044_715f32 * (gate * gate * gate))) * up
+    } else {
+        // Unlike `min` and `clamp`, these keep a NaN.
+        let gate = select(gate > limit, limit, gate);
+        let up = select(up > limit, limit, select(up < -limit, -limit, up));
+        gate * sigmoid(alpha * gate) * (up + 1.0f32)
+    };
+    emit(hidden, at, end, out, values);
 }

@@ -7,7 +7,7 @@ use cubecl::prelude::*;
 
 use super::{
     norm::turns,
-    numbers::{exp, magnitude},
+    numbers::{exp, magnitude, sigmoid},
     product::UNIT_HEAD,
 };
 
@@ -46,22 +46,85 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
     select(count == 0u32, 0i32, i32::cast_from(sum / max(count, 1u32)) - 127i32)
 }
 
-/// For each row (`CUBE_POS_X`): softmax over its `logits`, the best `top_k` experts in ascending order (ties go to the lower
-/// index), the sigmoid of its shared `gate`, and the step of its sums, so many bits `finer` than its `residual`.
+/// Bits that compare as `x` does, and are not zero. Every expert then has a rank of its own, even among NaNs.
+#[cube]
+fn key(x: f32) -> u32 {
+    let bits = u32::reinterpret(x);
+    max(bits ^ select(bits < 0x8000_0000u32, 0x8000_0000u32, 0xFFFF_FFFFu32), 1u32)
+}
+
+/// How many of the first `count` of `keys` precede that of `index`. Ties go to the lower index.
+#[cube]
+fn rank(keys: &SharedMemory<u32>, index: usize, count: usize) -> usize {
+    let mine = keys[index];
+    let mut rank = 0usize;
+    for other in 0..count {
+        let theirs = keys[other];
+        rank += select(theirs > mine || (theirs == mine && other < index), 1usize, 0usize);
+    }
+    rank
+}
+
+/// Clears the `keys` of all experts outside the `kept` groups whose two best `choices` have the highest sums.
+#[cube]
+fn keep_groups(
+    choices: &SharedMemory<f32>,
+    keys: &mut SharedMemory<u32>,
+    kept: u32,
+    #[comptime] experts: usize,
+    #[comptime] groups: usize,
+) {
+    let size = comptime!(experts / groups);
+    let mut sums = SharedMemory::<u32>::new(groups);
+    let group = UNIT_POS as usize;
+    if group < groups {
+        let mut best = f32::new(-3.0e38);
+        let mut second = f32::new(-3.0e38);
+        for index in 0..size {
+            let choice = choices[group * size + index];
+            second = max(second, min(best, choice));
+            best = max(best, choice);
+        }
+        sums[group] = key(best + second);
+    }
+    sync_cube();
+    for turn in 0..turns(experts) {
+        let expert = turn * THREADS + UNIT_POS as usize;
+        if rank(&sums, expert / size, groups) >= kept as usize {
+            keys[expert] = 0u32;
+        }
+    }
+    sync_cube();
+}
+
+/// For each row (`CUBE_POS_X`): the scores of its `logits`, the best `top_k` experts in ascending order with their weights, the
+/// weight of the shared expert, and the step of its sums, so many bits `finer` than its `residual`.
+///
+/// Scores are sigmoids, or else a softmax. If `biased`, experts are chosen by their scores plus `selection_bias`. The shared
+/// expert's weight is the sigmoid of its `gate`, or one if `ungated`. There are at most [`THREADS`] `groups`.
 #[cube(launch_unchecked)]
 pub fn route(
     logits: &Array<f32>,
     gate: &Array<f32>,
+    selection_bias: &Array<f32>,
     residual: &Array<f32>,
     routes: &mut Array<u32>,
     width: u32,
     finer: i32,
+    kept_groups: u32,
+    scale: f32,
+    ungated: u32,
     #[comptime] experts: usize,
     #[comptime] top_k: usize,
     #[comptime] normalized: bool,
+    #[comptime] sigmoids: bool,
+    #[comptime] biased: bool,
+    #[comptime] groups: usize,
 ) {
     let mut values = SharedMemory::<f32>::new(experts);
+    // The exponentials of a softmax, and then what experts are chosen by.
     let mut powers = SharedMemory::<f32>::new(experts);
+    let mut keys = SharedMemory::<u32>::new(experts);
     let mut best = SharedMemory::<u32>::new(top_k);
     let (row, thread) = (CUBE_POS_X as usize, UNIT_POS as usize);
     let first = row * comptime!(top_k + 1);
@@ -72,34 +135,47 @@ pub fn route(
     let mean = mean_exponent(residual, width as usize);
     if thread == 0usize {
         routes[first + top_k] = comptime!(experts as u32);
-        routes[pairs + first + top_k] = u32::reinterpret(1.0f32 / (1.0f32 + exp(-gate[row])));
+        routes[pairs + first + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(gate[row]), 1.0f32));
         routes[2usize * pairs + row] = u32::reinterpret(max(min(mean - finer, 120i32), -120i32));
     }
-    for turn in 0..turns(experts) {
-        let mut most = values[0usize];
-        for other in 0..experts {
-            most = max(most, values[other]);
+    if comptime!(sigmoids) {
+        for turn in 0..turns(experts) {
+            values[turn * THREADS + thread] = sigmoid(values[turn * THREADS + thread]);
         }
-        powers[turn * THREADS + thread] = exp(values[turn * THREADS + thread] - most);
-    }
-    sync_cube();
-    for turn in 0..turns(experts) {
-        let mut sum = 0.0f32;
-        for other in 0..experts {
-            sum += powers[other];
+    } else {
+        for turn in 0..turns(experts) {
+            let mut most = values[0usize];
+            for other in 0..experts {
+                most = max(most, values[other]);
+            }
+            powers[turn * THREADS + thread] = exp(values[turn * THREADS + thread] - most);
         }
-        values[turn * THREADS + thread] = powers[turn * THREADS + thread] / sum;
+        sync_cube();
+        for turn in 0..turns(experts) {
+            let mut sum = 0.0f32;
+            for other in 0..experts {
+                sum += powers[other];
+            }
+            values[turn * THREADS + thread] = powers[turn * THREADS + thread] / sum;
+        }
+        sync_cube();
     }
-    sync_cube();
-    // Compared as bits, every expert has a rank of its own, even among NaNs.
     for turn in 0..turns(experts) {
         let expert = turn * THREADS + thread;
-        let mine = magnitude(values[expert]);
-        let mut rank = 0usize;
-        for other in 0..experts {
-            let theirs = magnitude(values[other]);
-            rank += select(theirs > mine || (theirs == mine && other < expert), 1usize, 0usize);
+        let mut choice = values[expert];
+        if comptime!(biased) {
+            choice += selection_bias[expert];
         }
+        powers[expert] = choice;
+        keys[expert] = key(choice);
+    }
+    sync_cube();
+    if comptime!(groups > 1) {
+        keep_groups(&powers, &mut keys, kept_groups, experts, groups);
+    }
+    for turn in 0..turns(experts) {
+        let expert = turn * THREADS + thread;
+        let rank = rank(&keys, expert, experts);
         if rank < top_k {
             best[rank] = expert as u32;
         }
@@ -114,11 +190,14 @@ pub fn route(
             place += select(best[rank] < expert, 1usize, 0usize);
         }
         let mut weight = values[expert as usize];
+        if comptime!(sigmoids) {
+            total += 1e-20f32;
+        }
         if comptime!(normalized) {
             weight /= total;
         }
         routes[place] = expert;
-        routes[pairs + place] = u32::reinterpret(weight);
+        routes[pairs + place] = u32::reinterpret(weight * scale);
     }
 }
 

@@ -11,7 +11,7 @@
 use cubecl::prelude::*;
 
 use super::{
-    product::{AT, BLOCK, COLUMNS, Product, Quad, REFINE_AT, SLAB, Tile, field, input, locate, store},
+    product::{AT, BLOCK, COLUMNS, Product, Quad, REFINE_AT, SLAB, Tile, bias, field, input, locate, store},
     quantize::{GROUP, GROUP_WORDS, STEP, SUM},
 };
 
@@ -152,6 +152,9 @@ pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool
             sync_cube();
             first += round;
         }
-        store(product, &tile, thread / BLOCK, CUBE_POS_X as usize * BLOCK + thread % BLOCK, sum, out);
+        if thread < tile.rows * BLOCK {
+            let output = CUBE_POS_X as usize * BLOCK + thread % BLOCK;
+            store(product, &tile, thread / BLOCK, output, sum, bias(product, &tile, output), out);
+        }
     }
 }

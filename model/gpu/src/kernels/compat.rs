@@ -6,7 +6,7 @@ use super::TensorCores;
 pub use super::{Backend, GpuKernels as Cube};
 use crate::vulkan::Opened;
 pub use crate::{
-    kv_cache::GpuCache as CubeCache,
+    cache::GpuCache as CubeCache,
     matrix::{GpuMatrix as CubeMatrix, GpuVector as CubeVector},
 };
 

@@ -4,8 +4,8 @@
 //! on the same runtime, and always contiguous. A call queues its launches and does not wait: the host waits where it reads,
 //! nowhere else. Tables stay on the device until what they describe changes.
 //!
-//! The invariant is every class's: a row's bits are the same alone and in any batch. A kernel's order of additions is
-//! the CPU's, so the sums of matrices have the CPU's bits wherever the device fuses a multiply-add that is asked to be fused.
+//! The invariant is every class's: a row's bits are the same alone and in any batch. For float and sliced matrices
+//! the order of additions is the CPU's, so their sums have the CPU's bits wherever the device fuses a multiply-add that is asked to be fused.
 
 use std::{cell::RefCell, collections::HashMap};
 
@@ -13,9 +13,12 @@ use burn::tensor::{DType, Tensor, TensorPrimitive};
 use burn_cubecl::{CubeBackend, CubeRuntime, tensor::CubeTensor};
 use coel_kernels::{
     DeviceTag, DynKernels, ExpertWork, Kernels,
-    angles::Rotary,
+    angles::{Angles, Rotary},
+    attention::Attend,
+    elementwise::Elementwise,
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
+    recurrent::{DeltaNet, StateShape, StateSpan},
     routing::Routing,
 };
 use coel_weights::slices::{GROUP, Weight};
@@ -32,17 +35,19 @@ use self::{
 };
 use crate::{
     arena::Arena,
+    cache::{Contents, GpuCache},
     cuda,
     device::{
-        memory,
+        elementwise, memory,
         norm::{self, NormLaunch},
         product::LINEAR,
-        quantize::GROUP_WORDS,
+        quantize::{self, GROUP_WORDS},
     },
-    kv_cache::GpuCache,
+    kv_cache::PagedCache,
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
     queue::{Memo, Queue, Words, cubes},
+    state_pool::StatePool,
     tables::Table,
     vulkan::Opened,
     watch::Lost,
@@ -71,8 +76,8 @@ pub struct GpuKernels<R: CubeRuntime> {
     class: String,
     tensor_cores: TensorCores,
     arena: RefCell<Arena>,
-    /// Tables of projections, by where their first matrix lies.
-    projections: HashMap<(usize, u32), TableMemo<Table<Words>>>,
+    /// Tables of projections, by where their first matrix lies, and by their heads.
+    projections: HashMap<(usize, u32, usize), TableMemo<Table<Words>>>,
     /// Tables of the experts on the device, by layer.
     layers: HashMap<usize, TableMemo<ExpertTables>>,
     /// The pairs of routed rows.
@@ -150,6 +155,23 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let (out, int8_at) = self.operand(dims);
         (NormLaunch::new(weight.words.arg(), dims[1] as u32, eps, int8_at), out)
     }
+
+    /// One of the functions of [`elementwise::apply`], to `out`.
+    fn apply(&self, [x, gate]: [&Rows<R>; 2], function: u32, constant: f32, (out, int8_at): (Words, u32)) -> Rows<R> {
+        assert_eq!(x.dims(), gate.dims());
+        let values = floats(x).len();
+        // SAFETY: all three buffers have so many values.
+        unsafe {
+            launch!(
+                elementwise::apply::Apply,
+                self.queue,
+                cubes(values.div_ceil(quantize::THREADS)),
+                quantize::THREADS,
+                [words(x).arg(), words(gate).arg(), out.arg(), int8_at, values as u32, function, constant]
+            );
+        }
+        self.rows(out, x.dims())
+    }
 }
 
 impl<R: CubeRuntime> Kernels for GpuKernels<R> {
@@ -226,7 +248,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn linears(&mut self, x: &Rows<R>, matrices: &[(&GpuMatrix, Option<&GpuVector>)]) -> Vec<Rows<R>> {
-        let outputs = self.project(x, matrices).into_iter().zip(matrices);
+        let outputs = self.project(x, matrices, 1).into_iter().zip(matrices);
         outputs.map(|(output, (matrix, _))| self.rows(output, [x.dims()[0], matrix.rows])).collect()
     }
 
@@ -247,9 +269,11 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn rms_norm(&mut self, x: &Rows<R>, weight: &GpuVector, eps: f32) -> Rows<R> {
-        let (norm, out) = self.norm(x.dims(), weight, eps);
-        let count = CubeCount::new_1d(x.dims()[0] as u32);
-        // SAFETY: rows are of the weight's width.
+        let ([n, width], run) = (x.dims(), weight.values.len());
+        assert!(width.is_multiple_of(run));
+        let runs = n * width / run;
+        let ((norm, out), count) = (self.norm([runs, run], weight, eps), CubeCount::new_1d(runs as u32));
+        // SAFETY: runs are of the weight's width.
         unsafe {
             launch!(norm::rms_norm::RmsNorm, self.queue, count, norm::THREADS, [words(x).arg(), norm, out.arg()])
         };
@@ -274,7 +298,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn cache(&self, shape: CacheShape) -> GpuCache {
-        GpuCache::new(&self.queue, shape)
+        GpuCache(Contents::Pages(PagedCache::new(&self.queue, shape, false)))
     }
 
     fn append(
@@ -285,7 +309,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         qkv: [Rows<R>; 3],
         rotary: Rotary<'_, GpuVector>,
     ) -> Rows<R> {
-        let queries = cache.append(&self.queue, layer, spans, qkv.each_ref().map(floats), rotary);
+        let queries = cache.pages().append(&self.queue, layer, spans, qkv.each_ref().map(floats), rotary);
         self.rows(queries, qkv[0].dims())
     }
 
@@ -297,10 +321,108 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         window: Option<usize>,
         spans: &[Span<'_>],
     ) -> Rows<R> {
-        let window = window.and_then(|window| u32::try_from(window).ok()).unwrap_or(u32::MAX);
-        let out = self.operand(q.dims());
-        cache.attend(&self.queue, layer, spans, window, &words(&q), &out);
-        self.rows(out.0, q.dims())
+        let mut how = Attend::new(1.0 / (cache.pages().shape().head_dim as f32).sqrt());
+        how.window = window;
+        Kernels::attend(self, q, cache, layer, spans, how)
+    }
+
+    fn has_extended_operations(&self) -> bool {
+        true
+    }
+
+    fn attend(
+        &mut self,
+        q: Rows<R>,
+        cache: &GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, GpuVector>,
+    ) -> Rows<R> {
+        let CacheShape { heads, head_dim, .. } = cache.pages().shape();
+        let n = spans.iter().map(|span| span.rows).sum();
+        assert_eq!(q.dims(), [n, heads * head_dim]);
+        let dims = [n, heads * how.latent.unwrap_or(head_dim)];
+        let out = self.operand(dims);
+        cache.pages().attend(&self.queue, layer, spans, how, &words(&q), &out);
+        self.rows(out.0, dims)
+    }
+
+    fn latent_cache(&self, shape: CacheShape) -> GpuCache {
+        GpuCache(Contents::Pages(PagedCache::new(&self.queue, shape, true)))
+    }
+
+    fn append_latent(
+        &mut self,
+        cache: &mut GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        rows: [Rows<R>; 3],
+        norm: &GpuVector,
+        eps: f32,
+        angles: &Angles,
+    ) -> Rows<R> {
+        let (cache, n) = (cache.pages(), rows[0].dims()[0]);
+        let queries = cache.append_latent(&self.queue, layer, spans, rows.each_ref().map(floats), (norm, eps), angles);
+        self.rows(queries, [n, cache.shape().heads * cache.shape().head_dim])
+    }
+
+    fn head_linear(&mut self, x: &Rows<R>, matrix: &GpuMatrix, heads: usize) -> Rows<R> {
+        let output = self.project(x, &[(matrix, None)], heads).remove(0);
+        self.rows(output, [x.dims()[0], matrix.rows])
+    }
+
+    fn state_cache(&self, shape: StateShape) -> GpuCache {
+        GpuCache(Contents::State(StatePool::new(&self.queue, shape)))
+    }
+
+    fn delta_net(
+        &mut self,
+        cache: &mut GpuCache,
+        layer: usize,
+        spans: &[StateSpan],
+        rows: [Rows<R>; 4],
+        weights: DeltaNet<'_, GpuVector>,
+    ) -> Rows<R> {
+        let dims = rows[1].dims();
+        let out = self.operand(dims);
+        cache.state().advance(&self.queue, layer, spans, rows.each_ref().map(floats), weights, &out);
+        self.rows(out.0, dims)
+    }
+
+    fn columns(&mut self, x: &Rows<R>, run: usize, first: usize, count: usize) -> Rows<R> {
+        let [n, width] = x.dims();
+        assert!(width.is_multiple_of(run) && count > 0 && first + count <= run);
+        let dims = [n, width / run * count];
+        let ((out, int8_at), values) = (self.operand(dims), n * dims[1]);
+        // SAFETY: the columns are inside their runs.
+        unsafe {
+            launch!(
+                elementwise::columns::Columns,
+                self.queue,
+                cubes(values.div_ceil(quantize::THREADS)),
+                quantize::THREADS,
+                [words(x).arg(), out.arg(), int8_at, values as u32, run as u32, first as u32, count as u32]
+            );
+        }
+        self.rows(out, dims)
+    }
+
+    fn elementwise(&mut self, x: Rows<R>, function: Elementwise) -> Rows<R> {
+        let (code, constant) = match function {
+            Elementwise::Scale(factor) => (elementwise::SCALE, factor),
+            Elementwise::Softcap(cap) => (elementwise::SOFTCAP, cap),
+            _ => {
+                let (width, mut values) = (x.dims()[1], Kernels::download(self, x));
+                function.apply(&mut values);
+                return Kernels::upload(self, values, width);
+            }
+        };
+        // No matrix reads these results, so they get no int8 form.
+        self.apply([&x, &x], code, constant, (self.queue.empty(floats(&x).len()), 0))
+    }
+
+    fn sigmoid_gate(&mut self, x: Rows<R>, gate: &Rows<R>) -> Rows<R> {
+        self.apply([&x, gate], elementwise::GATE, 0.0, self.operand(x.dims()))
     }
 
     fn experts(&mut self, x: &Rows<R>, work: &[ExpertWork<'_, GpuMatrix>]) -> Rows<R> {

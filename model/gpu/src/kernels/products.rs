@@ -3,8 +3,11 @@
 //! Any number of projections of the same rows are one launch. All experts of a layer are three: gates and ups, activation,
 //! downs. Each further form of matrices adds a launch to a product.
 
+use std::ops::Range;
+
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{ExpertWork, Gated, low_rank::GatedPairs};
+use coel_weights::{matrix::Activation, slices::GROUP};
 use cubecl::CubeCount;
 
 use super::{
@@ -14,14 +17,14 @@ use super::{
 };
 use crate::{
     device::{
-        exact, mma,
+        exact, mma, packed,
         product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
         quantize, sliced,
     },
     launch::launch,
     matrix::{Form, GpuMatrix, GpuVector},
     queue::{Words, cubes},
-    tables::{self, Entry, Launch, Table},
+    tables::{self, Bias, Entry, Launch, Table},
 };
 
 /// Rows of a tile on the ordinary units.
@@ -66,7 +69,7 @@ pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, sla
     [0..2, 2..3].map(|half| {
         let entries = experts.iter().map(|expert| {
             let matrices = expert.iter().flat_map(|expert| half.clone().map(|index| expert.each()[index]));
-            matrices.zip(0..).map(|(matrix, offset)| Entry { matrix, bias: None, offset }).collect()
+            matrices.zip(0..).map(|(matrix, offset)| Entry { matrix, bias: Bias::Own, offset, heads: 1 }).collect()
         });
         Table::new(&entries.collect::<Vec<_>>(), slabs_max)
     })
@@ -89,20 +92,26 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
     }
 
-    /// For each matrix, with its bias, `x [n, in] -> [n, out]`.
-    pub(super) fn project(&mut self, x: &Rows<R>, matrices: &[(&GpuMatrix, Option<&GpuVector>)]) -> Vec<Words> {
+    /// For each matrix, with its bias, `x [n, heads * in] -> [n, out]`. Each head has an equal share of a matrix's rows.
+    pub(super) fn project(
+        &mut self,
+        x: &Rows<R>,
+        matrices: &[(&GpuMatrix, Option<&GpuVector>)],
+        heads: usize,
+    ) -> Vec<Words> {
         let [rows, width] = x.dims();
         let (mut entries, mut offset) = (Vec::new(), 0);
         for (matrix, bias) in matrices {
-            assert!(matrix.cols == width && bias.is_none_or(|bias| bias.values.len() == matrix.rows));
-            entries.push(Entry { matrix, bias: bias.map(|bias| &bias.values[..]), offset });
+            assert!(heads * matrix.cols == width && bias.is_none_or(|bias| bias.values.len() == matrix.rows));
+            let bias = bias.map_or(Bias::None, |bias| Bias::Given(&bias.values));
+            entries.push(Entry { matrix, bias, offset, heads });
             offset += matrix.rows.next_multiple_of(self.queue.alignment());
         }
         let out = self.queue.empty(rows * offset);
         let outputs = entries.iter().map(|entry| out.part(rows * entry.offset, rows * entry.matrix.rows)).collect();
         let (place, slabs_max) = (&matrices[0].0.parts[0].place, self.slabs_max());
         let ids = matrices.iter().flat_map(|(matrix, bias)| [Some(matrix.id), bias.map(|bias| bias.id)]).collect();
-        let table = self.projections.entry((place.slab(), place.at())).or_default().get(ids, |_| {
+        let table = self.projections.entry((place.slab(), place.at(), heads)).or_default().get(ids, |_| {
             let table = Table::new(&[entries], slabs_max);
             let words = self.queue.upload(&table.words);
             table.at(words)
@@ -136,15 +145,22 @@ impl<R: CubeRuntime> GpuKernels<R> {
             done += at.count;
             Some(ExpertTerms { expert: work.expert, pairs: (*pairs)?, at })
         });
-        self.feed_forward(x, &[gate_up.at(first), down.at(second)], &plan, &terms.collect::<Vec<_>>())
+        let activations = work.chunk_by(|a, b| a.expert.gate.activation == b.expert.gate.activation).map(|run| {
+            let values = run.iter().map(|work| work.rows.len() * work.expert.gate.rows.next_multiple_of(GROUP));
+            (run[0].expert.gate.activation, values.sum())
+        });
+        let (activations, terms): (Vec<_>, Vec<_>) = (activations.collect(), terms.collect());
+        self.feed_forward(x, &[gate_up.at(first), down.at(second)], &plan, &activations, &terms)
     }
 
-    /// `[pairs, d]`. The output of a pair whose expert is not in the tables means nothing.
+    /// `[pairs, d]`. The output of a pair whose expert is not in the tables means nothing. Each of `activations` applies to the
+    /// next so many hidden values.
     pub(super) fn feed_forward(
         &self,
         x: &Rows<R>,
         [gate_up, down]: &ExpertTables,
         plan: &Plan,
+        activations: &[(Activation, usize)],
         terms: &[ExpertTerms<'_>],
     ) -> Words {
         let values = plan.pairs.hidden;
@@ -162,15 +178,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
         add_terms(0, GATE_UP, &input, &gates_ups, 0);
         add_terms(1, GATE_UP, &input, &gates_ups, values);
         drop(input);
-        // SAFETY: both buffers were made for so many values.
-        unsafe {
-            launch!(
-                quantize::activate::Activate,
-                self.queue,
-                cubes(values.div_ceil(quantize::THREADS)),
-                quantize::THREADS,
-                [gates_ups.arg(), hidden.0.arg(), values as u32]
-            );
+        let mut first = 0;
+        for (activation, count) in activations.iter().filter(|(_, count)| *count > 0) {
+            self.activate(*activation, &gates_ups, &hidden.0, first..first + count);
+            first += count;
         }
         let outputs = self.queue.empty(plan.pairs.words.len() / 2 * x.dims()[1]);
         self.multiply(down, Stage::Down(plan), &hidden, &outputs);
@@ -178,14 +189,37 @@ impl<R: CubeRuntime> GpuKernels<R> {
         outputs
     }
 
+    /// Writes the hidden values `range` to `hidden`, in both forms.
+    fn activate(&self, activation: Activation, gates_ups: &Words, hidden: &Words, range: Range<usize>) {
+        let (kind, alpha, limit) = match activation {
+            Activation::Silu => (quantize::SILU, 0.0, 0.0),
+            Activation::GeluTanh => (quantize::GELU_TANH, 0.0, 0.0),
+            Activation::ClampedSwiglu { alpha, limit } => (quantize::CLAMPED_SWIGLU, alpha, limit),
+            other => panic!("the GPU kernels have no activation {other:?}"),
+        };
+        let values = gates_ups.len() / 2;
+        assert!(range.end <= values);
+        // SAFETY: both buffers were made for so many values.
+        unsafe {
+            launch!(
+                quantize::activate::Activate,
+                self.queue,
+                cubes(range.len().div_ceil(quantize::THREADS)),
+                quantize::THREADS,
+                [gates_ups.arg(), hidden.arg(), values as u32, range.start as u32, range.end as u32, alpha, limit],
+                [kind]
+            );
+        }
+    }
+
     /// `x` as the matrices of `table` read it, and where its int8 form begins.
     fn input(&self, x: &Rows<R>, table: &Table<Words>) -> (Words, u32) {
         let (buffer, values) = (words(x), x.dims().iter().product::<usize>());
-        if buffer.len() > values || !table.has_sliced() {
+        if buffer.len() > values || !table.reads_int8() {
             return (buffer, values as u32);
         }
         let (out, int8_at) = self.operand(x.dims());
-        // SAFETY: rows of a sliced matrix are whole groups, so `out` has room for both forms.
+        // SAFETY: rows of such a matrix are whole groups, so `out` has room for both forms.
         unsafe {
             launch!(
                 quantize::quantize::Quantize,
@@ -216,7 +250,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 plan.map_or(&table.words, |plan| &plan.words).arg(),
                 plan.map_or(&table.words, |plan| &plan.pairs.words).arg(),
                 x.arg(),
-                *int8_at,
+                if form.reads_int8() { *int8_at } else { 0 },
                 code,
                 launch,
                 unit_rows as u32,
@@ -238,6 +272,16 @@ impl<R: CubeRuntime> GpuKernels<R> {
                             exact::THREADS,
                             [product, out],
                             [kind, tile]
+                        );
+                    }
+                    Form::Packed { .. } => {
+                        launch!(
+                            packed::packed::Packed,
+                            self.queue,
+                            grid(1, tile),
+                            packed::THREADS,
+                            [product, out],
+                            [tile]
                         );
                     }
                     Form::Sliced { refined } if unit_rows == mma::ROWS => {

@@ -4,7 +4,7 @@ use burn_cubecl::CubeRuntime;
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceVector,
     low_rank::AdaptedRows,
-    routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Shortlists},
+    routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists},
 };
 use cubecl::CubeCount;
 
@@ -78,18 +78,33 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
 impl<R: CubeRuntime> Routing for GpuKernels<R> {
     fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes> {
+        self.scored_route(x, residual, router, Scoring::default())
+    }
+
+    fn scored_route(
+        &mut self,
+        x: &DeviceRows,
+        residual: &DeviceRows,
+        router: Router<'_>,
+        scoring: Scoring<'_>,
+    ) -> Option<Routes> {
+        let Scoring { logit_bias, sigmoid, selection_bias, groups, top_groups, scale, ungated_shared, .. } = scoring;
         let Router { matrix, shared_gate, top_k, norm_topk_prob, finer_bits } = router;
         self.tag.check(&([x, residual], (matrix, shared_gate)));
+        self.tag.check(&[logit_bias, selection_bias]);
         let ([n, d], experts) = (x.dims(), matrix.get::<Self>().rows);
         assert!(residual.dims() == x.dims() && (1..=experts).contains(&top_k));
-        if experts > EXPERTS_MAX || top_k > TOP_K_MAX {
+        let [logit_bias, selection_bias] = [logit_bias, selection_bias].map(|bias| bias.map(DeviceVector::get::<Self>));
+        assert!(experts.is_multiple_of(groups) && selection_bias.is_none_or(|bias| bias.values.len() == experts));
+        if experts > EXPERTS_MAX || top_k > TOP_K_MAX || groups > route::THREADS {
             return None;
         }
-        let matrices = [matrix].into_iter().chain(shared_gate).map(|matrix| (matrix.get::<Self>(), None));
-        let logits = self.project(x.as_tensor::<Self>(), &matrices.collect::<Vec<_>>());
+        let gate = shared_gate.map(|gate| (gate.get::<Self>(), None));
+        let matrices = [(matrix.get::<Self>(), logit_bias)].into_iter().chain(gate);
+        let logits = self.project(x.as_tensor::<Self>(), &matrices.collect::<Vec<_>>(), 1);
         let width = 2 * (top_k + 1) + 1;
         let routes = self.queue.empty(n * width);
-        // SAFETY: there are logits for each row. Without a shared expert they stand in for its gate, which nothing uses.
+        // SAFETY: there are logits for each row. They stand in for a missing gate or bias, which nothing uses.
         unsafe {
             launch!(
                 route::route::Route,
@@ -99,12 +114,16 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                 [
                     logits[0].arg(),
                     logits[logits.len() - 1].arg(),
+                    selection_bias.map_or(&logits[0], |bias| &bias.words).arg(),
                     words(residual.as_tensor::<Self>()).arg(),
                     routes.arg(),
                     d as u32,
-                    finer_bits
+                    finer_bits,
+                    top_groups as u32,
+                    scale,
+                    u32::from(ungated_shared)
                 ],
-                [experts, top_k, norm_topk_prob]
+                [experts, top_k, norm_topk_prob, sigmoid, selection_bias.is_some(), groups]
             );
         }
         Some(Routes { words: self.handle(routes, [n, width]), top_k })
@@ -152,7 +171,11 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
             let at = Strided { first: rows.start * (top_k + 1) + top_k, step: top_k + 1, count: rows.len() };
             Some(ExpertTerms { expert: (*experts.last()?)?, pairs: pairs.block.as_ref()?, at })
         });
-        let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan, &terms.collect::<Vec<_>>());
+        let mut activations = experts.iter().flatten().map(|expert| expert.gate.activation);
+        let activation = activations.next().unwrap_or_default();
+        assert!(activations.all(|other| other == activation), "the experts of a layer have one activation");
+        let activations = [(activation, plan.pairs.hidden)];
+        let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan, &activations, &terms.collect::<Vec<_>>());
         let (table, expert_words) = (tables[1].words.clone(), tables[1].parts * ENTRY);
         Some(RoutedOutputs(Box::new(Outputs { values, routes: routes.clone(), table, expert_words })))
     }

@@ -16,7 +16,7 @@ use super::GpuKernels;
 use crate::{
     device::low_rank,
     launch::launch,
-    matrix::{Form, GpuMatrix},
+    matrix::GpuMatrix,
     queue::{Memo, Words},
 };
 
@@ -57,7 +57,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             return;
         }
         let [a, b] = pair.factors().map(|factor| self.factor(factor));
-        let int8_at = if matches!(matrix.form, Form::Sliced { .. }) { of.x.1 } else { 0 };
+        let int8_at = if matrix.form.reads_int8() { of.x.1 } else { 0 };
         // SAFETY: the pair has the matrix's shape, and the product has read and written the same places.
         unsafe {
             launch!(

@@ -31,7 +31,7 @@ use crate::{
     support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, unturned, weight},
 };
 
-fn exact(values: &[f32], dtype: DType, rows: usize) -> Weight {
+pub fn exact(values: &[f32], dtype: DType, rows: usize) -> Weight {
     let bytes = |value: &f32| match dtype {
         DType::BF16 => value.to_le_bytes()[2..].to_vec(),
         DType::F16 => f16::from_f32(*value).to_le_bytes().to_vec(),
@@ -122,7 +122,7 @@ impl Order {
 }
 
 #[track_caller]
-fn check(found: &[f32], expected: &[f32], what: &str) {
+pub fn check(found: &[f32], expected: &[f32], what: &str) {
     assert_eq!(found.len(), expected.len());
     for (index, (found, expected)) in found.iter().zip(expected).enumerate() {
         assert!(found.to_bits() == expected.to_bits(), "{what}: output {index} is {found:e}, not {expected:e}");
@@ -278,7 +278,8 @@ fn a_rows_bits_do_not_hang_on_the_batch() {
 }
 
 /// Largest difference, relative to the largest expected value.
-fn distance(found: &[f32], expected: &[f32]) -> f32 {
+pub fn distance(found: &[f32], expected: &[f32]) -> f32 {
+    assert!(found.len() == expected.len() && found.iter().all(|value| value.is_finite()));
     let size = expected.iter().fold(0.0f32, |most, value| most.max(value.abs()));
     found.iter().zip(expected).fold(0.0f32, |worst, (a, b)| worst.max((a - b).abs())) / size
 }

@@ -2,5 +2,8 @@
 
 mod device;
 mod kernels;
+mod mixers;
+mod packed;
+mod routers;
 #[path = "../../../kernels/tests/it/support.rs"]
 mod support;

@@ -1,7 +1,7 @@
 //! Compares a GPU with the CPU on one whole layer, before the GPU may serve.
 //!
 //! Small synthetic models run through an ordinary engine on both devices: a prompt, then single tokens. Their logits depend on
-//! every kernel: norms, projections, rotary embedding, the KV cache, attention, the router, experts and the output head.
+//! norms, projections, rotary embedding, the caches, attention or DeltaNet, the router, experts and the output head.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use coel_kernels::kv::KvPrecision;
 use coel_weights::{
     config::ModelSpec,
     layout::{self, TensorSpec},
+    packed::Encoding,
     parts::{Entry, frame},
     slices::Precision,
     tensors::Tensors,
@@ -31,7 +32,6 @@ use crate::{
     },
 };
 
-const HIDDEN: usize = 128;
 const VOCABULARY: usize = 512;
 const EXPERTS: usize = 4;
 /// Enough rows for several tiles and two KV pages, with the last of each incomplete.
@@ -41,8 +41,12 @@ const PAGE_TOKENS: usize = 16;
 /// One model, and how it is held.
 struct Case {
     name: &'static str,
-    /// Qwen2-MoE has biases and a shared expert, and Qwen3-MoE has norms of queries and keys.
+    /// Qwen2-MoE has biases and a shared expert, and Qwen3-MoE has norms of queries and keys. Qwen3.5's first layer is DeltaNet.
+    /// DeepSeek-V3 has latent attention and a sigmoid router.
     family: [&'static str; 2],
+    hidden: usize,
+    /// Set if the output head is packed. Only the tuned kernels run such a case: burn has no code of its own for it.
+    head: Option<Encoding>,
     trunk: Precision,
     /// For the experts with even and with odd numbers.
     experts: [Precision; 2],
@@ -51,10 +55,12 @@ struct Case {
     tolerance: f32,
 }
 
-const CASES: [Case; 2] = [
+const CASES: [Case; 4] = [
     Case {
         name: "exact",
         family: ["qwen2_moe", "Qwen2MoeForCausalLM"],
+        hidden: 128,
+        head: None,
         trunk: Precision::Exact,
         experts: [Precision::Exact; 2],
         kv: KvPrecision::F32,
@@ -64,10 +70,33 @@ const CASES: [Case; 2] = [
     Case {
         name: "quantized",
         family: ["qwen3_moe", "Qwen3MoeForCausalLM"],
+        hidden: 128,
+        head: None,
         trunk: Precision::Q8,
         experts: [Precision::Q4, Precision::Q8],
         kv: KvPrecision::F16,
         tolerance: 2e-2,
+    },
+    // In these, only the head's input is rounded to 8 bits.
+    Case {
+        name: "recurrent",
+        family: ["qwen3_5_moe_text", "Qwen3_5MoeForCausalLM"],
+        hidden: 256,
+        head: Some(Encoding::Q4_K),
+        trunk: Precision::Exact,
+        experts: [Precision::Exact; 2],
+        kv: KvPrecision::F32,
+        tolerance: 5e-3,
+    },
+    Case {
+        name: "latent",
+        family: ["deepseek_v3", "DeepseekV3ForCausalLM"],
+        hidden: 256,
+        head: Some(Encoding::Q6_K),
+        trunk: Precision::Exact,
+        experts: [Precision::Exact; 2],
+        kv: KvPrecision::F32,
+        tolerance: 5e-3,
     },
 ];
 
@@ -105,7 +134,7 @@ impl SelfCheck {
 /// Compares `executor` on a probed GPU with the same executor on the CPU.
 pub(super) fn run(device: Device, executor: ExecutorKind) -> Result<SelfCheck, String> {
     let mut comparisons = Vec::new();
-    for case in &CASES {
+    for case in CASES.iter().filter(|case| case.head.is_none() || executor == ExecutorKind::Tuned) {
         let model = Model::new(case);
         let found = model.run(device, executor).map_err(reason)?;
         let expected = model.run(Device::Cpu, executor).map_err(|error| format!("on the CPU: {error}"))?;
@@ -159,19 +188,32 @@ struct Model {
 
 impl Model {
     fn new(case: &Case) -> Self {
-        let config = json!({
+        let mut config = json!({
             "model_type": case.family[0], "architectures": [case.family[1]], "torch_dtype": "bfloat16", "hidden_act": "silu",
-            "num_hidden_layers": 1, "hidden_size": HIDDEN, "vocab_size": VOCABULARY, "tie_word_embeddings": false,
-            "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": HIDDEN / 4, "max_position_embeddings": 64,
+            "num_hidden_layers": 1, "hidden_size": case.hidden, "vocab_size": VOCABULARY, "tie_word_embeddings": false,
+            "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 32, "max_position_embeddings": 64,
             "rope_theta": 100.0, "rms_norm_eps": 1e-6, "intermediate_size": 64, "moe_intermediate_size": 64,
             "shared_expert_intermediate_size": 96, "num_experts": EXPERTS, "num_experts_per_tok": 2,
             "norm_topk_prob": case.trunk != Precision::Exact, "decoder_sparse_step": 1,
         });
+        let own = match case.family[0] {
+            "qwen3_5_moe_text" => json!({
+                "linear_num_key_heads": 3, "linear_num_value_heads": 6, "linear_key_head_dim": 16, "linear_value_head_dim": 32,
+            }),
+            "deepseek_v3" => json!({
+                "num_key_value_heads": 4, "q_lora_rank": null, "kv_lora_rank": 32, "qk_nope_head_dim": 24, "qk_rope_head_dim": 8,
+                "head_dim": 8, "v_head_dim": 32, "first_k_dense_replace": 0, "n_routed_experts": EXPERTS, "n_group": 1, "topk_group": 1,
+            }),
+            _ => json!({}),
+        };
+        own.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
         let spec = ModelSpec::parse(&config.to_string()).expect("a valid configuration");
         let rng = &mut ChaCha8Rng::seed_from_u64(1);
-        let trunk = tensors(&layout::trunk(spec.config()), case.trunk, rng);
+        let trunk = tensors(&layout::trunk_tensors(&spec), case.trunk, case.head, rng);
         let experts = layout::experts(spec.config())
-            .map(|id| (id, tensors(&layout::expert(spec.config(), id), case.experts[usize::from(id.index % 2)], rng)))
+            .map(|id| {
+                (id, tensors(&layout::expert_tensors(&spec, id), case.experts[usize::from(id.index % 2)], None, rng))
+            })
             .collect();
         Self { spec, kv: case.kv, trunk, experts }
     }
@@ -203,22 +245,25 @@ impl Model {
 }
 
 /// Random weights whose outputs have about the size of their inputs, so that an error in any block shows in the logits.
-fn tensors(specs: &[TensorSpec], precision: Precision, rng: &mut ChaCha8Rng) -> Tensors {
-    let entries: Vec<_> = specs
-        .iter()
-        .map(|TensorSpec { name, shape }| Entry {
-            name,
-            dtype: "BF16",
-            shape: shape.clone(),
-            bytes: 2 * shape.iter().product::<usize>() as u64,
-        })
-        .collect();
-    let mut file = frame(None, &entries);
-    for spec in specs {
-        for index in 0..spec.shape.iter().product() {
-            file.extend(bf16::from_f32(weight(spec, index, rng.random_range(-1.0..1.0))).to_le_bytes());
+fn tensors(specs: &[TensorSpec], precision: Precision, head: Option<Encoding>, rng: &mut ChaCha8Rng) -> Tensors {
+    let stored = |spec @ TensorSpec { name, shape }: &TensorSpec| {
+        let count: usize = shape.iter().product();
+        if let Some(encoding) = head.filter(|_| name == layout::HEAD) {
+            let bytes = encoding.random_blocks(count / encoding.block_cols(), rng.random());
+            return (format!("{name}@{encoding}"), "U8", vec![shape[0], bytes.len() / shape[0]], bytes);
         }
-    }
+        let values = (0..count).map(|index| bf16::from_f32(weight(spec, index, rng.random_range(-1.0..1.0))));
+        (name.clone(), "BF16", shape.clone(), values.flat_map(bf16::to_le_bytes).collect())
+    };
+    let stored: Vec<_> = specs.iter().map(stored).collect();
+    let entries = stored.iter().map(|(name, dtype, shape, bytes)| Entry {
+        name,
+        dtype,
+        shape: shape.clone(),
+        bytes: bytes.len() as u64,
+    });
+    let mut file = frame(None, &entries.collect::<Vec<_>>());
+    stored.iter().for_each(|(.., bytes)| file.extend_from_slice(bytes));
     let tensors = Tensors::parse(file.into(), "the self-check's weights").expect("a valid file");
     tensors.sliced(precision).expect("finite weights in whole groups")
 }
@@ -226,11 +271,12 @@ fn tensors(specs: &[TensorSpec], precision: Precision, rng: &mut ChaCha8Rng) -> 
 /// Element `index` of a tensor, from `noise` in -1..1.
 ///
 /// Rounding must not change which experts a token gets. So the first columns of an embedding favor two experts by a wide margin,
-/// and the router mostly reads those columns.
+/// the router mostly reads those columns, and its selection bias is small.
 fn weight(TensorSpec { name, shape }: &TensorSpec, index: usize, noise: f32) -> f32 {
     let columns = shape[shape.len() - 1];
     let (row, column) = (index / columns, index % columns);
     match shape[..] {
+        [EXPERTS] => 0.02 * noise,
         [_] if name.contains("norm") => 1.0 + 0.25 * noise,
         [_] => 0.5 * noise,
         _ if name == layout::EMBED && column < EXPERTS => [4.0, 3.0, -3.0, -4.0][(row + column) % EXPERTS],
@@ -249,9 +295,9 @@ mod tests {
     }
 
     /// The same tensors, but for one that has other random values.
-    fn disturbed(tensors: &Tensors, spec: &TensorSpec, precision: Precision) -> Tensors {
+    fn disturbed(tensors: &Tensors, spec: &TensorSpec, precision: Precision, head: Option<Encoding>) -> Tensors {
         let others = tensors.select(tensors.iter().map(|(name, _)| name).filter(|name| *name != spec.name));
-        let other = super::tensors(std::slice::from_ref(spec), precision, &mut ChaCha8Rng::seed_from_u64(2));
+        let other = super::tensors(std::slice::from_ref(spec), precision, head, &mut ChaCha8Rng::seed_from_u64(2));
         Tensors::merge([others, other]).unwrap()
     }
 
@@ -262,18 +308,18 @@ mod tests {
             let expected = on_cpu(&Model::new(case));
             let verdict = |model: &Model| SelfCheck(compare(case, &expected, &on_cpu(model)).into()).verdict();
             assert_eq!(verdict(&Model::new(case)), Ok(()));
-            let config = Model::new(case).spec.config().clone();
-            for spec in layout::trunk(&config) {
+            let whole = Model::new(case).spec;
+            for spec in layout::trunk_tensors(&whole) {
                 let mut model = Model::new(case);
-                model.trunk = disturbed(&model.trunk, &spec, case.trunk);
-                // The router is exact in both cases, and its noise is too small to show beside quantization.
-                let is_excused = spec.shape[0] == EXPERTS && case.trunk != Precision::Exact;
+                model.trunk = disturbed(&model.trunk, &spec, case.trunk, case.head);
+                // The router is exact in all cases, and its noise is too small to show beside quantization.
+                let is_excused = spec.shape[0] == EXPERTS && case.tolerance > 1e-3;
                 assert!(is_excused || verdict(&model).is_err(), "{}: {}", case.name, spec.name);
             }
             for index in 0..EXPERTS {
                 let mut model = Model::new(case);
                 let (id, tensors) = &mut model.experts[index];
-                *tensors = disturbed(tensors, &layout::expert(&config, *id)[0], case.experts[index % 2]);
+                *tensors = disturbed(tensors, &layout::expert_tensors(&whole, *id)[0], case.experts[index % 2], None);
                 let error = verdict(&model).unwrap_err();
                 assert!(error.starts_with(&format!("{} prefill differs from the CPU by ", case.name)), "{error}");
             }

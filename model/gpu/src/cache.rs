@@ -1,0 +1,29 @@
+//! The one cache type of the GPU kernels, which holds either pages or recurrent state.
+
+use crate::{kv_cache::PagedCache, state_pool::StatePool};
+
+/// What some layers keep of all sessions on one device.
+#[derive(Debug)]
+pub struct GpuCache(pub(crate) Contents);
+
+#[derive(Debug)]
+pub(crate) enum Contents {
+    Pages(PagedCache),
+    State(StatePool),
+}
+
+impl GpuCache {
+    pub(crate) fn pages(&self) -> &PagedCache {
+        match &self.0 {
+            Contents::Pages(pages) => pages,
+            Contents::State(_) => panic!("attention needs a KV cache, not a pool of recurrent state"),
+        }
+    }
+
+    pub(crate) fn state(&mut self) -> &mut StatePool {
+        match &mut self.0 {
+            Contents::State(pool) => pool,
+            Contents::Pages(_) => panic!("a recurrent layer needs a pool of state, not a KV cache"),
+        }
+    }
+}

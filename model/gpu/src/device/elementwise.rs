@@ -1,0 +1,48 @@
+//! Kernels with one thread for each output value. They write [both forms](super::quantize) unless `int8_at` is zero.
+
+use cubecl::prelude::*;
+
+use super::{
+    numbers::{INFINITE, NAN, magnitude, sigmoid, tanh},
+    quantize::{THREADS, emit},
+};
+
+/// `x * constant`
+pub const SCALE: u32 = 0;
+/// `tanh(x / constant) * constant`, or NaN if `x` is not finite.
+pub const SOFTCAP: u32 = 1;
+/// `x * sigmoid(gate)`
+pub const GATE: u32 = 2;
+
+/// `function` of so many `values`.
+#[cube(launch_unchecked)]
+pub fn apply(
+    x: &Array<f32>,
+    gate: &Array<f32>,
+    out: &mut Array<u32>,
+    int8_at: u32,
+    values: u32,
+    function: u32,
+    constant: f32,
+) {
+    let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
+    let from = min(at, end - 1usize);
+    let mut value = x[from];
+    if function == SCALE {
+        value *= constant;
+    } else if function == SOFTCAP {
+        let capped = u32::reinterpret(tanh(value / constant) * constant);
+        value = f32::reinterpret(select(magnitude(value) < INFINITE, capped, NAN));
+    } else {
+        value *= sigmoid(gate[from]);
+    }
+    emit(value, at, end, out, int8_at);
+}
+
+/// The values `first..first + count` of every `run` values of `x`; so many `values` in all.
+#[cube(launch_unchecked)]
+pub fn columns(x: &Array<f32>, out: &mut Array<u32>, int8_at: u32, values: u32, run: u32, first: u32, count: u32) {
+    let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
+    let to = min(at, end - 1usize) as u32;
+    emit(x[(to / count * run + first + to % count) as usize], at, end, out, int8_at);
+}

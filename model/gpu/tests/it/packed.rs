@@ -1,0 +1,212 @@
+//! Packed matrices, matrices of several heads, and experts with biases and other activations, against the CPU.
+
+use coel_gpu::kernels::TensorCores;
+use coel_kernels::{DynKernels, Gated};
+use coel_weights::{
+    matrix::{Activation, DType, Matrix},
+    packed::Encoding,
+    slices::{Precision, Weight},
+};
+
+use crate::{
+    device::{gpu, gpu_with},
+    kernels::{check, distance, exact},
+    support::{bits, experts, linear, oracle, rng, rows, weight},
+};
+
+const SWIGLU: Activation = Activation::ClampedSwiglu { alpha: 1.702, limit: 1.5 };
+
+fn packed(encoding: Encoding, rows: usize, cols: usize) -> Weight {
+    Matrix::random(encoding, rows, cols, (rows * cols) as u64).unwrap().into()
+}
+
+fn fp8(rows: usize, cols: usize, block: [usize; 2]) -> Matrix {
+    let scales = (0..rows.div_ceil(block[0]) * cols.div_ceil(block[1])).map(|index| (3 + index % 11) as f32 * 1e-4);
+    Matrix::fp8(Encoding::FP8.random_blocks(rows * cols, 1).into(), rows, cols, scales.collect(), block).unwrap()
+}
+
+/// Every encoding, with rows that take more than one round of the kernel and begin anywhere in a word.
+fn matrices() -> Vec<Weight> {
+    let cols = |encoding: Encoding| if encoding.block_cols() == 256 { 768 } else { 544 };
+    let all = Encoding::ALL.iter().map(|encoding| packed(*encoding, 19, cols(*encoding)));
+    // Partial blocks, one scale in all, rows that begin inside a block, and two shapes that the device widens.
+    let scaled = [
+        fp8(19, 160, [8, 64]),
+        fp8(5, 96, [usize::MAX; 2]),
+        fp8(30, 64, [8, 32]).row_range(5..27).unwrap(),
+        fp8(19, 64, [16, 16]),
+        fp8(19, 50, [8, 32]),
+    ];
+    all.chain(scaled.map(Weight::from)).collect()
+}
+
+fn name(weight: &Weight) -> String {
+    format!("{:?} {} x {}", weight.encoding(), weight.rows(), weight.cols())
+}
+
+fn values(weight: &Weight) -> Vec<f32> {
+    let mut values = vec![0.0; weight.rows() * weight.cols()];
+    values.chunks_mut(weight.cols()).enumerate().for_each(|(row, values)| weight.widen_row(row, values));
+    values
+}
+
+#[test]
+fn every_encoding_matches_the_cpu_with_the_same_bits_in_any_batch() {
+    let Some(mut kernels) = gpu() else { return };
+    let mut rng = rng(20);
+    for weight in matrices() {
+        let (cols, outputs) = (weight.cols(), weight.rows());
+        let mut x = rows(11, cols, &mut rng);
+        let together = linear(&mut *kernels, &x, &weight);
+        let off = distance(&together, &linear(&mut oracle(), &x, &weight));
+        assert!(off < 5e-6, "{}: off by {off}", name(&weight));
+        check(
+            &linear(&mut *kernels, &x[9 * cols..10 * cols], &weight),
+            &together[9 * outputs..10 * outputs],
+            &name(&weight),
+        );
+        x[cols + 37] = f32::NAN;
+        let found = linear(&mut *kernels, &x[..2 * cols], &weight);
+        check(&found[..outputs], &together[..outputs], &name(&weight));
+        assert!(found[outputs..].iter().all(|value| value.is_nan()), "{}", name(&weight));
+    }
+}
+
+#[test]
+fn matrices_of_different_encodings_share_a_launch() {
+    let Some(mut kernels) = gpu() else { return };
+    let weights = [packed(Encoding::Q4_K, 20, 256), packed(Encoding::Q6_K, 7, 256), packed(Encoding::MXFP4, 33, 256)];
+    let (x, bias) = (rows(3, 256, &mut rng(21)), rows(1, 7, &mut rng(22)));
+    let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| {
+        // Projections ignore the bias that a weight carries.
+        let matrices =
+            weights.clone().map(|weight| kernels.matrix(weight.clone().with_bias(vec![9.0; weight.rows()]).unwrap()));
+        let (x, bias) = (kernels.upload(x.clone(), 256), kernels.vector(bias.clone()));
+        let before = kernels.routing().map(|device| device.counts());
+        let outputs = kernels.linears(&x, &[(&matrices[0], None), (&matrices[1], Some(&bias)), (&matrices[2], None)]);
+        if let Some((device, before)) = kernels.routing().zip(before) {
+            assert_eq!((device.counts() - before).launches, 2, "the int8 form of x, and the products");
+        }
+        outputs.into_iter().flat_map(|rows| kernels.download(rows)).collect::<Vec<_>>()
+    });
+    assert!(distance(&found, &expected) < 5e-6);
+}
+
+#[test]
+fn a_weight_is_read_back_with_its_encoding_bias_and_activation() {
+    let Some(kernels) = gpu() else { return };
+    let mut rng = rng(23);
+    let others = Precision::ALL.map(|precision| weight(precision, 19, 96, &mut rng));
+    for (index, plain) in matrices().into_iter().chain(others).enumerate() {
+        let biased = plain.clone().with_bias(rows(1, plain.rows(), &mut rng)).unwrap().with_activation(SWIGLU);
+        let given = Gated { gate: biased.clone(), up: plain, down: biased };
+        let found = kernels.expert_weights(&kernels.expert(given.clone()));
+        for (found, given) in found.each().into_iter().zip(given.each()) {
+            let facts =
+                |weight: &Weight| (weight.encoding(), weight.precision(), weight.activation(), weight.bias().map(bits));
+            assert!(facts(found) == facts(given) && bits(&values(found)) == bits(&values(given)), "matrix {index}");
+            if let (Weight::Exact(found), Weight::Exact(given)) = (found, given) {
+                assert!(found.bytes() == given.bytes(), "matrix {index}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_packed_matrix_takes_the_bytes_of_its_source() {
+    let Some(kernels) = gpu() else { return };
+    let bytes = |weight: &Weight| {
+        kernels.expert_bytes(&Gated { gate: weight.clone(), up: weight.clone(), down: weight.clone() }) / 3
+    };
+    for encoding in Encoding::ALL {
+        let weight = packed(*encoding, 200, 256);
+        let biased = weight.clone().with_bias(vec![0.0; 200]).unwrap();
+        assert!((0..256).contains(&(bytes(&weight) - weight.bytes() as u64)), "{encoding}");
+        assert!((800..800 + 256).contains(&(bytes(&biased) - weight.bytes() as u64)), "{encoding}");
+    }
+    assert_eq!(bytes(&fp8(16, 64, [16, 16]).into()), 16 * 64 * 4, "held as F32");
+}
+
+#[test]
+fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
+    // With so many rows, sliced matrices take the kernel for tensor cores.
+    let Some(mut kernels) = gpu_with(TensorCores::Emulated) else { return };
+    let (mut rng, d, width) = (rng(24), 256, 64);
+    let mut floats = |outputs, cols| weight(Precision::Exact, outputs, cols, &mut rng);
+    let plans = [
+        (
+            [packed(Encoding::Q4_K, width, d), packed(Encoding::IQ4_XS, width, d), packed(Encoding::Q5_0, d, width)],
+            SWIGLU,
+        ),
+        ([packed(Encoding::MXFP4, width, d), floats(width, d), fp8(d, width, [128, 32]).into()], SWIGLU),
+        ([floats(50, d), packed(Encoding::Q3_K, 50, d), floats(d, 50)], Activation::GeluTanh),
+        (
+            [
+                weight(Precision::Q4, width, d, &mut rng),
+                packed(Encoding::Q8_0, width, d),
+                weight(Precision::Q8, d, width, &mut rng),
+            ],
+            Activation::Silu,
+        ),
+    ];
+    let plans = plans.map(|(matrices, activation)| {
+        let [gate, up, down] = matrices.map(|matrix| {
+            let bias = rows(1, matrix.rows(), &mut rng).into_iter().map(|value| value / 4.0).collect();
+            matrix.with_bias(bias).unwrap()
+        });
+        Gated { gate: gate.with_activation(activation), up, down }
+    });
+    let x = rows(10, d, &mut rng);
+    let work =
+        [(0, (0..10).rev().collect()), (1, vec![3, 4]), (3, vec![]), (2, vec![5, 0, 5]), (3, vec![1, 2]), (1, vec![7])];
+    let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| experts(kernels, &x, &plans, &work));
+    let pairs = work.iter().flat_map(|(expert, rows)| rows.iter().map(move |row| (*expert, *row)));
+    for (index, (expert, row)) in pairs.enumerate() {
+        // A last bit of the activation may move a value to the next int8 step.
+        let off = distance(&found[index], &expected[index]);
+        assert!(off < if matches!(expert, 1 | 2) { 1e-5 } else { 2e-3 }, "expert {expert}, row {row}: off by {off}");
+        if index % 3 == 1 {
+            check(&experts(&mut *kernels, &x, &plans, &[(expert, vec![row])])[0], &found[index], "alone");
+        }
+    }
+}
+
+#[test]
+fn each_head_is_multiplied_by_its_own_rows() {
+    let Some(mut kernels) = gpu() else { return };
+    let (mut rng, heads) = (rng(25), 3);
+    let floats = exact(&rows(heads * 19, 24, &mut rng), DType::F32, heads * 19);
+    for weight in [floats, packed(Encoding::Q5_0, heads * 19, 96), fp8(heads * 7, 64, [4, 32]).into()] {
+        let width = heads * weight.cols();
+        let product = |kernels: &mut dyn DynKernels, x: &[f32]| {
+            let (x, matrix) = (kernels.upload(x.to_vec(), width), kernels.matrix(weight.clone()));
+            let product = kernels.head_linear(&x, &matrix, heads);
+            kernels.download(product)
+        };
+        let x = rows(9, width, &mut rng);
+        let found = product(&mut *kernels, &x);
+        let off = distance(&found, &product(&mut oracle(), &x));
+        assert!(off < 5e-6, "{}: off by {off}", name(&weight));
+        check(&product(&mut *kernels, &x[8 * width..]), &found[8 * weight.rows()..], &name(&weight));
+    }
+}
+
+#[test]
+#[ignore = "takes 280 MB and many seconds on a software device"]
+fn a_matrix_larger_than_a_slab_is_multiplied_and_read_back() {
+    let Some(mut kernels) = gpu() else { return };
+    let (weight, heads, mut rng) = (packed(Encoding::Q8_0, 3 * 21_000, 4128), 3, rng(26));
+    let x = rows(heads, weight.cols(), &mut rng);
+    let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| {
+        let (x, matrix) = (kernels.upload(x.clone(), x.len()), kernels.matrix(weight.clone()));
+        let product = kernels.head_linear(&x, &matrix, heads);
+        kernels.download(product)
+    });
+    assert!(distance(&found, &expected) < 1e-5);
+    let small = packed(Encoding::Q8_0, 1, 32);
+    let expert = kernels.expert(Gated { gate: weight.clone(), up: small.clone(), down: small });
+    let (Weight::Exact(found), Weight::Exact(given)) = (kernels.expert_weights(&expert).gate, weight) else {
+        panic!("sliced")
+    };
+    assert!(found.bytes() == given.bytes());
+}

@@ -1,0 +1,44 @@
+//! A grouped sigmoid router with biases on the device.
+
+use coel_kernels::routing::{Router, Scoring};
+use coel_weights::matrix::DType;
+
+use crate::{device::gpu, kernels::exact};
+
+#[test]
+fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
+    let Some(mut kernels) = gpu() else { return };
+    // Three groups of three. With the selection bias, every value that experts are chosen by is negative.
+    let scores: [[f32; 9]; 3] = [
+        // The best expert is alone in its group, and the bias lifts the second group above the third.
+        [0.9, 0.1, 0.1, 0.6, 0.1, 0.2, 0.6, 0.5, 0.5],
+        [0.1, 0.8, 0.7, 0.1, 0.1, 0.1, 0.6, 0.6, 0.6],
+        // Ties go to the lower group, and to the lower expert.
+        [0.5, 0.5, 0.5, 0.1, 0.1, 0.1, 0.5, 0.5, 0.5],
+    ];
+    let expected = [[3, 5], [1, 2], [0, 1]];
+    let mut selection_bias = vec![-2.0; 9];
+    selection_bias[5] += 0.4;
+    // The router's matrix is the identity, and its bias is one.
+    let logits = scores.as_flattened().iter().map(|score| (score / (1.0 - score)).ln() - 1.0);
+    let identity: Vec<f32> = (0..81).map(|index| f32::from(index % 10 == 0)).collect();
+    let (x, matrix) = (kernels.upload(logits.collect(), 9), kernels.matrix(exact(&identity, DType::F32, 9)));
+    let biases = [vec![1.0; 9], selection_bias].map(|values| kernels.vector(values));
+    let mut scoring = Scoring::default();
+    [scoring.logit_bias, scoring.selection_bias] = biases.each_ref().map(Some);
+    (scoring.sigmoid, scoring.groups, scoring.scale, scoring.ungated_shared) = (true, 3, 2.5, true);
+    let router = Router { matrix: &matrix, shared_gate: None, top_k: 2, norm_topk_prob: true, finer_bits: 22 };
+    let routes = kernels.routing().unwrap().scored_route(&x, &x, router, scoring).unwrap();
+    let words = kernels.download(routes.words.clone());
+    for (row, (scores, expected)) in scores.iter().zip(expected).enumerate() {
+        for ((expert, weight), wanted) in routes.row(&words, row).0.zip(expected) {
+            let share = scores[wanted] / (scores[expected[0]] + scores[expected[1]]);
+            assert!(
+                usize::from(expert) == wanted && (weight - 2.5 * share).abs() < 1e-5,
+                "row {row}: {expert} by {weight}"
+            );
+        }
+        // The weights follow the experts of all rows, and a row's last is the shared expert's.
+        assert_eq!(words[9 + 3 * row + 2], 1.0);
+    }
+}
