@@ -29,12 +29,15 @@ fn logits_and_greedy_tokens_are_those_of_transformers() {
             let ((shape, logits), (greedy_shape, greedy)) =
                 (reference.floats("logits").unwrap(), reference.integers("greedy").unwrap());
             let (prompt, vocab, length) = (shape[1], shape[2], greedy_shape[1]);
+            // Rounding errors accumulate in recurrent state, which transformers computes in another order.
+            let is_recurrent = checkpoint.spec().layers().iter().any(|layer| layer.delta_net().is_some());
+            let tolerance = if is_recurrent { 1e-4 } else { 1e-5 };
             let mut model =
                 Model::load(&mut *kernels, checkpoint.spec(), checkpoint.tensors().clone(), length, KvPrecision::F32);
             for (tokens, expected) in greedy.chunks(length).zip(logits.chunks(prompt * vocab)) {
                 let mut found =
                     [model.advance(&tokens[..5], 0, 5), model.advance(&tokens[5..prompt], 5, prompt - 5)].concat();
-                assert_close(&found, expected, 1e-5, &what);
+                assert_close(&found, expected, tolerance, &what);
                 for position in prompt..length {
                     let last = &found[found.len() - vocab..];
                     let best = (0..vocab).max_by(|a, b| last[*a].total_cmp(&last[*b])).unwrap();
