@@ -16,6 +16,7 @@ mod gpu;
 mod hybrid;
 mod part_blobs;
 mod published;
+mod routers;
 mod routing;
 mod several_gpus;
 mod slices;
