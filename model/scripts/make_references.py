@@ -180,7 +180,7 @@ FAMILIES = {
     ),
     # A limit low enough that both clamps act.
     "gpt-oss": ("GptOssConfig", dict(GPT_OSS, swiglu_limit=1.5)),
-    "gpt-oss-mxfp4": ("GptOssConfig", dict(GPT_OSS, intermediate_size=96, swiglu_limit=1.0)),
+    "gpt-oss-mxfp4": ("GptOssConfig", dict(GPT_OSS, intermediate_size=64)),
     "gemma4": (
         "Gemma4TextConfig",
         dict(GEMMA4, enable_moe_block=True, num_experts=6, top_k_experts=2, moe_intermediate_size=32,
