@@ -1,0 +1,131 @@
+"""Converts the tiny checkpoints of make_references.py to GGUF with llama.cpp's own converter.
+
+    python model/scripts/make_gguf_goldens.py LLAMA_CPP                  # rewrites model/tests/gguf
+    python model/scripts/make_gguf_goldens.py LLAMA_CPP --check COEL     # converts every case and runs `coel eval` on it
+
+LLAMA_CPP is a checkout of llama.cpp. Weights stay BF16, MXFP4 or F32, so a file must give the logits that transformers
+computed from its checkpoint. Only the converter's vocabulary step is replaced, because it does not know the tiny
+tokenizer.
+"""
+
+import argparse
+import importlib
+import json
+import logging
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+TESTS = Path(__file__).resolve().parent.parent / "tests"
+# Of a logit, relative to the largest one.
+LOGIT_ERROR_MAX = 1e-5
+
+
+class Case(NamedTuple):
+    checkpoint: str
+    # Whether the file is kept in the repository: those whose tensors differ from the checkpoint's in more than names.
+    kept: bool = False
+    flags: tuple[str, ...] = ()
+    # Replacements for settings that GGUF cannot express. They need a checkpoint and a reference of their own.
+    changes: dict[str, Any] | None = None
+
+
+CASES = [
+    Case("llama"),
+    Case("llama-3", kept=True),
+    Case("llama-tied", flags=("--fuse-qkv",)),
+    Case("mixtral", flags=("--split-max-tensors", "8", "--no-tensor-first-split")),
+    Case("granite-moe", kept=True),
+    Case("qwen2", flags=("--fuse-qkv",)),
+    Case("qwen3", changes={"use_sliding_window": False}),
+    Case("qwen2-moe-normed", changes={"norm_topk_prob": False, "qkv_bias": True}),
+    Case("qwen3-moe"),
+    Case("olmoe"),
+    Case("qwen3_5-moe", kept=True),
+    Case("qwen3_5-moe-text", flags=("--fuse-gate-up-exps", "--no-mtp")),
+    Case("gpt-oss-mxfp4", kept=True),
+    Case("gpt-oss", changes={"swiglu_limit": 7.0}),
+    Case("gemma4", kept=True),
+    Case("gemma4-dense"),
+    Case("deepseek-v3", kept=True),
+    Case("glm4-moe", kept=True),
+    Case("glm4-moe-lite", changes={"rope_interleave": True, "mlp_layer_types": ["dense", "sparse"],
+                                   "first_k_dense_replace": 1}),
+]
+
+
+def set_vocab(model: Any) -> None:
+    model.get_vocab_base_pre = lambda _tokenizer: "glm4" if "Glm4" in type(model).__name__ else "gpt-2"
+    model._set_vocab_gpt2()
+
+
+def convert(folder: Path, file: Path, flags: tuple[str, ...]) -> None:
+    converter = importlib.import_module("convert_hf_to_gguf")
+    architecture = json.loads((folder / "config.json").read_text())["architectures"][0]
+    converter.get_model_class(architecture).set_vocab = set_vocab
+    sys.argv = ["convert", str(folder), "--outfile", str(file), "--outtype", "bf16", "--model-name", "tiny", *flags]
+    converter.main()
+
+
+def checkpoint(case: Case, scratch: Path) -> Path:
+    """The folder with the case's checkpoint and reference."""
+    if case.changes is None:
+        return next(folder for kind in ("families", "quantized") if (folder := TESTS / kind / case.checkpoint).is_dir())
+    references = importlib.import_module("make_references")
+    references.FAMILIES[case.checkpoint][1].update(case.changes)
+    folder = scratch / f"{case.checkpoint}-changed"
+    folder.mkdir(exist_ok=True)
+    references.make_checkpoint(case.checkpoint, folder)
+    references.save_file(references.reference_of(folder)[0], folder / "reference.safetensors")
+    return folder
+
+
+def check(coel: Path, model: Path, reference: Path) -> bool:
+    # burn computes quantized weights in f32, where the tuned kernels round activations to int8.
+    executor = "burn" if "mxfp4" in model.name else "tuned"
+    command = [coel, "eval", "--model", model, "--reference", reference, "--executor", executor, "--json"]
+    run = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False)
+    if not run.stdout:
+        print(f"{model.name}: {run.stderr.strip()}")
+        return False
+    report = json.loads(run.stdout)
+    error, equal, total = (report[key] for key in ("max_rel_logit_error", "greedy_equal", "greedy_total"))
+    print(f"{model.name}: logit error {error:.1e}, {equal} of {total} greedy tokens equal", flush=True)
+    return bool(error <= LOGIT_ERROR_MAX and equal == total)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("llama_cpp", type=Path, help="a checkout of llama.cpp")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="only these checkpoints")
+    parser.add_argument("--check", type=Path, metavar="COEL", help="the coel binary that evaluates every case")
+    parser.add_argument("--out", type=Path, help="convert every case into this folder, and keep it")
+    arguments = parser.parse_args()
+    sys.path.insert(0, str(arguments.llama_cpp))
+    sys.dont_write_bytecode = True
+    logging.basicConfig(level=logging.ERROR)
+    everything = arguments.check or arguments.out
+    passed = True
+    with tempfile.TemporaryDirectory() as temporary:
+        scratch = arguments.out or Path(temporary)
+        for case in CASES:
+            if not (everything or case.kept) or (arguments.names and case.checkpoint not in arguments.names):
+                continue
+            out = scratch / case.checkpoint if everything else TESTS / "gguf"
+            out.mkdir(parents=True, exist_ok=True)
+            try:
+                folder = checkpoint(case, scratch)
+                convert(folder, out / f"{case.checkpoint}.gguf", case.flags)
+            except Exception:
+                logging.getLogger(__name__).exception("%s was not converted", case.checkpoint)
+                passed = False
+                continue
+            if arguments.check:
+                passed &= check(arguments.check, out, folder / "reference.safetensors")
+    sys.exit(0 if passed else 1)
+
+
+if __name__ == "__main__":
+    main()
