@@ -12,7 +12,7 @@
 //! | shortly before the end of a prompt | major | the next turn, if the template rewrites the reply; a repeated prompt |
 //! | where a prompt leaves the cached pages | major | a shared system prompt |
 //! | a session's latest | minor, and major once the session ends | the next turn, if the template keeps the reply; failover |
-//! | one every [`STRIDE`] tokens | minor | a prefix that ends anywhere else |
+//! | one every [`STRIDE`] tokens, [thinned](StatePool::thin) later | minor | a prefix that ends anywhere else |
 
 use std::ops::Range;
 
@@ -79,6 +79,10 @@ pub(super) struct StateTable {
     replaced: Option<Mark>,
     /// The position of the last snapshot that was not dropped.
     kept: usize,
+    /// The minor snapshots that it kept during prefill, in order. Some may be evicted or major by now.
+    of_prompt: Vec<Mark>,
+    /// The same during decode.
+    of_reply: Vec<Mark>,
     /// The key of the last snapshot that it made major.
     major: Option<u64>,
 }
@@ -201,13 +205,17 @@ impl StatePool {
         if let Some(replaced) = table.replaced.take() {
             let is_needed = table.latest.is_none_or(|latest| latest.position - table.kept > STRIDE);
             match self.slot_of(replaced.key).map(|slot| &mut self.slots[slot]) {
-                Some(slot) if is_needed || slot.is_major() || slot.tables > 0 => table.kept = replaced.position,
+                Some(slot) if is_needed || slot.is_major() || slot.tables > 0 => {
+                    table.kept = replaced.position;
+                    if rows.len() == 1 { &mut table.of_reply } else { &mut table.of_prompt }.push(replaced);
+                }
                 Some(slot) => slot.snapshot = None,
                 None => {}
             }
         }
         if table.other.is_none() {
             let slot = self.evict(is_cached);
+            let slot = self.thin(table, slot).unwrap_or(slot);
             self.slots[slot] = Slot { tables: 1, ..Slot::default() };
             table.other = Some(slot as u32);
         }
@@ -278,6 +286,27 @@ impl StatePool {
             reachable.map(|snapshot| (spares_majors && snapshot.is_major, snapshot.used_at))
         };
         unused().min_by_key(|(_, slot)| value(slot)).expect("a slot is reserved for every batch").0
+    }
+
+    /// If the `oldest` slot has a minor snapshot of the table's own prompt, the one to evict in its place. By age alone, a long
+    /// question or reply would displace all snapshots of the system prompt before it.
+    fn thin(&self, table: &mut StateTable, oldest: usize) -> Option<usize> {
+        let is_spare = |slot: usize| self.slots[slot].tables == 0 && !self.slots[slot].is_major();
+        table.of_prompt.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));
+        table.of_reply.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));
+        table.of_prompt.iter().find(|mark| self.slot_of(mark.key) == Some(oldest))?;
+        if let [first, _, ..] = table.of_reply[..] {
+            return self.slot_of(first.key);
+        }
+        // The gap that each would leave, relative to its distance from the end. Those that stay are denser towards the end.
+        let marks = &table.of_prompt;
+        let end = marks.last()?.position + STRIDE;
+        let loss = |index: usize| {
+            let before = index.checked_sub(1).map_or(0, |before| marks[before].position);
+            let after = marks.get(index + 1).map_or(end, |after| after.position);
+            (after - before) * end / (end - marks[index].position)
+        };
+        self.slot_of(marks[(0..marks.len()).min_by_key(|index| loss(*index))?].key)
     }
 }
 

@@ -96,6 +96,14 @@ fn a_shared_system_prompt_outlasts_a_long_chat() {
 }
 
 #[test]
+fn a_long_question_and_reply_leave_most_of_a_system_prompt_cached() {
+    let (mut world, system) = (World::new(4800, &[]).with_state(true), tokens(1400, 1));
+    world.chat(&[&system[..], &tokens(2400, 2)].concat(), &tokens(800, 3));
+    let rows = world.chat(&[&system[..], &[7]].concat(), &[]);
+    assert!(rows < 700, "{rows} rows");
+}
+
+#[test]
 fn a_session_waits_for_slots_and_an_idle_one_yields_them() {
     let mut world = world();
     (1..=4).for_each(|session| _ = world.run(session, 0, &tokens(10, session as u32)));
