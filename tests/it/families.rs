@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use coel_model::budget::footprint::Footprint;
+use coel_model::nn::batch::CHUNK_ROWS;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
@@ -16,7 +18,7 @@ use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::{Value, json};
 
-use crate::support::{fixture, launcher, setting, turn};
+use crate::support::{launcher, setting, turn};
 
 const KV_TOKENS: usize = 2048;
 /// How often a kill is tried that needs a request to be still running.
@@ -24,7 +26,7 @@ const ATTEMPTS: usize = 5;
 
 /// A copy, with a longer context, of the golden checkpoint that `COEL_FAMILY` names, or else of one with recurrent layers.
 fn model(folder: &Path) -> PathBuf {
-    let (families, copy) = (fixture().join("../tests/families"), folder.join(MODEL));
+    let (families, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families"), folder.join(MODEL));
     let is_hybrid = |path: &PathBuf| {
         Checkpoint::open(path).is_ok_and(|model| model.spec().layers().iter().any(|layer| layer.delta_net().is_some()))
     };
@@ -101,8 +103,10 @@ async fn both_splits_reply_like_one_node_and_survive_a_kill() {
             stages::wait_for(&mut mesh, goal.at_once()).await.unwrap();
         }
     };
+    // The planner gives every stage the buffers of the model's widest layer.
+    let slack = Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry());
     tokio::join!(
-        check(Split::Layers, shares.stage(2), Goal::STAGED),
+        check(Split::Layers, shares.stage(2) + slack, Goal::STAGED),
         check(Split::Experts, shares.percent(70), Goal::SERVING)
     );
 }

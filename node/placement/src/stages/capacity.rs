@@ -341,7 +341,11 @@ impl<'a> Planner<'a> {
 
     /// The end of the longest range from `start` that fits a device; `start` if none does.
     pub fn reach(&self, device: usize, start: usize, level: Level) -> usize {
-        let (mut fitting, mut too_long) = (start, self.layers.count() + 1);
+        let (mut fitting, mut too_long) = (start, self.layers.count());
+        // The last stage saves no rows, so it may fit where a shorter range does not.
+        if start < too_long && self.fit(device, start..too_long, level).is_some() {
+            return too_long;
+        }
         while too_long - fitting > 1 {
             let end = fitting.midpoint(too_long);
             *if self.fit(device, start..end, level).is_some() { &mut fitting } else { &mut too_long } = end;
