@@ -83,8 +83,15 @@ fn contents(file: &Path) -> BTreeMap<String, (Vec<usize>, Vec<f64>)> {
 }
 
 #[test]
-fn every_family_survives_a_round_trip_bit_for_bit() {
+fn every_family_survives_a_round_trip_bit_for_bit_or_is_refused() {
     for family in Family::ALL {
+        let published = json!({"architectures": [family.name()], "hidden_size_per_layer_input": 0, "head_dim": 64});
+        let published = ModelSpec::parse(&published.to_string()).unwrap();
+        if !published.layers().iter().all(|layer| layer.is_plain()) {
+            let refusal = import(tempdir().unwrap().path(), &published).unwrap_err();
+            assert!(matches!(refusal, AdapterError::Family(name) if name == family.name()), "{refusal}");
+            continue;
+        }
         let (spec, dir) = (testing::model(family.name(), json!({})), tempdir().unwrap());
         let mut adapter = testing::adapter(&spec, 3, 16.0 / 3.0, 1);
         adapter.metadata.expert_tokens.insert(1, vec![4, 0, 2]);
