@@ -38,12 +38,15 @@ fn select_lanes(cells: &[u8], size: usize, groups: usize, rows: &[usize]) -> Vec
     selected
 }
 
-/// Cuts `matrix` into runs of `run` rows, transposes each and stacks the results. A packed matrix is widened to f32 first,
-/// because its blocks run along rows.
+/// Cuts `matrix` into runs of `run` rows, transposes each and stacks the results. Block FP8 stays packed if it can. Any
+/// other packed matrix is widened to f32 first, because its blocks run along rows.
 ///
 /// # Panics
 /// If `run` does not divide the number of rows.
 pub(super) fn transpose_runs(matrix: &Matrix, run: usize) -> Matrix {
+    if let Some(transposed) = transpose_fp8_runs(matrix, run) {
+        return transposed;
+    }
     let plain = if matrix.encoding().is_some() { matrix.widened() } else { matrix.clone() };
     let (cols, dtype) = (plain.cols(), plain.dtype());
     let mut bytes = vec![0; plain.bytes().len()];
@@ -55,6 +58,24 @@ pub(super) fn transpose_runs(matrix: &Matrix, run: usize) -> Matrix {
         }
     }
     Matrix::new(bytes.into(), dtype, plain.rows() / run * cols, run).expect("the number of values is unchanged")
+}
+
+/// `None` unless `matrix` is FP8 and its runs consist of whole blocks of at least 32 rows.
+fn transpose_fp8_runs(matrix: &Matrix, run: usize) -> Option<Matrix> {
+    let (scales, rows, cols) = (matrix.scales()?, matrix.rows(), matrix.cols());
+    let is_block = |height: &usize| {
+        run.is_multiple_of(*height) && (0..rows).all(|row| scales.of_row(row) == scales.of_row(row - row % height))
+    };
+    let height = [128, 64, 32].into_iter().find(is_block)?;
+    let width = Some(scales.block()[1]).filter(|width| cols.is_multiple_of(*width))?;
+    let (mut bytes, mut values) = (vec![0; rows * cols], Vec::new());
+    for (first, to) in (0..rows).step_by(run).zip(bytes.chunks_mut(run * cols)) {
+        transpose::<1>(matrix.rows_bytes(first..first + run), to, run, cols);
+        for block in 0..cols / width {
+            values.extend((first..first + run).step_by(height).map(|row| scales.of_row(row)[block]));
+        }
+    }
+    Matrix::fp8(bytes.into(), rows / run * cols, run, values, [width, height])
 }
 
 /// Transposes `[rows, cols]` values of `SIZE` bytes, a band of rows at a time so that reads stay in the cache.
@@ -98,6 +119,16 @@ mod tests {
             assert_eq!((selected.precision(), selected.encoding()), (weight.precision(), weight.encoding()));
             assert_eq!(values(&selected), rows.iter().map(|row| all[*row].clone()).collect::<Vec<_>>());
         }
+    }
+
+    #[test]
+    fn fp8_runs_of_whole_blocks_stay_packed() {
+        // Every other block of rows, as the key half of each head of latent attention.
+        let rows = (0..1024).filter(|row| row / 128 % 2 == 0);
+        let matrix = Matrix::random(Encoding::FP8, 1024, 384, 3).unwrap().select_rows(rows).unwrap();
+        let transposed = transpose_runs(&matrix, 256);
+        assert_eq!(transposed.encoding(), Some(Encoding::FP8));
+        assert_eq!(values(&transposed.into()), values(&transpose_runs(&matrix.widened(), 256).into()));
     }
 
     #[test]
