@@ -282,6 +282,9 @@ mod tests {
     use super::*;
     use crate::weights::{checkpoint::Checkpoint, parts::kinds, parts::parts};
 
+    /// These also store an image encoder or a prediction layer. Only their text model is put together again.
+    const WITH_OTHER_TENSORS: [&str; 4] = ["deepseek-v3", "gemma4", "glm4-moe", "qwen3_5-moe"];
+
     /// The bundled model, and a tiny one of each family.
     fn checkpoints() -> Vec<PathBuf> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -326,7 +329,18 @@ mod tests {
             let blobs: Vec<_> = parts.iter().map(|part| blob(part, &files)).collect();
             let assembly = Assembly::as_published(checkpoint.spec(), &parts, SHARD_BYTES);
             assert_eq!(assembly.index, None);
-            assert!(written(&assembly, &blobs) == files, "{}", dir.display());
+            let written = written(&assembly, &blobs);
+            if !WITH_OTHER_TENSORS.iter().any(|name| dir.ends_with(name)) {
+                assert!(written == files, "{}", dir.display());
+                continue;
+            }
+            let out = tempfile::tempdir().unwrap();
+            std::fs::copy(dir.join("config.json"), out.path().join("config.json")).unwrap();
+            std::fs::write(out.path().join("model.safetensors"), &written[0]).unwrap();
+            let again = Checkpoint::open(out.path()).unwrap();
+            for (name, view) in checkpoint.tensors().iter() {
+                assert!(again.tensors().get(name).unwrap().bytes.as_slice() == view.bytes.as_slice(), "{name}");
+            }
         }
     }
 

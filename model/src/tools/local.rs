@@ -7,10 +7,12 @@
 //! with what the process had before, is no more than the budgets. It answers nothing by itself.
 
 mod plan;
+mod precision;
 
 use std::{io, path::Path};
 
 use self::plan::{Memories, Plan};
+pub use self::precision::Resolved;
 use super::text_file::READING_BYTES;
 use crate::{
     budget::{
@@ -41,7 +43,6 @@ use coel_weights::{
     layout::{self, ExpertId},
     memory::PAGE,
     slices::Precision,
-    slicing::quantized::Resolved,
     tensors::Tensors,
 };
 

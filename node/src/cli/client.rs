@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_cloud::Location;
+use coel_model::weights::checkpoint::Checkpoint;
 use humantime::format_duration;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
@@ -112,6 +113,10 @@ pub async fn status(client: ClientArgs, watch: bool) -> Result<(), Failure> {
 /// `coel model import`.
 pub async fn import(dir: PathBuf, client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
     let dir = paths::checkpoint_for_node(&dir)?;
+    // The node reports what is wrong with the checkpoint, but its notices only reach its own log.
+    for notice in Checkpoint::open_headers(&dir).iter().flat_map(Checkpoint::notices) {
+        note(format_args!("Warning: {notice}."));
+    }
     print_model(&add_model(&Request::Import { dir, name }, &client.data.dir).await?, &client)
 }
 

@@ -99,9 +99,9 @@ struct Inspection {
     dtype: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     source_type: Option<String>,
-    #[serde(flatten)]
     /// One slot of recurrent state; 0 without recurrent layers.
     state_bytes_per_sequence: u64,
+    #[serde(flatten)]
     inventory: Inventory,
     #[serde(skip_serializing_if = "Option::is_none")]
     budget: Option<Budget>,

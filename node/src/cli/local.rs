@@ -20,7 +20,7 @@ use coel_model::tools::eval::{
 };
 use coel_model::tools::gate_bias;
 use coel_model::tools::generate::{LocalModel, LocalOptions};
-use coel_model::tools::local::LocalError;
+use coel_model::tools::local::{LocalError, Resolved};
 use coel_model::tools::popularity;
 use coel_model::tools::predictor::PredictorChoice;
 use coel_model::tools::text_file::{self, Rereadable};
@@ -28,7 +28,6 @@ use coel_model::tools::trace::write_trace;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::input::target;
 use coel_model::weights::slices::Precision;
-use coel_model::weights::slicing::quantized::Resolved;
 use serde::Serialize;
 
 use super::console::{ReplyText, note, stdout};

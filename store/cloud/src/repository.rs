@@ -186,7 +186,14 @@ impl Repository {
     /// The files of the GGUF model that the location means, in order. `None` for a safetensors checkpoint. Without a tag, a
     /// repository with only GGUF files stands for its one model, or else for a usual 4-bit quantization.
     pub async fn gguf_files(&self) -> Result<Option<Vec<String>>, Error> {
-        let names = self.files().await?.iter().map(|file| file.name.as_str()).collect();
+        let names: BTreeSet<_> = self.files().await?.iter().map(|file| file.name.as_str()).collect();
+        // A local folder stands for the model at its top, as in an import.
+        if self.0.location.folder().is_some() && self.0.choice.is_none() {
+            let top = names.iter().copied().filter(|name| !name.contains('/')).collect();
+            if let Ok(files @ Some(_)) = gguf::choose(&top, None) {
+                return Ok(files);
+            }
+        }
         let hint = if self.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
         gguf::choose(&names, self.0.choice.as_ref()).map_err(|why| self.error(None, Problem::Malformed(why + hint)))
     }
@@ -281,6 +288,10 @@ impl Repository {
     }
 
     async fn list(&self) -> Result<Vec<File>, Problem> {
+        // The folder of a GGUF file may be a home folder or a whole bucket, so it is not listed.
+        if let (Source::Store(_) | Source::Web(_), Some(file)) = (&self.0.source, &self.0.choice) {
+            return self.found(BTreeSet::new(), gguf::shards(file.as_str()).into_iter().collect()).await;
+        }
         match &self.0.source {
             Source::Hub(hub) => {
                 let description = self.0.cloud.describe(&hub.name, &hub.commit, self.0.choice.as_ref()).await?;
@@ -294,10 +305,7 @@ impl Repository {
                 });
                 checked(files.await?)
             }
-            Source::Web(_) => match &self.0.choice {
-                Some(file) => self.found(BTreeSet::new(), gguf::shards(file.as_str()).into_iter().collect()).await,
-                None => self.well_known().await,
-            },
+            Source::Web(_) => self.well_known().await,
         }
     }
 

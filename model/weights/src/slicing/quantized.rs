@@ -3,13 +3,7 @@
 //! Exact is the checkpoint's own values at its own size, which may be less than that of Q8 or Q4. Slices of such weights are
 //! quantized twice, so they are made only on request, and only if they are smaller.
 
-use super::{part_slices::part_bytes, widened::widened_parts};
-use crate::{
-    config::ModelSpec,
-    folder::ModelFolder,
-    parts::{Part, parts},
-    slices::Precision,
-};
+use crate::{config::ModelSpec, parts::Part, slices::Precision};
 
 /// A quantized type as users know it, such as `Q4_K_M`, `FP8` or `MXFP4`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +13,9 @@ pub struct SourceType<'a>(&'a str);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the model's weights are {source_type}, and {asked} is more precision than they have; use them as they are (exact), \
-     or pull a {tag} GGUF of the model (ORG/NAME:{tag}) or its original BF16 checkpoint",
-    tag = if *.asked == Precision::Q4 { "Q4_K_M" } else { "Q8_0" }
+     or pull a {tag} GGUF of the model (ORG/NAME:{tag}) or its original BF16 checkpoint{exception}",
+    tag = if *.asked == Precision::Q4 { "Q4_K_M" } else { "Q8_0" },
+    exception = if .source_type == "MXFP4" { " (gpt-oss has no more precise version)" } else { "" }
 )]
 pub struct TooPrecise {
     source_type: String,
@@ -98,70 +93,6 @@ impl ExactOnly {
     }
 }
 
-/// The precisions at which one machine holds a model folder.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Resolved {
-    pub trunk: Precision,
-    pub experts: Precision,
-    /// What the user has to be told: that weights are quantized twice, or are not held as asked.
-    pub notice: Option<String>,
-    /// Whether any weights are quantized twice.
-    pub is_requantized: bool,
-}
-
-impl Resolved {
-    /// Resolves the precisions that were asked for. It changes nothing for a model that is not quantized.
-    ///
-    /// # Errors
-    /// [`TooPrecise`].
-    pub fn new(folder: &ModelFolder, trunk: Precision, experts: Precision) -> Result<Self, TooPrecise> {
-        let (spec, mut held) = (folder.spec(), Self { trunk, experts, notice: None, is_requantized: false });
-        let has_experts = spec.config().sparse_layers().next().is_some();
-        let Some(source) = SourceType::of(spec) else {
-            if has_experts && experts != Precision::Exact && !spec.has_sliceable_experts() {
-                held.experts = Precision::Exact;
-                held.notice = Some("the experts of this checkpoint have no slices, and are used as they are".into());
-            }
-            return Ok(held);
-        };
-        let (packed, exact) = match folder {
-            ModelFolder::Checkpoint(checkpoint) => {
-                let parts = parts(checkpoint);
-                (ExactOnly::of(spec, &parts), Some(parts))
-            }
-            ModelFolder::Sliced(_) => (ExactOnly { trunk: true, experts: true }, None),
-        };
-        let classes =
-            [(&mut held.trunk, packed.trunk, false), (&mut held.experts, packed.experts && has_experts, true)];
-        for (precision, is_packed, of_experts) in classes {
-            let asked = *precision;
-            if !is_packed || asked == Precision::Exact {
-                continue;
-            }
-            let has_fewer_bits = source.resolve(asked)? != Precision::Exact;
-            if exact.as_ref().is_some_and(|parts| !has_fewer_bits || !is_q4_smaller(parts, of_experts)) {
-                *precision = Precision::Exact;
-                let as_they_are =
-                    || format!("the model's weights are {source} already, and are used as they are for {asked}");
-                held.notice.get_or_insert_with(as_they_are);
-            } else {
-                (held.notice, held.is_requantized) = (Some(source.quantized_twice(asked)), true);
-            }
-        }
-        Ok(held)
-    }
-}
-
-/// A type's name can mislead: the experts of a Q8_0 file of gpt-oss are MXFP4.
-fn is_q4_smaller(parts: &[Part], of_experts: bool) -> bool {
-    let parts: Vec<_> = parts.iter().filter(|part| part.expert().is_some() == of_experts).cloned().collect();
-    let exact: u64 = parts.iter().map(Part::data_bytes).sum();
-    let sliced =
-        widened_parts(parts, 0).iter().map(|part| part_bytes(part).map(|bytes| bytes.base)).sum::<Result<u64, _>>();
-    sliced.is_ok_and(|sliced| sliced < exact)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,5 +113,7 @@ mod tests {
         }
         let message = SourceType("Q4_K_M").resolve(Q8).unwrap_err().to_string();
         assert!(message.contains("are Q4_K_M") && message.contains("pull a Q8_0 GGUF"), "{message}");
+        assert!(!message.contains("gpt-oss"), "{message}");
+        assert!(SourceType("MXFP4").resolve(Q8).unwrap_err().to_string().contains("gpt-oss has no more precise"));
     }
 }

@@ -300,6 +300,22 @@ async fn a_folder_is_read_by_the_same_rules() {
 }
 
 #[tokio::test]
+async fn a_local_gguf_model_is_found_whatever_is_around_it() {
+    let (_checkpoint, _hub, cloud, _) = started().await;
+    let (folder, shards) = (tempfile::tempdir().unwrap(), ["m-Q8_0-00001-of-00002.gguf", "m-Q8_0-00002-of-00002.gguf"]);
+    std::fs::create_dir(folder.path().join("other")).unwrap();
+    for name in [shards[0], shards[1], "other/m-Q4_K_M.gguf"] {
+        std::fs::write(folder.path().join(name), "GGUF").unwrap();
+    }
+    let by_file = cloud.open(&folder.path().join(shards[1]).into()).await.unwrap();
+    assert_eq!(by_file.files().await.unwrap(), shards.map(|name| File { name: name.into(), bytes: 4 }));
+    let by_folder = cloud.open(&folder.path().to_owned().into()).await.unwrap();
+    for repository in [by_file, by_folder] {
+        assert_eq!(repository.gguf_files().await.unwrap().unwrap(), shards);
+    }
+}
+
+#[tokio::test]
 async fn a_proxy_of_the_environment_is_used_and_can_be_passed_by() {
     let folder = checkpoint();
     let proxy = Hub::start("org/name", folder.path()).await.unwrap();

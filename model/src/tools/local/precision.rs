@@ -1,0 +1,76 @@
+//! The precisions at which the local tools hold a model that is quantized already. Pure.
+
+use coel_weights::{
+    folder::ModelFolder,
+    parts::{Part, parts},
+    slices::Precision,
+    slicing::{
+        part_slices::part_bytes,
+        quantized::{ExactOnly, SourceType, TooPrecise},
+        widened_parts,
+    },
+};
+
+/// The precisions at which one machine holds a model folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Resolved {
+    pub trunk: Precision,
+    pub experts: Precision,
+    /// What the user has to be told: that weights are quantized twice, or are not held as asked.
+    pub notice: Option<String>,
+    /// Whether any weights are quantized twice.
+    pub is_requantized: bool,
+}
+
+impl Resolved {
+    /// Resolves the precisions that were asked for. It changes nothing for a model that is not quantized.
+    ///
+    /// # Errors
+    /// [`TooPrecise`].
+    pub fn new(folder: &ModelFolder, trunk: Precision, experts: Precision) -> Result<Self, TooPrecise> {
+        let (spec, mut held) = (folder.spec(), Self { trunk, experts, notice: None, is_requantized: false });
+        let has_experts = spec.config().sparse_layers().next().is_some();
+        let Some(source) = SourceType::of(spec) else {
+            if has_experts && experts != Precision::Exact && !spec.has_sliceable_experts() {
+                held.experts = Precision::Exact;
+                held.notice = Some("the experts of this checkpoint have no slices, and are used as they are".into());
+            }
+            return Ok(held);
+        };
+        let (packed, exact) = match folder {
+            ModelFolder::Checkpoint(checkpoint) => {
+                let parts = parts(checkpoint);
+                let packed = ExactOnly::of(spec, &parts);
+                ([packed.trunk, packed.experts], Some(parts))
+            }
+            ModelFolder::Sliced(_) => ([true; 2], None),
+        };
+        let classes = [(&mut held.trunk, packed[0], false), (&mut held.experts, packed[1] && has_experts, true)];
+        for (precision, is_packed, of_experts) in classes {
+            let asked = *precision;
+            if !is_packed || asked == Precision::Exact {
+                continue;
+            }
+            let has_fewer_bits = source.resolve(asked)? != Precision::Exact;
+            if exact.as_ref().is_some_and(|parts| !has_fewer_bits || !is_q4_smaller(parts, of_experts)) {
+                *precision = Precision::Exact;
+                let as_they_are =
+                    || format!("the model's weights are {source} already, and are used as they are for {asked}");
+                held.notice.get_or_insert_with(as_they_are);
+            } else {
+                (held.notice, held.is_requantized) = (Some(source.quantized_twice(asked)), true);
+            }
+        }
+        Ok(held)
+    }
+}
+
+/// A type's name can mislead: the experts of a Q8_0 file of gpt-oss are MXFP4.
+fn is_q4_smaller(parts: &[Part], of_experts: bool) -> bool {
+    let parts: Vec<_> = parts.iter().filter(|part| part.expert().is_some() == of_experts).cloned().collect();
+    let exact: u64 = parts.iter().map(Part::data_bytes).sum();
+    let sliced =
+        widened_parts(parts, 0).iter().map(|part| part_bytes(part).map(|bytes| bytes.base)).sum::<Result<u64, _>>();
+    sliced.is_ok_and(|sliced| sliced < exact)
+}
