@@ -133,7 +133,8 @@ impl Tensors {
         })?;
         let expected = (start as u64).saturating_add(metadata.data_len() as u64);
         if expected != found {
-            return Err(LoadError::Length { file: file(), expected, found });
+            let named = packing::truncation(&metadata, start as u64, found).map(|why| LoadError::invalid(source, why));
+            return Err(named.unwrap_or(LoadError::Length { file: file(), expected, found }));
         }
         let slice = slice_of(metadata.metadata().as_ref().unwrap_or(&HashMap::new()), source)?;
         let mut tensors = Self::of_sources(vec![file()]);

@@ -9,7 +9,7 @@
 //! The last two are the published forms. [`Tensors`] lists each under `NAME` with its logical shape. It keeps the scales
 //! under their own name, because they may come from another shard, but does not list them.
 
-use safetensors::Dtype;
+use safetensors::{Dtype, tensor::Metadata};
 
 use super::{TensorView, Tensors};
 use crate::{error::LoadError, matrix::Matrix, packed::Encoding};
@@ -198,6 +198,18 @@ impl Tensors {
     }
 }
 
+/// Names the first tensor that a file of `file_bytes` bytes, whose data begins at `start`, does not hold in full. `None` if
+/// it holds them all, or has no quantized tensor: such files are reported as [`LoadError::Length`].
+pub(super) fn truncation(metadata: &Metadata, start: u64, file_bytes: u64) -> Option<String> {
+    let tensors = metadata.tensors();
+    tensors.iter().find(|(name, info)| Packing::of_stored(name, info.dtype, &info.shape).is_some())?;
+    let ends = tensors.iter().map(|(name, info)| (start.saturating_add(info.data_offsets.1 as u64), name));
+    let (end, name) = ends.filter(|(end, _)| *end > file_bytes).min()?;
+    Some(format!(
+        "the file is truncated: tensor {name} ends at byte {end}, but the file has {file_bytes}; fetch it again"
+    ))
+}
+
 /// Joins MXFP4 values and their scales into ggml's blocks: the scale, then elements `j` and `j + 16` in byte `j`.
 fn mxfp4_blocks(values: &[u8], scales: &[u8]) -> Vec<u8> {
     let mut blocks = vec![[0; 17]; scales.len()];
@@ -261,6 +273,19 @@ mod tests {
 
         let sliced = tensors.sliced(Precision::Q8).unwrap();
         assert_eq!((sliced.len(), sliced.is_packed(), sliced.precision()), (1, false, Precision::Q8));
+    }
+
+    #[test]
+    fn a_truncated_file_names_the_first_incomplete_tensor() {
+        let truncated = |dtype, bytes| {
+            let entries = ["c", "b", "a"].map(|name| Entry { name, dtype, shape: vec![2, 2], bytes });
+            let mut file = frame(None, &entries);
+            file.extend(vec![0; bytes as usize + 1]);
+            Tensors::parse(file.into(), "shard").unwrap_err()
+        };
+        let message = truncated("F8_E4M3", 4).to_string();
+        assert!(message.contains("truncated: tensor b ends"), "{message}");
+        assert!(matches!(truncated("BF16", 8), LoadError::Length { .. }));
     }
 
     #[test]
