@@ -46,7 +46,8 @@ const SELECTOR: &str = "chat_template";
 pub enum ChatError {
     #[error(
         "the model has no chat template: add the chat_template.jinja of its instruction-tuned version to the \
-         model's folder, or ask for a completion of plain text instead of a chat"
+         model's folder (for a GGUF file, use that version's file), or ask for a completion of plain text instead of \
+         a chat"
     )]
     NoTemplate,
     #[error(

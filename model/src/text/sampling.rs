@@ -47,7 +47,8 @@ pub enum SamplingError {
     Empty,
     #[error(
         "the logit of token {token} is {value}: the model has non-finite weights, or its computation produced \
-         non-finite values; `coel model slice DIR OUT` scans a checkpoint and names the tensor, as an import does"
+         non-finite values; `coel model slice DIR OUT` scans a checkpoint and names the tensor, as an import does. \
+         Quantized tensors are not scanned; compare such a file with its published checksum"
     )]
     NotFinite { token: u32, value: f32 },
 }
