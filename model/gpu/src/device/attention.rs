@@ -131,23 +131,21 @@ fn load_query(
     }
 }
 
-/// Adds the products of a piece of this thread's query and key to sixteen partial `sums`.
+/// Adds the first `count` products of a piece of this thread's query and key to sixteen partial `sums`.
 #[cube]
 fn add_products(
     queries: &SharedMemory<f32>,
     keys: &SharedMemory<f32>,
-    offset: usize,
     sums: &mut Array<f32>,
     #[comptime] piece: usize,
-    #[comptime] dim: usize,
+    #[comptime] count: usize,
 ) {
     let (query, key) = (UNIT_POS as usize / SHARE * piece, UNIT_POS as usize % SHARE * comptime!(piece + 1));
-    let left = min(dim - offset, piece);
-    for step in 0..comptime!(piece.div_ceil(LANES)) {
+    for step in 0..comptime!(count.div_ceil(LANES)) {
         #[unroll]
         for lane in 0..LANES {
             let index = step * LANES + lane;
-            if index < left {
+            if index < count {
                 sums[lane] = fma(queries[query + index], keys[key + index], sums[lane]);
             }
         }
@@ -190,6 +188,8 @@ pub fn run(
     #[comptime] value_dim: usize,
 ) {
     let piece = comptime!(dim.min(PIECE));
+    // Where the last piece of a key begins.
+    let last = comptime!((dim - 1) / piece * piece);
     let outputs = comptime!((QUERIES * piece).div_ceil(RUN));
     let heads = heads as usize;
     let group = heads / pages.kv_heads as usize;
@@ -242,23 +242,27 @@ pub fn run(
             for index in 0..LANES {
                 sums[index] = 0.0f32;
             }
-            for index in 0..comptime!(dim.div_ceil(piece)) {
-                let offset = index * piece;
-                if comptime!(dim > piece) {
-                    load_query(q, head, offset, &mut queries, piece, dim);
+            if comptime!(dim > piece) {
+                for index in 0..comptime!((dim - 1) / piece) {
+                    load_query(q, head, index * piece, &mut queries, piece, dim);
+                    widen(keys, &places, first, min(end - first, SHARE), index * piece, &mut held, kind, piece, dim);
+                    sync_cube();
+                    if seen {
+                        add_products(&queries, &held, &mut sums, piece, piece);
+                    }
+                    sync_cube();
                 }
-                widen(keys, &places, first, min(end - first, SHARE), offset, &mut held, kind, piece, dim);
-                sync_cube();
-                if seen {
-                    add_products(&queries, &held, offset, &mut sums, piece, dim);
-                }
-                sync_cube();
+                load_query(q, head, last, &mut queries, piece, dim);
             }
+            widen(keys, &places, first, min(end - first, SHARE), last, &mut held, kind, piece, dim);
+            sync_cube();
             if seen {
+                add_products(&queries, &held, &mut sums, piece, comptime!(dim - last));
                 let score = total(&mut sums) * scale;
                 weights[query * RUN + first + lane] = score;
                 most = max(most, score);
             }
+            sync_cube();
             first += SHARE;
         }
         lanes[thread] = most;
