@@ -58,7 +58,8 @@ impl<'a> Bench<'a> {
     /// A prompt of `n` tokens, up to its last logits: tokens per second.
     pub fn prefill(&mut self, n: usize) -> Result<f64, EngineError> {
         let tokens = self.tokens(n);
-        let mut session = self.engine().open_session(n)?;
+        // As in llama-bench, nothing is cached. A snapshot of recurrent state would cost one more batch.
+        let mut session = self.engine.open_session_with(n, self.engine.session_options().clone().uncached())?;
         let start = Instant::now();
         block_on(session.advance(&tokens, Want::Last))?;
         Ok(n as f64 / start.elapsed().as_secs_f64())
