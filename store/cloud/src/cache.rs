@@ -4,9 +4,10 @@
 //! the commit of a branch or tag. This module makes no requests.
 
 use crate::environment::Environment;
-use crate::files::{CONFIG, INDEX, SINGLE, files_below, shards};
+use crate::files::{files_below, shards};
 use crate::gguf::{self, Choice};
 use crate::location::is_commit;
+use crate::names::{CONFIG, INDEX, SINGLE};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};

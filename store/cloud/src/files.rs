@@ -2,13 +2,10 @@
 
 use crate::error::Problem;
 use crate::location::is_inside;
+use crate::names::INDEX;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-
-pub(crate) const CONFIG: &str = "config.json";
-pub(crate) const INDEX: &str = "model.safetensors.index.json";
-pub(crate) const SINGLE: &str = "model.safetensors";
 
 /// How many files a repository may have.
 pub(crate) const FILES_MAX: usize = 20_000;

@@ -3,7 +3,7 @@
 //! A repository usually has one model in many quantizations. Each is a file, or shards named `NAME-00001-of-00003.gguf`,
 //! at the top or in a subfolder.
 
-use crate::files::{INDEX, SINGLE};
+use crate::names::{INDEX, SINGLE};
 use std::collections::{BTreeMap, BTreeSet};
 
 const EXTENSION: &str = ".gguf";

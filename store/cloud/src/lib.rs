@@ -14,8 +14,9 @@
 //! | `http` | one request: proxies, tokens, redirects, ranges | retry, environment |
 //! | `retry` | when a request is made again (pure) | error |
 //! | `error` | what went wrong, and what to do | location |
-//! | `gguf` | which GGUF files of a repository a tag means (pure) | files |
+//! | `gguf` | which GGUF files of a repository a tag means (pure) | names |
 //! | `environment`, `location`, `files` | what a node was told; where a checkpoint lies; its files | |
+//! | `names` | the fixed file names of a checkpoint | |
 //! | [`testing`] | an endpoint on this machine, for tests and demonstrations | |
 
 mod cache;
@@ -27,6 +28,7 @@ mod http;
 mod hugging_face;
 mod line;
 mod location;
+mod names;
 mod repository;
 mod retry;
 mod stores;

@@ -5,12 +5,13 @@
 
 use crate::environment::Environment;
 use crate::error::{Error, Problem};
-use crate::files::{CONFIG, FILES_MAX, File, INDEX, SINGLE, checked, shards};
+use crate::files::{FILES_MAX, File, checked, shards};
 use crate::gguf::{self, Choice};
 use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
 use crate::line::{Body, Line};
 use crate::location::{Location, Place, is_inside};
+use crate::names::{CONFIG, INDEX, SINGLE};
 use crate::retry::Limits;
 use crate::stores::{Folder, get_local};
 use crate::waits::Waits;

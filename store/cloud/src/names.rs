@@ -1,0 +1,5 @@
+//! The fixed file names of a safetensors checkpoint.
+
+pub(crate) const CONFIG: &str = "config.json";
+pub(crate) const INDEX: &str = "model.safetensors.index.json";
+pub(crate) const SINGLE: &str = "model.safetensors";
