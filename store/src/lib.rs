@@ -59,12 +59,12 @@ pub use manifest::{BlobEntry, BlobHasher, CHUNK_BYTES, FileEntry, Manifest, Mani
 pub use precision::{Bounds, Precision, Preference};
 pub use state::apply::apply;
 pub use state::command::{Assignment, Command, Origin, Outcome, Refusal};
-pub use state::extensions::apply::apply_update;
+pub use state::extensions::apply::{apply_command, apply_update};
 pub use state::extensions::{
-    AdapterVersion, Cause, Deployment, Extensions, Layout, Move, Pending, RunningStage, Slot, Split, Stage, Stages,
-    UnknownSplit, Update, UpdateRefusal,
+    AdapterVersion, Cause, Deployment, Drain, Extensions, Layout, Move, Pending, Removed, ResidencyChange, Resident,
+    RunningStage, Shares, Slot, Split, Stage, Stages, UnknownSplit, Update, UpdateRefusal, Wish,
 };
 pub use state::labels::NodeLabels;
 pub use state::{
-    Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, ModelDetails, Placement, Replica, State,
+    Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, ModelDetails, Placement, Replica, Replicated, State,
 };

@@ -5,7 +5,7 @@
 //! serving what was placed.
 
 use super::raft::links::Links;
-use super::raft::state_machine::Published;
+use super::raft::published::Published;
 use super::raft::types::Metrics;
 use super::rollback::standing::{Standing, votes_alone};
 use super::timing::Timing;
@@ -82,13 +82,7 @@ pub(super) fn follow(sources: Sources) -> Followed {
         let Some(why) = failure(&metrics.borrow()) else { return };
         tracing::error!(why, "the placement log has failed; this node keeps serving the last placement. Restart it");
         fault.send_replace(Some(why));
-        tokio::join!(
-            leader.closed(),
-            voters.closed(),
-            fault.closed(),
-            published.state.closed(),
-            published.extensions.closed()
-        );
+        tokio::join!(leader.closed(), voters.closed(), fault.closed(), published.closed());
     });
     followed
 }

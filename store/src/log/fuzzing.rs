@@ -2,22 +2,22 @@
 //!
 //! Owns nothing. Invariant: what a function accepts was checked as [`calls`](super::calls) checks it.
 
-use std::sync::Arc;
-
 use openraft::CommittedLeaderId;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::raft::rpc::{Envelope, RpcReply, RpcRequest, check_append, check_vote};
-use super::raft::state_machine::{self, Replicated};
+use super::raft::state_machine;
 use super::raft::types::{Entry, LogId, Payload, Vote};
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer};
 use crate::precision::Precision;
 use crate::state::command::Command;
+use crate::state::extensions::apply::apply_update;
 use crate::state::extensions::{
-    Cause, Deployment, Extensions, Layout, Move, RunningStage, Slot, Split, Stage, Update, UpdateRefusal,
+    Cause, Deployment, Extensions, Layout, Move, ResidencyChange, RunningStage, Slot, Split, Stage, Update,
+    UpdateRefusal, Wish,
 };
-use crate::state::{Model, ModelDetails};
+use crate::state::{Member, Model, ModelDetails, Replicated, State};
 
 /// Whether a member's call is sound.
 pub fn accepts_call(bytes: &[u8]) -> bool {
@@ -68,7 +68,8 @@ pub fn calls() -> Vec<Vec<u8>> {
             stages: [(0, RunningStage::new(Stage::new(0..2, Precision::Q8), 64))].into(),
         },
     ];
-    let updates = updates.map(|update| RpcRequest::Update { update, wait_ms: 7 });
+    let updates =
+        updates.into_iter().chain(sample_model_updates()).map(|update| RpcRequest::Update { update, wait_ms: 7 });
     let register = Payload::Normal(Command::RegisterModel { id: model, model: Model::default() });
     let entries = vec![
         Entry::new(place(5), register, Some(NodeId(1))),
@@ -76,6 +77,44 @@ pub fn calls() -> Vec<Vec<u8>> {
     ];
     let append = AppendEntriesRequest { vote, prev_log_id: Some(place(4)), entries, leader_commit: None };
     requests.into_iter().chain(updates).chain([RpcRequest::Append(append)]).map(sent).collect()
+}
+
+/// Updates that, applied in order, leave a draining, an unloaded and a removed model.
+fn sample_model_updates() -> Vec<Update> {
+    let [a, b, c] = [1, 2, 3].map(|byte| ModelId([byte; 32]));
+    let register = |id: ModelId| {
+        let model = Model { name: id.0[0].to_string(), ..Model::default() };
+        Update::RegisterModel { id, model, details: ModelDetails::default() }
+    };
+    let change = ResidencyChange {
+        expect: 4,
+        loaded: [(a, Some([(NodeId(1), 1 << 20)].into()))].into(),
+        draining: [a].into(),
+        remove: [c].into(),
+        ..ResidencyChange::default()
+    };
+    let place = Command::Place { expect: crate::Epoch(0), model: b, replicas: sample_layout().replicas };
+    vec![
+        register(a),
+        register(b),
+        register(c),
+        Update::Command { model: b, command: place },
+        Update::Alias { name: "small".into(), model: Some(b) },
+        Update::Pin { model: b, pinned: true },
+        Update::Wish { model: c, wish: Wish::Remove },
+        Update::Reside(change),
+        Update::Drained { model: a, node: NodeId(1), drain: 5 },
+        Update::Freed { model: c, node: NodeId(1), removal: 5 },
+    ]
+}
+
+fn sample_models() -> Replicated {
+    let members = [1, 2].map(|node| (NodeId(node), Member::default())).into();
+    let (mut state, mut extensions) = (State { members, ..State::default() }, Extensions::default());
+    for update in sample_model_updates() {
+        apply_update(&mut state, &mut extensions, &update, None).expect("the samples are valid");
+    }
+    Replicated::new(state, extensions)
 }
 
 fn sample_layout() -> Layout {
@@ -120,8 +159,9 @@ pub fn snapshots() -> Vec<Vec<u8>> {
         move_totals: [(Cause::MemoryPressure, 212)].into(),
         split: Split::Layers,
         deployments: [(model, Deployment { stages: sample_layout().stages, ..Deployment::default() })].into(),
+        ..Extensions::default()
     };
-    [Replicated::default(), Replicated { extensions: Arc::new(extensions), ..Replicated::default() }]
+    [Replicated::default(), Replicated::new(State::default(), extensions), sample_models()]
         .map(|replicated| state_machine::snapshot_bytes(&replicated, &Default::default()).unwrap_or_default())
         .into()
 }

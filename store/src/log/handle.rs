@@ -17,6 +17,7 @@ use super::local::LocalMember;
 use super::raft::heartbeats::Heartbeats;
 use super::raft::links::Links;
 use super::raft::network::{RaftNetwork, Transport};
+use super::raft::published::Subscription;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::state_machine::StateMachine;
 use super::raft::types::{Metrics, Operation, RaftNode};
@@ -26,11 +27,11 @@ use super::timing::Timing;
 use super::voting::elections::{self, Elections};
 use super::voting::voters::{Change, Group, Presence, majority};
 use crate::disk::{Disk, FullDisk, WhenFull};
-use crate::ids::{MeshId, NodeId, Peer};
+use crate::ids::{MeshId, ModelId, NodeId, Peer};
 use crate::runtime;
 use crate::state::command::{Command, Outcome};
 use crate::state::extensions::{Extensions, Update, UpdateRefusal};
-use crate::state::{MemberInfo, State};
+use crate::state::{MemberInfo, Replicated, State};
 use crate::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -53,7 +54,13 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A handle on this node's log; cloning it is cheap.
 #[derive(Clone)]
-pub struct Log(pub(super) Arc<LocalMember>);
+pub struct Log(pub(super) Arc<LocalMember>, Option<Arc<Scope>>);
+
+/// The model that a handle is limited to, and the channels of its projection.
+struct Scope {
+    model: ModelId,
+    channels: Subscription,
+}
 
 impl Log {
     /// Whether the data folder `dir` belongs to a mesh.
@@ -257,8 +264,9 @@ impl Log {
             timeline: Arc::default(),
             identity,
             timing,
-            state: published.state.subscribe(),
-            extensions: published.extensions.subscribe(),
+            state: published.subscribe().state,
+            whole: published.subscribe(),
+            projections: published.projections(),
             leader: followed.leader,
             voters: followed.voters,
             settled_voters: followed.settled_voters,
@@ -278,7 +286,7 @@ impl Log {
             runtime::spawn(recall::drive(Arc::downgrade(&local)));
         }
         runtime::spawn(elections::drive(Arc::downgrade(&local), elections));
-        Ok(Self(local))
+        Ok(Self(local, None))
     }
 
     /// This node's id in the log.
@@ -291,15 +299,50 @@ impl Log {
         self.0.identity.mesh
     }
 
+    /// A handle on the same log as if `model` were its only model.
+    ///
+    /// It reads the [projection](Extensions::project), and is not woken by entries that leave that unchanged. Commands and updates
+    /// that name no model, such as `Ready` and `Freeze`, apply to `model` instead of the default model.
+    pub fn for_model(&self, model: ModelId) -> Self {
+        let scope = Scope { model, channels: self.0.projections.subscribe(model) };
+        Self(Arc::clone(&self.0), Some(Arc::new(scope)))
+    }
+
+    /// A handle on the whole log.
+    pub fn unscoped(&self) -> Self {
+        Self(Arc::clone(&self.0), None)
+    }
+
+    /// The model that this handle is [limited to](Self::for_model).
+    pub fn model(&self) -> Option<ModelId> {
+        self.1.as_ref().map(|scope| scope.model)
+    }
+
+    fn channels(&self) -> &Subscription {
+        self.1.as_ref().map_or(&self.0.whole, |scope| &scope.channels)
+    }
+
+    /// The model that this handle's proposals must name, if any.
+    fn model_to_name(&self) -> Option<ModelId> {
+        let whole = self.0.whole.replicated.borrow();
+        whole.extensions.model_to_name(&whole.state, self.model())
+    }
+
+    /// The [state](Self::state) and the [extensions](Self::extensions) as of one entry. Reading them one after the other can
+    /// mix two models if the default changes in between.
+    pub fn replicated(&self) -> watch::Receiver<Replicated> {
+        self.channels().replicated.clone()
+    }
+
     /// The state up to the last entry that this node has applied. It may lag behind the leader's.
     pub fn state(&self) -> watch::Receiver<Arc<State>> {
-        self.0.state.clone()
+        self.channels().state.clone()
     }
 
     /// The extensions up to the last entry that this node has applied. They are published before the [state](Self::state) of
     /// the same entry, and only when they change.
     pub fn extensions(&self) -> watch::Receiver<Arc<Extensions>> {
-        self.0.extensions.clone()
+        self.channels().extensions.clone()
     }
 
     /// The leader, if one is known. This node itself counts as the leader only while a majority has answered it within
@@ -400,8 +443,18 @@ impl Log {
     /// harmless when repeated.
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         async move {
-            let outcome = propose::propose(&self.0, Operation::Command(command), deadline).await?;
-            outcome.map_err(|refusal| ProposeError::Fatal(format!("a command was refused as an update: {refusal}")))
+            let operation = match self.model_to_name().filter(|_| command.is_per_model()) {
+                Some(model) => {
+                    let model = if let Command::Place { model, .. } = command { model } else { model };
+                    Operation::Update(Update::Command { model, command })
+                }
+                None => Operation::Command(command),
+            };
+            match propose::propose(&self.0, operation, deadline).await? {
+                Ok(outcome) => Ok(outcome),
+                Err(UpdateRefusal::General(refusal)) => Ok(Outcome::Refused(refusal)),
+                Err(refusal) => Err(ProposeError::Fatal(format!("a command was refused as an update: {refusal}"))),
+            }
         }
         .boxed()
     }
@@ -417,10 +470,24 @@ impl Log {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Result<(), UpdateRefusal>, ProposeError>> {
         async move {
-            Ok(match propose::propose(&self.0, Operation::Update(update), deadline).await? {
-                Ok(Outcome::Refused(refusal)) => Err(refusal.into()),
-                outcome => outcome.map(drop),
-            })
+            let update = match self.model_to_name() {
+                Some(model) => update.naming(model),
+                None => update,
+            };
+            let (is_sync, started) = (matches!(update, Update::Sync), runtime::now());
+            match propose::propose(&self.0, Operation::Update(update), deadline).await? {
+                Ok(Outcome::Refused(refusal)) => Ok(Err(refusal.into())),
+                Ok(Outcome::Epoch(previous)) if is_sync => {
+                    let mut state = self.0.state.clone();
+                    let applied = async { state.wait_for(|state| state.applied.index > previous.0).await.map(drop) };
+                    match runtime::timeout_at(started + deadline, applied).await {
+                        Ok(Ok(())) => Ok(Ok(())),
+                        Ok(Err(_)) => Err(ProposeError::Fatal("it was shut down".into())),
+                        Err(_) => Err(ProposeError::TimedOut { waited: deadline }),
+                    }
+                }
+                outcome => Ok(outcome.map(drop)),
+            }
         }
         .boxed()
     }

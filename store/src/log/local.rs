@@ -4,6 +4,7 @@ use super::calls::admission_cache::AdmissionCache;
 use super::lag::Timeline;
 use super::raft::links::Links;
 use super::raft::network::Transport;
+use super::raft::published::{Projections, Subscription};
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::types::{LogId, TypeConfig, Vote};
 use super::rollback::recall::Recollection;
@@ -14,7 +15,6 @@ use super::voting::voters::Presence;
 use crate::disk::{Disk, FullDisk};
 use crate::ids::{NodeId, Peer};
 use crate::state::State;
-use crate::state::extensions::Extensions;
 use crate::sync::lock;
 use openraft::{LogIdOptionExt, Raft};
 use std::cmp::Ordering;
@@ -34,7 +34,9 @@ pub(super) struct LocalMember {
     pub identity: Identity,
     pub timing: Timing,
     pub state: watch::Receiver<Arc<State>>,
-    pub extensions: watch::Receiver<Arc<Extensions>>,
+    /// The channels of the whole log.
+    pub whole: Subscription,
+    pub projections: Projections,
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,

@@ -62,7 +62,7 @@ pub(super) enum Authority {
     Member,
 }
 
-fn authority(command: &Command) -> Authority {
+pub(super) fn authority(command: &Command) -> Authority {
     match command {
         Command::CreateMesh { .. } => Authority::Founder,
         Command::Place { .. } => Authority::Leader,
@@ -290,19 +290,8 @@ fn leave(state: &mut State, node: NodeId) -> Step {
         return Err(Refusal::LastMember(node));
     }
     state.members.remove(&node);
-    let Some(placement) = &mut state.placement else {
-        return Ok(Outcome::Done);
-    };
-    placement.trunk_ready.remove(&node);
-    let mut held = false;
-    for hosts in placement.replicas.values_mut() {
-        held |= hosts.remove(&node).is_some();
-    }
-    if !held {
-        return Ok(Outcome::Done);
-    }
-    placement.epoch = placement.epoch.next();
-    Ok(Outcome::Epoch(placement.epoch))
+    let epoch = state.placement.as_mut().and_then(|placement| placement.retain_nodes(|other| *other != node));
+    Ok(epoch.map_or(Outcome::Done, Outcome::Epoch))
 }
 
 fn register(state: &mut State, id: ModelId, model: &Model) -> Step {

@@ -180,6 +180,18 @@ impl Command {
             Self::NotReady { .. } => "not-ready",
         }
     }
+
+    /// Whether it changes one model's placement or precision settings.
+    pub(crate) fn is_per_model(&self) -> bool {
+        matches!(
+            self,
+            Self::Place { .. }
+                | Self::Precisions { .. }
+                | Self::Prefer { .. }
+                | Self::Ready { .. }
+                | Self::NotReady { .. }
+        )
+    }
 }
 
 /// What came of a command.

@@ -7,19 +7,21 @@
 
 pub mod apply;
 mod deployment;
+mod models;
 mod moves;
 
 pub use deployment::{
     AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages, UnknownSplit,
 };
+pub use models::{Drain, Removed, ResidencyChange, Resident, Shares, Wish};
 pub use moves::{Cause, Move};
 
-use super::command::Refusal;
-use super::{Model, ModelDetails, State};
+use super::command::{Command, Refusal};
+use super::{Model, ModelDetails};
 use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
 use crate::precision::Precision;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::LazyLock;
 
 /// Mesh settings and records that are replicated with the state. `Default` is a log without updates.
@@ -29,7 +31,7 @@ use std::sync::LazyLock;
 pub struct Extensions {
     /// The target number of replicas per expert, if it was set. See [`Self::replicas()`].
     pub replicas: Option<u8>,
-    /// The frozen precision of each expert of a model. Experts that had no replica when it was frozen are absent.
+    /// The frozen precision of each expert of the default model. Experts that had no replica when it was frozen are absent.
     pub frozen: Option<(ModelId, BTreeMap<ExpertId, Precision>)>,
     /// Popularity blended with live routing counts, `[layer][expert]` like [`Model::popularity`].
     pub routing: BTreeMap<ModelId, Vec<Vec<u32>>>,
@@ -37,7 +39,7 @@ pub struct Extensions {
     pub routing_checkpoints: BTreeMap<ModelId, Vec<Vec<u32>>>,
     /// The optional parts of each model's registration. Models without any are absent.
     pub details: BTreeMap<ModelId, ModelDetails>,
-    /// The latest [`Self::MOVES_KEPT`] moves, oldest first.
+    /// The default model's latest [`Self::MOVES_KEPT`] moves, oldest first.
     pub moves: VecDeque<Move>,
     /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created, by cause.
     pub move_totals: BTreeMap<Cause, u64>,
@@ -45,6 +47,19 @@ pub struct Extensions {
     pub split: Split,
     /// The stages and adapters of each model. A model that is absent has the default [`Deployment`].
     pub deployments: BTreeMap<ModelId, Deployment>,
+    /// Further names of registered models. None is also a model's name.
+    pub aliases: BTreeMap<String, ModelId>,
+    /// The models that are never evicted.
+    pub pinned: BTreeSet<ModelId>,
+    /// What the planner has yet to do with each model.
+    pub wishes: BTreeMap<ModelId, Wish>,
+    /// Unregistered models that some member has yet to delete.
+    pub removed: BTreeMap<ModelId, Removed>,
+    /// Counts the changes of everything that a [`ResidencyChange`] is planned from, except for drain reports.
+    pub revision: u64,
+    /// The latest [`Resident::load`].
+    pub(crate) loads: u64,
+    pub(crate) table: Option<models::ModelTable>,
 }
 
 impl Extensions {
@@ -64,11 +79,6 @@ impl Extensions {
     pub fn deployment(&self, model: ModelId) -> &Deployment {
         static DEFAULT: LazyLock<Deployment> = LazyLock::new(Deployment::default);
         self.deployments.get(&model).unwrap_or(&DEFAULT)
-    }
-
-    /// Drops what only holds for members of `state`.
-    pub(crate) fn retain_members(&mut self, state: &State) {
-        self.deployments.values_mut().for_each(|deployment| deployment.retain(|node| state.members.contains_key(node)));
     }
 
     /// The frozen precision assignment, if there is one for `model`.
@@ -104,7 +114,9 @@ pub enum Update {
     Moves(Vec<Move>),
     /// [`Command::RegisterModel`](super::command::Command::RegisterModel) and the model's details, in one entry. For a
     /// model that is already registered, each non-empty part of `details` replaces the stored one. Details with a gate
-    /// energy are a new calibration, which also replaces the model's popularity and sensitivity.
+    /// energy are a new calibration, which also replaces the model's popularity and sensitivity. A further model
+    /// does not change the default, and gets [`Wish::Added`].
+    #[serde(rename = "AddModel")]
     RegisterModel {
         /// The hash of its manifest.
         id: ModelId,
@@ -113,6 +125,11 @@ pub enum Update {
         /// What goes into [`Extensions::details`].
         details: ModelDetails,
     },
+    /// A registration in entry format 4 or earlier. Replaying it must give what a snapshot of that time holds, which does not
+    /// say which model came first.
+    #[doc(hidden)]
+    #[serde(rename = "RegisterModel")]
+    LegacyRegisterModel { id: ModelId, model: Model, details: ModelDetails },
     /// Sets how the planner may divide models among nodes.
     Split(Split),
     /// Announces a model's next layout so that nodes can download it, or withdraws it. Only the leader may propose it.
@@ -162,6 +179,73 @@ pub enum Update {
         /// The current one last.
         versions: Vec<AdapterVersion>,
     },
+    /// Makes a registered model the default. It is neither loaded nor unloaded by that.
+    SetDefault(ModelId),
+    /// Sets an alias, or removes it.
+    Alias {
+        /// The alias.
+        name: String,
+        /// The registered model that it names from now on.
+        model: Option<ModelId>,
+    },
+    /// Protects a model from eviction, which also withdraws a [`Wish::Unload`], or ends that.
+    Pin {
+        /// A registered model.
+        model: ModelId,
+        /// Whether it is protected.
+        pinned: bool,
+    },
+    /// Replaces what the planner is to do with a model. [`Wish::Unload`] and [`Wish::Remove`] also unpin it.
+    Wish {
+        /// A registered model.
+        model: ModelId,
+        /// One that is met already is not recorded.
+        wish: Wish,
+    },
+    /// Loads, drains, unloads and removes models, and sets their shares. Only the leader may propose it.
+    Reside(ResidencyChange),
+    /// A node admits no more requests for a draining model and has finished its own. Only that node may propose it.
+    Drained {
+        /// The model.
+        model: ModelId,
+        /// The node.
+        node: NodeId,
+        /// [`Drain::number`]. A report on another drain changes nothing.
+        drain: u64,
+    },
+    /// A node has deleted a removed model. Only that node may propose it.
+    Freed {
+        /// The model.
+        model: ModelId,
+        /// The node.
+        node: NodeId,
+        /// [`Removed::number`]. A report on another removal changes nothing.
+        removal: u64,
+    },
+    /// `Place`, `Precisions`, `Prefer`, `Ready` or `NotReady` for one model, with that command's authority.
+    Command {
+        /// A registered model.
+        model: ModelId,
+        /// The command.
+        command: Command,
+    },
+    /// Changes nothing. [`Log::update`](crate::Log::update) returns once this node has applied it, and so everything that was
+    /// agreed before the call.
+    Sync,
+    /// [`Self::Freeze`] for one model.
+    FreezeModel {
+        /// A registered model.
+        model: ModelId,
+        /// Whether its precisions are frozen.
+        frozen: bool,
+    },
+    /// [`Self::Moves`] for one model.
+    ModelMoves {
+        /// A registered model.
+        model: ModelId,
+        /// Why its placement changed.
+        moves: Vec<Move>,
+    },
 }
 
 impl Update {
@@ -169,17 +253,35 @@ impl Update {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Replicas(_) => "replicas",
-            Self::Freeze(_) => "freeze",
+            Self::Freeze(_) | Self::FreezeModel { .. } => "freeze",
             Self::Routing { .. } => "routing",
             Self::RoutingCheckpoint { .. } => "routing-checkpoint",
-            Self::Moves(_) => "moves",
-            Self::RegisterModel { .. } => "register-model",
+            Self::Moves(_) | Self::ModelMoves { .. } => "moves",
+            Self::RegisterModel { .. } | Self::LegacyRegisterModel { .. } => "register-model",
             Self::Split(_) => "split",
             Self::Prepare { .. } => "prepare",
             Self::Fetched { .. } => "fetched",
             Self::Deploy { .. } => "deploy",
             Self::Running { .. } => "running",
             Self::Adapter { .. } => "adapter",
+            Self::SetDefault(_) => "set-default",
+            Self::Alias { .. } => "alias",
+            Self::Pin { .. } => "pin",
+            Self::Wish { .. } => "wish",
+            Self::Reside(_) => "reside",
+            Self::Drained { .. } => "drained",
+            Self::Freed { .. } => "freed",
+            Self::Sync => "sync",
+            Self::Command { command, .. } => command.name(),
+        }
+    }
+
+    /// The update for `model`, if it is one that leaves its model implicit.
+    pub(crate) fn naming(self, model: ModelId) -> Self {
+        match self {
+            Self::Freeze(frozen) => Self::FreezeModel { model, frozen },
+            Self::Moves(moves) => Self::ModelMoves { model, moves },
+            other => other,
         }
     }
 }
@@ -206,6 +308,34 @@ pub enum UpdateRefusal {
     /// The adapter's versions are not the expected ones.
     #[error("the adapter {0:?} has changed in the meantime")]
     AdapterChanged(String),
+    /// The text cannot be an alias.
+    #[error("{name:?} cannot be an alias: {why}")]
+    InvalidAlias {
+        /// The text.
+        name: String,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// The model with this name has a pending [`Wish::Remove`].
+    #[error("model {0:?} is being removed")]
+    BeingRemoved(String),
+    /// The update is only valid for a loaded model.
+    #[error("model {0} is not loaded")]
+    NotLoaded(ModelId),
+    /// The models, their pins or their wishes have changed since the residency was planned.
+    #[error("the residency was planned at revision {expected}, but the mesh is at revision {actual}")]
+    StaleResidency {
+        /// [`ResidencyChange::expect`].
+        expected: u64,
+        /// [`Extensions::revision`].
+        actual: u64,
+    },
+    /// The residency breaks a rule.
+    #[error("invalid residency: {0}")]
+    Residency(String),
+    /// The command with this name does not apply to the model that [`Update::Command`] names.
+    #[error("the command {0} does not apply to that model")]
+    NotForModel(String),
 }
 
 impl UpdateRefusal {
@@ -218,6 +348,11 @@ impl UpdateRefusal {
             Self::RoutingShape(_) => "send one count for each expert of each layer",
             Self::Stages(_) => "give each device a non-empty range of layers, without overlap within a node",
             Self::AdapterChanged(_) => "read its versions again, and retry",
+            Self::InvalidAlias { .. } => "choose another alias",
+            Self::BeingRemoved(_) => "wait until `coel model ls` no longer lists it, then import it again",
+            Self::NotLoaded(_) => "load it first (coel model load NAME)",
+            Self::StaleResidency { .. } | Self::Residency(_) => "read the residency again and plan from that",
+            Self::NotForModel(_) => "propose it as a plain command",
         }
     }
 }

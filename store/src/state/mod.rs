@@ -6,6 +6,7 @@
 //! | [`command`] | what can be asked of it, and what it can answer |
 //! | [`apply`] | the pure step from a state and a command to the next state; who may ask for what |
 //! | [`extensions`] | data that is replicated beside the state, and its updates |
+//! | `replicated` | [`Replicated`], both as of one entry |
 //!
 //! The state holds decisions only: liveness, load and the content of disks never enter it. Equal logs give equal states,
 //! down to the encoded byte.
@@ -17,6 +18,9 @@ pub mod apply;
 pub mod command;
 pub mod extensions;
 pub(crate) mod labels;
+mod replicated;
+
+pub use replicated::Replicated;
 
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
@@ -39,7 +43,7 @@ pub struct State {
     pub invites: BTreeMap<TokenHash, Invite>,
     /// The registered models.
     pub models: BTreeMap<ModelId, Model>,
-    /// Where the experts of the served model live, once that is decided.
+    /// Where the experts of the default model live, once that is decided.
     pub placement: Option<Placement>,
     /// At which precisions experts may be placed.
     pub precisions: Bounds,
@@ -281,6 +285,31 @@ impl Placement {
         let lost = |hosts: &BTreeMap<NodeId, Replica>| hosts.values().all(|r| r.ready.is_none());
         self.replicas.iter().filter(|(_, hosts)| lost(hosts)).map(|(expert, _)| *expert).collect()
     }
+
+    /// Drops the other nodes. If one of them had a replica, the next epoch begins, which is returned.
+    fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool) -> Option<Epoch> {
+        self.trunk_ready.retain(&stays);
+        if self.replicas.values().flat_map(BTreeMap::keys).all(&stays) {
+            return None;
+        }
+        self.replicas.values_mut().for_each(|hosts| hosts.retain(|node, _| stays(node)));
+        self.epoch = self.epoch.next();
+        Some(self.epoch)
+    }
+
+    /// What is on `node`, to be verified and reported again.
+    fn recovered(&self, node: NodeId) -> Self {
+        let own = |replicas: &BTreeMap<NodeId, Replica>| {
+            let kept = replicas.get(&node).map(|replica| Replica { ready: None, ..*replica });
+            kept.map(|replica| (node, replica)).into_iter().collect()
+        };
+        Self {
+            epoch: self.epoch.next(),
+            model: self.model,
+            replicas: self.replicas.iter().map(|(expert, replicas)| (*expert, own(replicas))).collect(),
+            trunk_ready: BTreeSet::new(),
+        }
+    }
 }
 
 impl State {
@@ -308,18 +337,7 @@ impl State {
         let mut former = self.former.clone();
         former.push(FormerMesh { mesh: self.mesh, members: others });
         former.drain(..former.len().saturating_sub(FORMER_MAX));
-        let placement = self.placement.as_ref().map(|placement| {
-            let own = |replicas: &BTreeMap<NodeId, Replica>| {
-                let kept = replicas.get(&node).map(|replica| Replica { ready: None, ..*replica });
-                kept.map(|replica| (node, replica)).into_iter().collect()
-            };
-            Placement {
-                epoch: placement.epoch.next(),
-                model: placement.model,
-                replicas: placement.replicas.iter().map(|(expert, replicas)| (*expert, own(replicas))).collect(),
-                trunk_ready: BTreeSet::new(),
-            }
-        });
+        let placement = self.placement.as_ref().map(|placement| placement.recovered(node));
         Self {
             mesh,
             members: BTreeMap::from([(node, Member { peer, leaving: false, awaited: false, ..survivor })]),

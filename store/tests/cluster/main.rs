@@ -5,6 +5,7 @@
 
 mod extensions;
 mod mesh;
+mod models;
 
 use coel_store::{
     Assignment, Command, Epoch, Log, LogError, MemberInfo, ModelId, NodeId, OpenError, Outcome, Peer, Presence,

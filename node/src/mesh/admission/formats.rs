@@ -10,10 +10,10 @@ use coel_transfer::wire;
 
 /// The protocol by which nodes compute experts for one another. Like the log's version, it changes with any version in
 /// [`spoken`], so that different releases exchange no expert calls.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/8";
+pub const EXPERT_PROTOCOL: &str = "/coel/expert/9";
 
 /// The protocol by which a request passes through the stages of a model.
-pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/2";
+pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/3";
 
 /// The protocol by which a node trains some layers for another.
 pub(crate) const TRAINING_PROTOCOL: &str = "/coel/training/1";
@@ -59,6 +59,7 @@ mod tests {
             "log 12, gossip 3, expert calls 6, weights 5, manifests 4, slices 3",
             "log 13, gossip 3, expert calls 7, stages 1, weights 5, manifests 4, slices 3",
             "log 14, gossip 3, expert calls 8, stages 2, training 1, weights 5, manifests 4, slices 3",
+            "log 15, gossip 3, expert calls 9, stages 3, training 1, weights 5, manifests 4, slices 3",
         ];
         assert_eq!(lines.last(), Some(&spoken().as_str()));
         for protocol in ["log", "expert calls"] {

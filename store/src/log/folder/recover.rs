@@ -12,10 +12,10 @@ use crate::disk::{Disk, WriteBatch, sync_folder};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::error::LogError;
 use crate::log::raft::sled_log::{Identity, SledLog, StoreError};
-use crate::log::raft::state_machine::{Replicated, apply_entry, replace, snapshot, snapshot_bytes};
+use crate::log::raft::state_machine::{apply_entry, replace, snapshot, snapshot_bytes};
 use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote};
 use crate::log::rollback::standing::History;
-use crate::state::State;
+use crate::state::{Replicated, State};
 use openraft::CommittedLeaderId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -77,8 +77,7 @@ impl Survivor {
         next.applied = next.applied.then(at.index, &mesh.0, &[]);
         let identity = Identity { mesh, ..identity };
         let mut batch = WriteBatch::default();
-        // Like its replicas, the survivor's stages are verified and reported again.
-        Arc::make_mut(&mut extensions).retain_members(&State::default());
+        Arc::make_mut(&mut extensions).recover(&next, identity.node);
         let next = Replicated { state: Arc::new(next), extensions };
         // Nobody follows with a log of the former mesh.
         let bytes = snapshot_bytes(&next, &History::default())?;

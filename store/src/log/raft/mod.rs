@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`types`] | which node, entry and vote it is given |
 //! | [`sled_log`] | log and vote on disk |
-//! | [`state_machine`] | the replicated state, its publication and its snapshots |
+//! | [`state_machine`] | the replicated state and its snapshots |
+//! | [`published`] | the channels that carry it, whole and by model |
 //! | [`network`], [`rpc`] | the messages' way out, and their bytes |
 //! | [`links`], [`heartbeats`] | call deadlines, and heartbeats during slow calls |
 //! | [`async_runtime`] | its tasks and clock |
@@ -17,6 +18,7 @@ pub mod heartbeats;
 mod inline_details;
 pub mod links;
 pub mod network;
+pub mod published;
 pub mod rpc;
 pub mod sled_log;
 pub mod state_machine;

@@ -12,27 +12,27 @@
 //! reproduced without their encoder.
 
 use super::inline_details;
+use super::published::Published;
 use super::sled_log::StoreError;
 use super::types::{Entry, EntryOutcome, LogId, Payload, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
 use crate::cbor::{self, CborError};
 use crate::disk::{Disk, WriteBatch};
 use crate::log::rollback::standing::History;
-use crate::state::apply::apply;
 use crate::state::command::Outcome;
 use crate::state::extensions::Extensions;
-use crate::state::extensions::apply::apply_update;
-use crate::state::{Applied, State};
+use crate::state::extensions::apply::{apply_command, update_outcome};
+use crate::state::{Applied, Replicated, State};
 use crate::sync::lock;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
 use serde::{Deserialize, Serialize};
 use std::io::Cursor;
 use std::sync::Arc;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 
-/// The format of new snapshots, which is their first field. Format 3 has no deployments, format 2 no extensions, and format 1
-/// no such field.
-pub const SNAPSHOT_FORMAT: u32 = 4;
+/// The format of new snapshots, which is their first field. Format 4 has one loaded model, format 3 no deployments,
+/// format 2 no extensions, and format 1 no such field.
+pub const SNAPSHOT_FORMAT: u32 = 5;
 /// Longest encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
@@ -47,39 +47,6 @@ struct SnapshotRecord {
 
 fn slot_key(slot: u64) -> Vec<u8> {
     [b"S".as_slice(), &slot.to_be_bytes()].concat()
-}
-
-/// Everything that the log replicates. Each part is copied only when an entry changes it.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Replicated {
-    pub state: Arc<State>,
-    pub extensions: Arc<Extensions>,
-}
-
-/// The channels on which the state machine publishes.
-#[derive(Clone)]
-pub(crate) struct Published {
-    pub state: watch::Sender<Arc<State>>,
-    pub extensions: watch::Sender<Arc<Extensions>>,
-}
-
-impl Published {
-    fn get(&self) -> Replicated {
-        let state = Arc::clone(&self.state.borrow());
-        Replicated { state, extensions: Arc::clone(&self.extensions.borrow()) }
-    }
-
-    /// Publishes the extensions first, so that a reader of the state finds the extensions of the same entry.
-    fn set(&self, Replicated { state, extensions }: Replicated) {
-        self.extensions.send_if_modified(|known| {
-            let is_changed = !Arc::ptr_eq(known, &extensions) && *known != extensions;
-            if is_changed {
-                *known = extensions;
-            }
-            is_changed
-        });
-        self.state.send_replace(state);
-    }
 }
 
 /// The state machine of one node.
@@ -107,8 +74,7 @@ impl StateMachine {
             (replicated, *lock(&history)) = contents(&bytes, record.meta.last_log_id)?;
             meta = record.meta;
         }
-        let Replicated { state, extensions } = replicated;
-        let publish = Published { state: watch::Sender::new(state), extensions: watch::Sender::new(extensions) };
+        let publish = Published::new(replicated);
         let machine = Self {
             disk,
             saving: Arc::default(),
@@ -179,7 +145,7 @@ pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(Rep
         Err(error) => return format_1_contents(bytes, last.map_or(0, |last| last.index)).ok_or(error),
     };
     match format {
-        3 | SNAPSHOT_FORMAT => {}
+        3..=SNAPSHOT_FORMAT => {}
         2 => extensions.details = inline_details::of_snapshot(bytes)?,
         _ => return Err(CborError::Malformed(format!("snapshot format {format} is not supported"))),
     }
@@ -202,27 +168,19 @@ fn format_1_contents(bytes: &[u8], index: u64) -> Option<(Replicated, History)> 
 /// The step of one entry.
 pub(in crate::log) fn apply_entry(replicated: &mut Replicated, entry: &Entry) -> EntryOutcome {
     let state = Arc::make_mut(&mut replicated.state);
+    let extensions = &mut replicated.extensions;
     let outcome = match &entry.payload {
         Payload::Normal(command) => {
-            let before = (state.precisions, state.preference);
-            let members: Vec<_> = state.members.keys().copied().collect();
-            let outcome = apply(state, command, entry.origin());
-            if members.iter().any(|node| !state.members.contains_key(node)) {
-                Arc::make_mut(&mut replicated.extensions).retain_members(state);
-            }
-            // Nodes refuse new bounds while frozen, but one whose log is behind may not know of the freeze.
-            if (state.precisions, state.preference) != before {
-                Arc::make_mut(&mut replicated.extensions).frozen = None;
-            }
+            let outcome = apply_command(state, Arc::make_mut(extensions), command, entry.origin());
             let (index, author) = (entry.log_id.index, entry.author);
             tracing::debug!(index, ?author, command = command.name(), ?outcome, "applied");
             Ok(outcome)
         }
         Payload::Update(update) => {
-            let outcome = apply_update(state, Arc::make_mut(&mut replicated.extensions), update, entry.origin());
+            let outcome = update_outcome(state, Arc::make_mut(extensions), update, entry.origin());
             let (index, author) = (entry.log_id.index, entry.author);
             tracing::debug!(index, ?author, update = update.name(), ?outcome, "applied");
-            outcome.map(|()| Outcome::Done)
+            outcome
         }
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done),
     };
@@ -373,8 +331,8 @@ mod tests {
         let (replicated, mut history) = (replay(Replicated::default(), [entry]), History::default());
         assert_eq!(replicated.extensions.replicas(), 3);
         history.push(replicated.state.applied, 1);
-        let newer = cbor::to_vec(&(5, &*replicated.state, &history)).unwrap();
-        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 5"));
+        let newer = cbor::to_vec(&(6, &*replicated.state, &history)).unwrap();
+        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 6"));
         let bytes = snapshot_bytes(&replicated, &history).unwrap();
         assert_eq!(contents(&bytes, Some(log_id(7))), Ok((replicated, history)));
         assert!(contents(&[0], None).is_err());

@@ -15,9 +15,9 @@ use serde_bytes::ByteBuf;
 use std::fmt;
 use std::io::Cursor;
 
-/// The format of new entries. Format 3 has no updates of deployments. Format 2 has no [`Payload::Update`], and stores a model's
-/// details inside the model. Format 1 also has `payload` and `author` in place of `body`.
-pub const ENTRY_FORMAT: u32 = 4;
+/// The format of new entries. Format 4 has no updates for several models, and format 3 none of deployments. Format 2 has no
+/// [`Payload::Update`], and stores a model's details inside the model. Format 1 also has `payload` and `author` in place of `body`.
+pub const ENTRY_FORMAT: u32 = 5;
 
 /// What came of an entry. Only an update yields an error.
 pub type EntryOutcome = Result<Outcome, UpdateRefusal>;
@@ -103,7 +103,7 @@ fn decode_body(body: &[u8]) -> Result<(Payload, Option<NodeId>), CborError> {
     let details = inline_details::of_entry(body)?;
     let payload = match details.is_empty() {
         true => Payload::Normal(Command::RegisterModel { id, model }),
-        false => Payload::Update(Update::RegisterModel { id, model, details }),
+        false => Payload::Update(Update::LegacyRegisterModel { id, model, details }),
     };
     Ok((payload, author))
 }
