@@ -23,6 +23,23 @@ pub(crate) struct Request {
     pub devices: u64,
 }
 
+/// A model's share of one device. It has the same fraction of every device, and of both GPU and host memory.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Portion {
+    /// The device's limits before any model was loaded.
+    pub device: Limits,
+    pub share_bytes: u64,
+    /// The budget of all devices together.
+    pub node_bytes: u64,
+}
+
+impl Portion {
+    fn of(&self, bytes: u64) -> u64 {
+        let share_bytes = self.share_bytes.min(self.node_bytes);
+        (u128::from(bytes) * u128::from(share_bytes) / u128::from(self.node_bytes.max(1))) as u64
+    }
+}
+
 /// What a node may take on its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Budget {
@@ -39,6 +56,15 @@ impl From<Limits> for Budget {
 }
 
 impl Budget {
+    /// What an engine that cannot free memory may take within the budget `next`, if the most that its ledger has been,
+    /// `peak_bytes`, fits. It keeps its KV cache and its scratch memory. With offload it has divided the GPU for good.
+    pub fn moved_into(self, next: Self, peak_bytes: u64) -> Option<Self> {
+        let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
+        let offloads = self.granted.offload_bytes.or(next.granted.offload_bytes).is_some();
+        let fits = !offloads && self.scratch_bytes + peak_bytes <= next.granted.memory_bytes;
+        ((fits || moved == self) && self.granted.kv_tokens <= next.granted.kv_tokens).then_some(moved)
+    }
+
     /// The limits for weights, the KV cache and the ledger's buffers, which the planner and hosting count with.
     pub fn net(&self) -> Limits {
         let Self { granted, scratch_bytes } = *self;
@@ -127,9 +153,33 @@ impl Request {
         }
     }
 
+    /// The limits of a share. Other models have taken some of a GPU's free memory, or will, so it only bounds the share.
+    fn limits_within(&self, gpu: Option<GpuMemory>, portion: Portion) -> Limits {
+        let whole = portion.device;
+        match (gpu, whole.vram_bytes) {
+            (Some(gpu), Some(vram)) => {
+                let vram = gpu.budget(Some(portion.of(vram)));
+                on_gpu(self.limits, vram, whole.offload_bytes.map(|host| portion.of(host)))
+            }
+            // Without a GPU, the default for --memory applies.
+            (None, Some(_)) => {
+                Limits { memory_bytes: portion.of(whole.memory_bytes.min(self.limits.memory_bytes)), ..self.limits }
+            }
+            (_, None) => {
+                let limits = Limits { memory_bytes: portion.of(whole.memory_bytes), ..self.limits };
+                Self { limits, memory_is_default: false, ..*self }.limits_on(gpu)
+            }
+        }
+    }
+
     /// The budget for a model on `gpu`, or on the CPU. It may be too small; see [`ModelSizes::check_memory`].
     pub fn budget(&self, sizes: &ModelSizes, gpu: Option<GpuMemory>) -> Budget {
-        let limits = self.limits_on(gpu);
+        self.budget_within(sizes, gpu, None)
+    }
+
+    /// The same for a model that has only a `portion` of the device.
+    pub(super) fn budget_within(&self, sizes: &ModelSizes, gpu: Option<GpuMemory>, portion: Option<Portion>) -> Budget {
+        let limits = portion.map_or_else(|| self.limits_on(gpu), |portion| self.limits_within(gpu, portion));
         let overhead = gpu.filter(|_| limits.vram_bytes.is_some()).map_or(0, |gpu| gpu.overhead);
         let with = |limits, kv_tokens| Budget {
             granted: Limits { kv_tokens, ..limits },
@@ -362,6 +412,41 @@ mod tests {
         let gives_up = |memory, split| request(None, Some(memory)).gives_up_gpu(&sizes(), split);
         assert!(gives_up(HOST, Split::Auto) && gives_up(1, Split::Experts));
         assert!(!gives_up(1, Split::Auto) && !gives_up(HOST, Split::Layers));
+    }
+
+    #[test]
+    fn a_share_is_a_fraction_of_each_memory_however_much_other_models_have_taken() {
+        let quarter = |request: Request, at_start: Option<u64>, now: Option<u64>| {
+            let [at_start, now] = [at_start, now].map(|free| free.map(|mib| card(mib * MIB)));
+            let device = request.limits_on(at_start);
+            let portion = Portion { device, share_bytes: device.memory_bytes / 2, node_bytes: 2 * device.memory_bytes };
+            mib(request.limits_within(now, portion))
+        };
+        let flags =
+            |vram: Option<u64>, memory: Option<u64>| request(vram.map(|it| it * MIB), memory.map(|it| it * MIB));
+        assert_eq!(quarter(flags(None, Some(400)), None, None), (100, None, None));
+        for free in [800, 200] {
+            assert_eq!(quarter(flags(None, None), Some(800), Some(free)), (450, Some(200), Some(250)));
+            assert_eq!(quarter(flags(Some(400), None), Some(800), Some(free)), (100, Some(100), None));
+            assert_eq!(quarter(flags(Some(400), Some(80)), Some(800), Some(free)), (120, Some(100), Some(20)));
+            assert_eq!(quarter(flags(None, Some(400)), Some(800), Some(free)), (100, None, None));
+        }
+        assert_eq!(quarter(flags(Some(400), None), Some(800), Some(60)), (60, Some(60), None), "another program");
+        assert_eq!(quarter(flags(None, None), Some(800), None), (250, None, None), "the GPU was given up");
+    }
+
+    #[test]
+    fn a_gpu_engine_stays_if_all_that_it_ever_took_fits_and_it_does_not_offload() {
+        let budget = |vram, host, kv_tokens| Budget {
+            granted: on_gpu(Limits { kv_tokens, ..request(None, None).limits }, vram, host),
+            scratch_bytes: 10,
+        };
+        let (plain, offloading) = (budget(100, None, 4096), budget(100, Some(50), 4096));
+        assert_eq!(plain.moved_into(budget(60, None, 8192), 50), Some(budget(60, None, 4096)));
+        assert_eq!(plain.moved_into(budget(60, None, 4096), 51), None);
+        assert_eq!(plain.moved_into(budget(60, None, 1024), 1), None, "the share was planned with less KV cache");
+        assert_eq!([plain.moved_into(offloading, 1), offloading.moved_into(plain, 1)], [None; 2]);
+        assert_eq!(offloading.moved_into(offloading, 140), Some(offloading));
     }
 
     #[test]

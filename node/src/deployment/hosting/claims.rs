@@ -11,7 +11,8 @@ use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, S
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::{HeldExperts, Loaded};
+use super::allotment::{is_sole_model, resident};
+use super::{HeldExperts, Loaded, steps};
 use crate::mesh::{MeshView, ProposalError};
 use crate::placement::model_to_serve;
 
@@ -31,12 +32,18 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         let stages = running.borrow_and_update().clone();
         let (agreed, now) = (state.borrow_and_update().clone(), held.borrow_and_update().clone());
         let serving = model.borrow_and_update().as_ref().map(|model| model.meta.id);
-        if let Some(command) = correction_with(&agreed, view.node(), &now, serving, loaded.whole().is_some()) {
+        // The log refuses reports of an unloaded model, whose engines may still be finishing requests.
+        let (is_loaded, mut is_refused) = (resident(&view).is_some(), false);
+        let command = correction_with(&agreed, view.node(), &now, serving, loaded.whole().is_some());
+        if let Some(command) = command.filter(|_| is_loaded) {
             match view.propose(command).await {
                 // This node's own copy of the state has it in a moment.
                 Ok(_) => {}
                 // The placement has changed meanwhile, and so has what there is to say.
-                Err(ProposalError::Refused { refusal }) => debug!(%refusal, "a report is out of date"),
+                Err(ProposalError::Refused { refusal }) => {
+                    debug!(%refusal, "a report is out of date");
+                    is_refused = true;
+                }
                 Err(error) => {
                     debug!(%error, "the log cannot be told what is ready; trying again");
                     sleep(RETRY).await;
@@ -45,7 +52,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
             }
         }
         let (node, deployed) = (view.node(), extensions.borrow_and_update().clone());
-        if let Some((model, _)) = model_to_serve(&agreed).filter(|_| agreed.members.contains_key(&node))
+        if let Some((model, _)) = model_to_serve(&agreed).filter(|_| is_loaded && agreed.members.contains_key(&node))
             && let Some(stages) = stage_correction(deployed.deployment(model), node, stages)
                 .or_else(|| lost_trunk(&view, &agreed, deployed.deployment(model)).then(BTreeMap::new))
             && let Err(error) = view.update(Update::Running { model, node, stages }).await
@@ -64,10 +71,26 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         if changed.is_err() {
             return;
         }
-        // Until nothing more comes for a moment.
-        let until = Instant::now() + GATHER_MAX;
-        while Instant::now() < until && matches!(timeout(GATHER, held.changed()).await, Ok(Ok(()))) {}
+        // Until nothing more comes for a moment. Requests wait for a model that is loaded on demand, so it reports as soon as it can.
+        let (until, hurries) = (Instant::now() + GATHER_MAX, !is_refused && !is_sole_model(&view, &loaded));
+        while Instant::now() < until && !(hurries && is_complete(&view, &loaded)) {
+            let more = async {
+                tokio::select! {
+                    changed = held.changed() => changed,
+                    changed = model.changed(), if hurries => changed,
+                }
+            };
+            if !matches!(timeout(GATHER, more).await, Ok(Ok(()))) {
+                break;
+            }
+        }
     }
+}
+
+/// Whether the node holds all that it is assigned, so that there is nothing more to gather.
+fn is_complete(view: &MeshView, loaded: &Loaded) -> bool {
+    let assigned = loaded.model().and_then(|model| steps::assigned(&view.state(), model.meta.id, view.node()));
+    assigned.is_some_and(|assigned| assigned == *loaded.held())
 }
 
 /// What to tell the log where it is wrong about `node`, which holds these experts of the model that it serves. What is no longer held is

@@ -94,13 +94,13 @@ impl Hosting {
         }
     }
 
-    /// Whether the placement of `state` or the limit of this pass has been replaced.
+    /// Whether the placement of `state`, or the limit or the allotment of this pass, has been replaced.
     pub(super) fn is_outdated(&self, state: &State) -> bool {
         self.node.view.state().epoch() != state.epoch() || self.is_limit_outdated()
     }
 
     fn is_limit_outdated(&self) -> bool {
-        *self.limits.borrow() != self.limit
+        *self.limits.borrow() != self.limit || self.allotments.borrow().as_ref() != Some(&self.allotment)
     }
 
     /// Waits until [`Self::is_outdated`].
@@ -109,6 +109,7 @@ impl Hosting {
         let is_closed = tokio::select! {
             changed = states.wait_for(|now| now.epoch() != state.epoch()) => changed.is_err(),
             changed = limits.wait_for(|now| *now != self.limit) => changed.is_err(),
+            () = self.allotment_changed() => false,
         };
         if is_closed {
             // The node is ending.

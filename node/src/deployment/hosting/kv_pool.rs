@@ -1,10 +1,12 @@
 //! Sizes the KV pool of a node that was not given `--kv-tokens`.
 //!
 //! The placement counts on the configured minimum, and the pool takes what the placement leaves. It shrinks before weights are
-//! loaded into that memory, so it never costs precision or a replica.
+//! loaded into that memory, so it never costs precision or a replica. Among several models it first waits for the running requests
+//! that may need more than the new size.
 
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::setup::ExecutorKind;
+use coel_store::State;
 use tracing::info;
 
 use super::roles::Role;
@@ -33,13 +35,21 @@ impl Hosting {
         resize(engine, tokens).await
     }
 
-    /// Gives the pool the memory that the `assigned` experts and the offered trunk leave.
-    pub(super) async fn fit_kv_pool(&self, model: &Hosted, assigned: &HeldExperts) -> Result<(), HostingError> {
+    /// Gives the pool the memory that the `assigned` experts and the offered trunk leave. Returns `false` if the pass became outdated
+    /// while the pool waited for requests, so that the memory is not free yet.
+    pub(super) async fn fit_kv_pool(
+        &self,
+        state: &State,
+        model: &Hosted,
+        assigned: &HeldExperts,
+    ) -> Result<bool, HostingError> {
+        let holds = self.node.loaded.kv_holds();
         let (engine, on_gpu) = (&model.engine, is_gpu(model.engine.device()));
         // A stage on a GPU may still have to make room for a larger trunk, or for experts of other layers, and any GPU for adapters.
         let is_final = on_gpu && model.role == Role::Whole && self.limit.adapter_bytes == 0;
         if !self.grows_kv() || model.role == Role::NoLayers || is_final {
-            return Ok(());
+            holds.set_ceiling(model.device, None);
+            return Ok(true);
         }
         let trunk = model.trunk.max(self.wanted_trunk(model));
         // Paging under pressure is temporary, and a smaller pool would fail long requests.
@@ -52,15 +62,26 @@ impl Hosting {
         let allowed = fitting(self.allowed_limits(model));
         // A resize recomputes running requests, so growth waits for a later pass.
         let may_grow = !on_gpu && engine.activity().pages_used == 0 && !self.is_shedding();
+        if engine.kv_tokens() > most && !self.is_sole_model() {
+            holds.set_ceiling(model.device, Some(most));
+            tokio::select! {
+                biased;
+                () = holds.until_within(most) => {}
+                () = self.stalled() => {}
+                // The ceiling stays for the next pass.
+                () = self.outdated(state) => return Ok(false),
+            }
+        }
         let resized = match engine.kv_tokens() {
             now if now > most => resize(engine, most).await,
             now if now < allowed && may_grow => resize(engine, allowed).await,
             _ => Ok(()),
         };
+        holds.set_ceiling(model.device, None);
         if self.is_running(model.device) {
             self.note_running(model.device);
         }
-        resized.map_err(|error| HostingError::load("the KV cache", error))
+        resized.map(|()| true).map_err(|error| HostingError::load("the KV cache", error))
     }
 
     /// The most that experts take on the way from those held to those `assigned`, once the others are dropped.

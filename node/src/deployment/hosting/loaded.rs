@@ -7,17 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use coel_model::nn::rounding::WireMode;
+use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
-use coel_store::{ExpertId, Precision, RunningStage};
+use coel_store::{ExpertId, Precision, RunningStage, Shares};
 use tokio::sync::watch;
 
 use super::adapters::Adapters;
 use super::budget::{self, Budget};
+use super::kv_holds::{KvHold, KvHolds};
 use super::reservations::Reservations;
 use super::roles::Role;
-use crate::budget::ModelSizes;
+use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
+use crate::placement::SpeedReport;
 
 /// A model with one device's engine: the trunk of the engine's layers is loaded, experts come and go.
 #[derive(Clone)]
@@ -121,8 +124,27 @@ struct Inner {
     progress: watch::Sender<LoadProgress>,
     released: watch::Sender<Released>,
     budgets: watch::Sender<BTreeMap<u8, Budget>>,
+    /// The budgets of all devices before the share changed, until the model keeps to the new ones.
+    former: watch::Sender<Option<Limits>>,
+    /// The most that each device's ledger has been since its engine started.
+    peaks: watch::Sender<BTreeMap<u8, u64>>,
+    /// `None` until hosting has first had a lease.
+    share_bytes: watch::Sender<Option<u64>>,
+    kv_holds: KvHolds,
+    remembered: watch::Sender<Remembered>,
     adapters: Adapters,
     wire: WireMode,
+}
+
+/// What outlasts the engines, so that the next load need not find it out again.
+#[derive(Clone, Default)]
+pub(super) struct Remembered {
+    /// What was measured of each device, by its position in `--device`.
+    pub speeds: BTreeMap<u8, (Device, DeviceOffer)>,
+    /// The last precision of the whole trunk, and the shares that it was chosen for.
+    pub trunk: Option<(Option<Shares>, Precision)>,
+    /// The model has shared the node with others.
+    pub had_share: bool,
 }
 
 impl WeakLoaded {
@@ -161,7 +183,64 @@ impl Loaded {
 
     /// The budgets of all devices together, as users see them.
     pub(crate) fn granted(&self) -> Option<Limits> {
-        self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum)
+        let now = self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum);
+        now.into_iter().chain(*self.0.former.borrow()).max_by_key(|limits| limits.memory_bytes)
+    }
+
+    /// The model's share of the node; `None` before it was first hosted.
+    pub(super) fn share_bytes(&self) -> Option<u64> {
+        *self.0.share_bytes.borrow()
+    }
+
+    /// The model keeps within `bytes`.
+    pub(super) fn set_share_bytes(&self, bytes: u64) {
+        self.0.share_bytes.send_replace(Some(bytes));
+        self.0.former.send_replace(None);
+    }
+
+    /// Keeps a smaller share from shrinking the KV pools under a request. Call it before reading the size of a pool.
+    pub(crate) fn hold_kv(&self) -> KvHold {
+        self.0.kv_holds.hold()
+    }
+
+    /// The tokens of the engine's KV pool that a new request may count on.
+    pub(crate) fn kv_tokens_offered(&self, engine: &Engine) -> usize {
+        self.0.kv_holds.limit(engine.kv_tokens())
+    }
+
+    pub(super) fn kv_holds(&self) -> &KvHolds {
+        &self.0.kv_holds
+    }
+
+    /// How fast the engine of `device` computes, or how fast the device was when an earlier engine measured it.
+    pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
+        let at_work = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
+        at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.1.speed)
+    }
+
+    pub(super) fn remembered(&self) -> Remembered {
+        self.0.remembered.borrow().clone()
+    }
+
+    pub(super) fn remember(&self, note: impl FnOnce(&mut Remembered)) {
+        self.0.remembered.send_modify(note);
+    }
+
+    /// The most that the device's ledger has been. A GPU keeps the memory of what was dropped.
+    pub(super) fn peak_bytes(&self, device: u8) -> u64 {
+        self.note_peaks();
+        self.0.peaks.borrow().get(&device).copied().unwrap_or(0)
+    }
+
+    /// Call it before freeing memory in an engine.
+    pub(super) fn note_peaks(&self) {
+        for model in self.hosted() {
+            let bytes = model.engine.memory().total();
+            self.0.peaks.send_modify(|peaks| {
+                let peak = peaks.entry(model.device).or_default();
+                *peak = bytes.max(*peak);
+            });
+        }
     }
 
     /// The devices that hold weights, which are the first and those with layers. Each has the limits of its ledger, and its engine
@@ -175,6 +254,18 @@ impl Loaded {
 
     pub(super) fn set_budget(&self, device: u8, budget: Budget) {
         self.0.budgets.send_modify(|budgets| _ = budgets.insert(device, budget));
+    }
+
+    /// Replaces the budgets of all devices.
+    pub(super) fn set_budgets(&self, budgets: Vec<Budget>) {
+        self.0.budgets.send_replace((0..).zip(budgets).collect());
+    }
+
+    /// The same for running engines. The former budgets are [granted](Self::granted) until [`Self::set_share_bytes`].
+    pub(super) fn change_budgets(&self, budgets: Vec<Budget>) {
+        let former = self.granted();
+        self.0.former.send_replace(former);
+        self.set_budgets(budgets);
     }
 
     /// A handle that does not keep the engine alive.
@@ -272,6 +363,11 @@ impl Loaded {
         self.0.progress.borrow().clone()
     }
 
+    /// Changes of the [progress](Self::progress).
+    pub(crate) fn progress_changes(&self) -> watch::Receiver<LoadProgress> {
+        self.0.progress.subscribe()
+    }
+
     /// What was freed under memory pressure.
     pub fn released(&self) -> Released {
         *self.0.released.borrow()
@@ -306,14 +402,15 @@ impl Loaded {
         self.0.model.send_replace(first);
     }
 
-    /// Forgets all engines and their experts, and returns the engines to be shut down.
-    pub(super) fn take_all(&self) -> Vec<Hosted> {
+    /// Forgets all engines and their experts.
+    pub(super) fn clear(&self) {
+        self.0.peaks.send_replace(BTreeMap::new());
+        self.0.kv_holds.clear_ceilings();
         self.0.running.send_replace(BTreeMap::new());
         self.0.held.send_replace(Arc::default());
         self.0.paged.send_replace(Arc::default());
-        let engines = self.0.engines.send_replace(BTreeMap::new());
+        self.0.engines.send_replace(BTreeMap::new());
         self.0.model.send_replace(None);
-        engines.into_values().collect()
     }
 
     /// The engine holds the expert in memory.
@@ -353,7 +450,11 @@ impl Loaded {
 
     /// Bytes assigned to this node, and bytes of them held.
     pub(super) fn set_bytes(&self, assigned: u64, held: u64) {
-        self.0.progress.send_modify(|progress| (progress.bytes_assigned, progress.bytes_held) = (assigned, held));
+        self.0.progress.send_if_modified(|progress| {
+            let before = (progress.bytes_assigned, progress.bytes_held);
+            (progress.bytes_assigned, progress.bytes_held) = (assigned, held);
+            before != (assigned, held)
+        });
     }
 
     /// The fault that waiting alone does not mend; `None` where there is none.

@@ -4,6 +4,9 @@
 //! Each device has one engine and one budget. The node offers its devices ([`survey`]), derives their [`roles`] from the log, and
 //! [starts](start) the engines anew when a role changes. The weights for that change are downloaded beforehand ([`prefetch`]).
 //!
+//! Among several models, each has its own hosting within an [`allotment`] of the node's memory. The [`broker`] keeps their sum within
+//! the budget, and [`resize`] applies a change while requests run.
+//!
 //! One pass ([`Hosting::reconcile`]) goes as far as it can towards the present placement and says whether it arrived. It is
 //! idempotent: after a restart, a lost peer or a new epoch the next pass starts from what is there.
 //!
@@ -15,13 +18,17 @@
 //! expert that is wanted at another precision is served at the old one until the new one is loaded.
 
 pub(crate) mod adapters;
+mod allotment;
 mod blobs;
+mod broker;
 pub(crate) mod budget;
 pub mod claims;
 mod discard;
 mod disk_room;
 mod experts;
 pub mod gate_bias;
+mod keeping;
+mod kv_holds;
 mod kv_pool;
 mod limit;
 mod loaded;
@@ -34,12 +41,14 @@ mod pressure;
 mod progress;
 pub mod repair;
 pub(crate) mod reservations;
+mod resize;
 mod roles;
 mod slicing;
 mod start;
 pub mod steps;
 mod storing;
 mod survey;
+mod tasks;
 mod trunk;
 mod victims;
 
@@ -48,17 +57,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::device::Device;
+use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::ExpertSource;
 use coel_model::serve::setup::ExecutorKind;
 use coel_store::{BlobId, Blobs, Model, ModelId, Split, State};
 use futures::future::join_all;
 use tokio::sync::{Mutex, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info, info_span, warn};
 
 pub use blobs::{PartStore, WantedPart};
+pub(crate) use broker::Broker;
+pub(crate) use kv_holds::KvHold;
 pub use loaded::{HeldExperts, LoadProgress, Loaded, LoadedModel, Released, WeakLoaded};
 pub use slicing::make as make_slices;
+pub(crate) use tasks::{keep, run_until};
 
+use self::allotment::Allotment;
+use self::broker::Lease;
 use self::budget::{Budget, Request};
 use self::limit::Limit;
 use self::loaded::Hosted;
@@ -70,7 +86,6 @@ use crate::base::metrics::Metrics;
 use crate::base::system::run_blocking;
 #[doc(hidden)]
 pub use crate::base::system::trim_heap;
-use crate::budget::LOADS_MAX;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
@@ -145,6 +160,8 @@ pub(crate) struct Settings {
     /// The node's own `--split`, which may not have reached the log yet.
     pub split: Option<Split>,
     pub source_for: SourceFor,
+    /// The node's memory, which all of its models share.
+    pub broker: Broker,
 }
 
 impl Settings {
@@ -169,6 +186,13 @@ struct Hosting {
     /// The blob that did not come, and how much of it was here then: once there is more, the problem is over.
     stuck: Option<(BlobId, u64)>,
     start: Mutex<Start>,
+    /// Every engine that holds memory. The lock is held while one starts, so a stop that interrupts the start still finds it.
+    started: Arc<Mutex<Vec<Engine>>>,
+    lease: Arc<Lease>,
+    /// The latest allotment that the lease covers; `None` until there is one.
+    allotments: watch::Receiver<Option<Allotment>>,
+    /// The allotment that the present pass follows. A pass ends early when it changes.
+    allotment: Allotment,
     /// Places for experts that are loaded.
     loads: Semaphore,
     /// Held while a replica is exchanged for one of another precision. Both are in memory then: one such pair at a time.
@@ -238,67 +262,47 @@ pub async fn run(node: HostingHandles) {
         Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
     let source = node.remote_experts.clone();
     let source_for = Box::new(move |_| source.clone());
-    run_as(node, Settings { request, devices: vec![device], split: None, source_for }).await;
-}
-
-/// Like [`run`], for a node that may have several devices, and may choose the limits that `settings` leave open.
-pub(crate) async fn run_as(node: HostingHandles, settings: Settings) {
-    let (node, (limit, limits)) = (Arc::new(node), watch::channel(Limit::default()));
-    let adapters = node.loaded.adapters();
-    adapters.connect(&node);
+    let settings =
+        Settings { request, devices: vec![device], split: None, source_for, broker: Broker::new(vec![limits]) };
     tokio::select! {
-        // The limit comes first, so that the first pass sees it.
         biased;
-        never = limit::follow(node.offer.allowance(), adapters.reserved(), limit) => match never {},
-        () = run_passes(node.clone(), settings, limits) => {}
-        never = adapters.follow(&node) => match never {},
-        never = node.prefetch(), if !node.offer.get().store_only => match never {},
-    }
-}
-
-async fn run_passes(node: Arc<HostingHandles>, settings: Settings, limits: watch::Receiver<Limit>) {
-    let mut state = node.view.log().state();
-    let store_only = node.offer.get().store_only;
-    let mut hosting = Hosting {
-        node,
-        settings,
-        surveyed: watch::Sender::default(),
-        roles: watch::Sender::default(),
-        failures: 0,
-        logged: None,
-        stuck: None,
-        start: Mutex::default(),
-        loads: Semaphore::new(LOADS_MAX),
-        exchange: Mutex::default(),
-        disk: Mutex::default(),
-        down_since: Mutex::default(),
-        limits,
-        limit: Limit::default(),
-        shed_at: None,
-    };
-    loop {
-        hosting.begin_pass();
-        let now = state.borrow_and_update().clone();
-        let epoch = now.epoch();
-        let arrived = tokio::select! {
-            arrived = hosting.pass(store_only, &now).instrument(info_span!("epoch", %epoch)) => arrived,
-            never = hosting.keep_count(), if !store_only => match never {},
-        };
-        hosting.note(&arrived);
-        // What is only gone from the disk is served all the same.
-        let pause = if matches!(arrived, Ok(()) | Err(HostingError::Gone { .. })) { RECHECK } else { RETRY };
-        tokio::select! {
-            changed = state.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause) => {}
-            () = hosting.gone_changed(), if !store_only => {}
-            () = hosting.outdated(&now), if !store_only => {}
-            () = hosting.roles_changed(), if !store_only && arrived.is_ok() => {}
-            never = hosting.watch_prefix_cache() => match never {},
-        }
+        () = keep(node.clone(), request, vec![device]) => {}
+        () = run_until(node, settings, CancellationToken::new()) => {}
     }
 }
 
 impl Hosting {
+    async fn run_passes(&mut self, store_only: bool) {
+        let mut state = self.node.view.log().state();
+        if !store_only && self.allotments.wait_for(Option::is_some).await.is_err() {
+            return;
+        }
+        loop {
+            self.begin_pass();
+            let now = state.borrow_and_update().clone();
+            let epoch = now.epoch();
+            let arrived = tokio::select! {
+                arrived = self.pass(store_only, &now).instrument(info_span!("epoch", %epoch)) => arrived,
+                never = self.keep_count(), if !store_only => match never {},
+            };
+            self.note(&arrived);
+            // What is only gone from the disk is served all the same.
+            let pause = if matches!(arrived, Ok(()) | Err(HostingError::Gone { .. })) { RECHECK } else { RETRY };
+            tokio::select! {
+                changed = state.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(pause) => self.measure_when_idle().await,
+                () = self.gone_changed(), if !store_only => {}
+                () = self.outdated(&now), if !store_only => {}
+                () = self.roles_changed(), if !store_only && arrived.is_ok() => {}
+                never = self.watch_prefix_cache() => match never {},
+            }
+        }
+    }
+
+    fn is_sole_model(&self) -> bool {
+        allotment::is_sole_model(&self.node.view, &self.node.loaded)
+    }
+
     fn note(&mut self, arrived: &Result<(), HostingError>) {
         match arrived {
             Ok(()) => {
@@ -317,7 +321,9 @@ impl Hosting {
                     self.logged = Some(fault);
                 }
                 self.stuck = error.blob().map(|blob| (blob, self.arrived(&blob)));
-                if error.is_lasting() || self.failures >= PATIENCE {
+                // A placement for an earlier share is about to be replaced.
+                let is_passing = matches!(error, HostingError::Room { .. }) && !self.is_sole_model();
+                if (error.is_lasting() && !is_passing) || self.failures >= PATIENCE {
                     self.node.loaded.set_problem(Some(error.to_string()));
                 }
             }
@@ -360,10 +366,28 @@ impl Hosting {
             let why = "this node has loaded another model; restart it";
             return Err(HostingError::load(format!("the model {id}"), why).into());
         }
-        let meta = self.obtain(state, id, registered).await?;
+        if !self.follow_allotment(state).await? {
+            return Ok(());
+        }
+        let meta = tokio::select! {
+            biased;
+            meta = self.obtain(state, id, registered) => meta?,
+            () = self.allotment_changed() => return Ok(()),
+        };
+        if self.allotment.share == Some(0) {
+            self.offer_nothing(&meta);
+            self.count(&meta);
+            self.take_inventory(&meta).await;
+            return Ok(());
+        }
         self.start_engines(state, &meta, &registered.name).await?;
         let follow = async {
-            self.load_trunks(state).await?;
+            tokio::select! {
+                biased;
+                loaded = self.load_trunks(state) => loaded?,
+                // A download must not keep memory from another model.
+                () = self.allotment_changed() => return Ok(()),
+            }
             let passes = self.node.loaded.hosted().into_iter().map(|model| self.pass_on(state, registered, model));
             Ok(join_all(passes).await.into_iter().collect::<Result<(), _>>()?)
         };
@@ -377,16 +401,7 @@ impl Hosting {
     /// Looks at the disk for what lies there of the model, and offers it to the mesh.
     async fn take_inventory(&self, meta: &Arc<ModelMeta>) {
         let (fetcher, seen) = (self.node.fetcher.clone(), meta.clone());
-        // The mesh has its model: nobody goes on with what was begun of it in the cloud.
-        let begun = self.node.blobs.clone();
-        let begun = Some(begun).filter(|_| !self.node.imports.is_running());
-        let (complete, holds) = run_blocking(move || {
-            if let Some(Err(error)) = begun.map(|blobs| blobs.discard_drafts()) {
-                warn!(%error, "cannot delete the files left by an interrupted pull");
-            }
-            fetcher.inventory(seen.id, &seen.manifest)
-        })
-        .await;
+        let (complete, holds) = run_blocking(move || fetcher.inventory(seen.id, &seen.manifest)).await;
         self.node.offer.set_inventory(meta.id, complete, holds);
     }
 

@@ -36,14 +36,21 @@ impl Hosting {
     }
 
     /// The smallest cache under a memory limit. It may exceed the limit, because paged experts must be served.
-    pub(super) fn cache_floor(&self, model: &Hosted) -> u64 {
-        if !self.limit.is_set() {
-            return 0;
-        }
+    fn cache_floor(&self, model: &Hosted) -> u64 {
+        if self.limit.is_set() { self.least_cache(model) } else { 0 }
+    }
+
+    /// The smallest cache that serves paged experts, as far as the budget holds it.
+    pub(super) fn least_cache(&self, model: &Hosted) -> u64 {
+        self.paging_bytes_min(model).min(self.room(model))
+    }
+
+    /// The smallest cache for the experts that this node holds or is assigned.
+    pub(super) fn paging_bytes_min(&self, model: &Hosted) -> u64 {
         let (state, held) = (self.node.view.state(), self.node.loaded.held());
         let assigned = state.placement.iter().flat_map(|placement| placement.of(self.node.view.node()));
         let highest = assigned.map(|(_, replica)| replica.precision).chain(held.values().copied()).max();
-        model.sizes.paging_bytes_min(highest.unwrap_or(Precision::Exact)).min(self.room(model))
+        model.sizes.paging_bytes_min(highest.unwrap_or(Precision::Exact))
     }
 
     /// Whether the node was given more than its memory holds.
@@ -140,6 +147,11 @@ impl Hosting {
     pub(super) async fn grow_cache(&self, model: &Hosted) -> Result<(), HostingError> {
         let rest = self.paging_room(model, 0);
         self.resize_cache(model, rest).await
+    }
+
+    /// The same before resident experts are paged, whose memory the cache is about to get.
+    pub(super) async fn begin_cache(&self, model: &Hosted) -> Result<(), HostingError> {
+        self.resize_cache(model, self.paging_room(model, 0).max(self.least_cache(model))).await
     }
 
     async fn resize_cache(&self, model: &Hosted, bytes: u64) -> Result<(), HostingError> {

@@ -45,22 +45,31 @@ impl Hosting {
         let model = self.node.loaded.hosted().into_iter().find(|model| model.device == device);
         if let Some(Hosted { role: Role::Stage(layers), engine, trunk, .. }) = model {
             let stage = Stage::new(layers.start as u16..layers.end as u16, trunk);
-            self.node.loaded.set_running(device, RunningStage::new(stage, engine.kv_tokens() as u64));
+            let kv_tokens = self.node.loaded.kv_tokens_offered(&engine);
+            self.node.loaded.set_running(device, RunningStage::new(stage, kv_tokens as u64));
         }
     }
 
     async fn follow_placement(&self, state: &State, registered: &Model, model: Hosted) -> Result<(), HostingError> {
         let (node, id, device) = (&self.node, model.meta.id, model.device);
         let Some(assigned) = steps::assigned(state, id, node.view.node()) else {
+            node.loaded.kv_holds().set_ceiling(device, None);
             self.reconsider_trunk(state, &model, Ordering::Less).await;
             return self.swap_trunk(state, model, &HeldExperts::new()).await.map(drop);
         };
         let assigned = node.loaded.share_of(device, &assigned);
+        node.loaded.note_peaks();
         // Memory is freed before anything that may wait for a download.
         self.drop_experts(&model, &steps::to_drop(&assigned, &node.loaded.held_on(device).0)).await?;
+        // Experts that exceed a share are paged, and their cache counts on the smallest KV pool.
+        if self.allotment.share.is_some() && !self.fit_kv_pool(state, &model, &assigned).await? {
+            return Ok(());
+        }
         let Residency { mut on_disk, is_waiting } = self.fit_limit(state, &model, &assigned).await?;
         self.reconsider_trunk(state, &model, Ordering::Less).await;
-        self.fit_kv_pool(&model, &assigned).await?;
+        if !self.fit_kv_pool(state, &model, &assigned).await? {
+            return Ok(());
+        }
         let model = self.swap_trunk(state, model, &assigned).await?;
         node.make_disk_room(&model.meta, 0).await;
         self.count(&model.meta);
@@ -92,7 +101,10 @@ impl Hosting {
         }
         self.end_paging(&model).await?;
         if pass.error.is_none() && !is_waiting && !self.is_outdated(state) {
-            pass.error = self.restore_files(state, &model, &assigned).await.err();
+            tokio::select! {
+                restored = self.restore_files(state, &model, &assigned) => pass.error = restored.err(),
+                () = self.allotment_changed() => return Ok(()),
+            }
         }
         self.take_inventory(&model.meta).await;
         pass.error.map_or(Ok(()), Err)?;
@@ -100,7 +112,7 @@ impl Hosting {
         if !self.is_shedding() {
             self.reconsider_trunk(state, &model, Ordering::Greater).await;
         }
-        self.fit_kv_pool(&model, &assigned).await?;
+        self.fit_kv_pool(state, &model, &assigned).await?;
         self.swap_trunk(state, model, &assigned).await.map(drop)
     }
 

@@ -1,7 +1,10 @@
 //! Selects each engine's expert predictor, and keeps what the trained one learns in the data folder.
 //!
 //! An engine holds the trained predictor only while it offloads experts. Whenever it has less training than the file, as after a
-//! restart, the file is loaded. The file is a cache: one that is damaged or of another model is replaced.
+//! restart, the file is loaded. The file is a cache: one that is damaged is replaced.
+//!
+//! Each model has its own files, because two models of one shape route differently. The first default model that a node hosts keeps
+//! the plain file name, as in a mesh of one model. The names of the others end in their ids.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -11,12 +14,16 @@ use std::time::Duration;
 use coel_model::offload::trained::{PredictorError, PredictorMode};
 use coel_model::serve::engine::Engine;
 use coel_model::tools::predictor::FILE_NAME;
+use coel_store::ModelId;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use super::Loaded;
 use crate::base::system::run_blocking;
+use crate::mesh::MeshView;
 
+/// Ends the name of the file that says which model the files without an id belong to.
+const OWNER_SUFFIX: &str = "model";
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 /// The file is written when the predictor has learned from so many more tokens, but not more often than this.
 const SAVE_TOKENS: u64 = 64;
@@ -48,10 +55,55 @@ impl Stored {
     }
 }
 
+fn owner_file(data: &Path) -> PathBuf {
+    data.join(format!("{FILE_NAME}.{OWNER_SUFFIX}"))
+}
+
+fn owns_plain_name(data: &Path, model: ModelId) -> bool {
+    std::fs::read_to_string(owner_file(data)).is_ok_and(|owner| owner.trim() == model.to_string())
+}
+
+/// The file of a device. The default model claims the plain name if no model has it.
+fn file_of(data: &Path, model: ModelId, is_default: bool, device: u8) -> PathBuf {
+    if is_default && !owner_file(data).exists() {
+        // If this fails, the model has a file with its id.
+        let _ = std::fs::write(owner_file(data), model.to_string());
+    }
+    let name = if owns_plain_name(data, model) { FILE_NAME.into() } else { format!("{FILE_NAME}.{model}") };
+    data.join(if device == 0 { name } else { format!("{name}.{device}") })
+}
+
+/// The predictor files of `model` in the data folder.
+pub(crate) fn files_of(data: &Path, model: ModelId) -> Vec<PathBuf> {
+    let (id, owns_plain_name) = (model.to_string(), owns_plain_name(data, model));
+    let is_own = |name: &str| match name.strip_prefix(FILE_NAME).map(|rest| rest.split('.').nth(1)) {
+        None => false,
+        Some(Some(part)) if part.len() == id.len() => part == id,
+        Some(None) => owns_plain_name && name == FILE_NAME,
+        Some(Some(part)) => {
+            owns_plain_name && ([OWNER_SUFFIX, "partial"].contains(&part) || part.parse::<u8>().is_ok())
+        }
+    };
+    let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().to_str().is_some_and(is_own)).map(|entry| entry.path()).collect()
+}
+
+fn default_model(view: &MeshView) -> Option<ModelId> {
+    let mesh = view.log().unscoped().replicated().borrow().clone();
+    mesh.extensions.default_model(&mesh.state)
+}
+
 /// Runs until the node stops.
-pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf) {
+pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, view: MeshView) {
     let (mut models, mut files) = (loaded.model_changes(), BTreeMap::<u8, Stored>::new());
+    if let Some(default) = default_model(&view).filter(|_| data.join(FILE_NAME).exists()) {
+        // The file of an earlier release is claimed before the default can change.
+        file_of(&data, default, true, 0);
+    }
     loop {
+        if models.wait_for(Option::is_some).await.is_err() {
+            return;
+        }
         for (limits, engine) in loaded.in_use() {
             let (Some(host), Some(engine)) = (limits.offload_bytes, engine) else { continue };
             // Beside a GPU, the predictor may have the host memory that experts leave.
@@ -62,7 +114,9 @@ pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf) {
             let Some(tokens) = model.engine.predictor().trained_tokens() else { continue };
             let (stored, now) = (files.entry(device).or_default(), Instant::now());
             let Some(action) = stored.action(tokens, now) else { continue };
-            let file = data.join(if device == 0 { FILE_NAME.into() } else { format!("{FILE_NAME}.{device}") });
+            let (data, id) = (data.clone(), model.meta.id);
+            let is_default = default_model(&view) == Some(id);
+            let file = run_blocking(move || file_of(&data, id, is_default, device)).await;
             match action {
                 Action::Load => stored.tokens = Some(run_blocking(move || load(&model.engine, &file)).await),
                 Action::Save => {
@@ -95,6 +149,27 @@ fn load(engine: &Engine, file: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_model_has_its_own_files_and_the_first_default_keeps_the_plain_name() {
+        let (folder, [first, second]) = (tempfile::tempdir().unwrap(), [1, 2].map(|byte| ModelId([byte; 32])));
+        let data = folder.path();
+        let others = vec![file_of(data, second, false, 0), file_of(data, second, false, 1)];
+        let plain = vec![file_of(data, first, true, 0), file_of(data, first, true, 1), owner_file(data)];
+        assert_eq!(plain[0], data.join(FILE_NAME));
+        assert_eq!(
+            [file_of(data, first, false, 0), file_of(data, second, true, 0)],
+            [plain[0].clone(), others[0].clone()]
+        );
+        for file in others.iter().chain(&plain[..2]).chain([&data.join("coel.predictor.backup")]) {
+            std::fs::write(file, "").unwrap();
+        }
+        for (model, expected) in [(first, plain), (second, others)] {
+            let mut files = files_of(data, model);
+            files.sort();
+            assert_eq!(files, expected);
+        }
+    }
 
     #[test]
     fn the_file_is_read_before_it_is_written_and_written_rarely() {

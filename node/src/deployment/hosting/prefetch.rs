@@ -19,7 +19,7 @@ use crate::config::Size;
 use crate::placement::model_to_serve;
 
 /// How often a node that has just started checks whether it knows the model and its devices.
-const OFFER_PERIOD: Duration = Duration::from_millis(100);
+pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);
 
 impl HostingHandles {
     /// Follows the pending layouts until the node stops.

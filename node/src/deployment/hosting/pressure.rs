@@ -1,7 +1,8 @@
 //! Returns memory to the system while other programs need it.
 //!
 //! The leader moves experts to peers. Whatever is still assigned beyond the [limit](super::limit) is paged here, with or without
-//! `--disk`: a node keeps the blobs of its experts on disk anyway. Nothing in this module waits for the log or for a download.
+//! `--disk`: a node keeps the blobs of its experts on disk anyway. So is what exceeds a share that has shrunk, until the leader has
+//! planned for it. Nothing in this module waits for the log or for a download.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -65,8 +66,9 @@ impl HostingHandles {
 }
 
 impl Hosting {
-    /// Takes the limit for the next pass.
+    /// Takes the limit and the allotment for the next pass.
     pub(super) fn begin_pass(&mut self) {
+        self.allotment = self.allotments.borrow_and_update().clone().unwrap_or_default();
         self.limit = *self.limits.borrow_and_update();
         let is_busy = self.node.offer.allowance().borrow().busy;
         let is_short = |model: LoadedModel| self.node.short_members(&model.meta).contains(&self.node.view.node());
@@ -100,24 +102,41 @@ impl Hosting {
         self.beside_adapters(model, Limits { memory_bytes: limits.memory_bytes - withheld, ..limits })
     }
 
-    /// Frees memory down to the limit, if there is one, and says where the `assigned` experts belong.
+    /// The room for resident experts and the cache, if the `assigned` experts exceed the model's share and can be paged within it.
+    fn room_in_share(&self, model: &Hosted, assigned: &HeldExperts) -> Option<u64> {
+        self.allotment.share?;
+        let (sizes, held) = (&model.sizes, self.node.loaded.held());
+        // Both forms of an expert are in memory during an exchange.
+        let exchanged = assigned.iter().filter_map(|(expert, to)| {
+            let from = held.get(expert).filter(|from| *from != to)?;
+            Some(sizes.expert_bytes(*expert, *from.min(to)))
+        });
+        let room = sizes.expert_room(&self.net_limits(model), model.trunk);
+        let room_beside = room.saturating_sub(exchanged.max().unwrap_or(0));
+        let is_over = self.peak_expert_bytes(model, assigned) > room_beside;
+        (is_over && room >= self.paging_bytes_min(model)).then_some(room_beside)
+    }
+
+    /// Frees memory down to the limit and the share, if there are any, and says where the `assigned` experts belong.
     pub(super) async fn fit_limit(
         &self,
         state: &State,
         model: &Hosted,
         assigned: &HeldExperts,
     ) -> Result<Residency, HostingError> {
-        if !self.limit.is_set() {
+        let in_share = self.room_in_share(model, assigned);
+        if self.limit.is_set() {
+            self.flush_prefix_cache(model).await;
+        } else if in_share.is_none() {
             return Ok(Residency::default());
         }
-        self.flush_prefix_cache(model).await;
-        let room = model.sizes.expert_room(&self.allowed_limits(model), model.trunk);
+        let room = model.sizes.expert_room(&self.allowed_limits(model), model.trunk).min(in_share.unwrap_or(u64::MAX));
         let mut residency = Residency::default();
         if self.peak_expert_bytes(model, assigned) > room {
-            if self.limit.in_grace && self.node.loaded.held_on(model.device).1.is_empty() {
+            if self.limit.in_grace && in_share.is_none() && self.node.loaded.held_on(model.device).1.is_empty() {
                 residency.is_waiting = true;
             } else {
-                residency.on_disk = to_page(self.describe(state, model, assigned), room, self.cache_floor(model));
+                residency.on_disk = to_page(self.describe(state, model, assigned), room, self.least_cache(model));
             }
         }
         if !residency.on_disk.is_empty() {
@@ -152,7 +171,7 @@ impl Hosting {
         let resident = victims.difference(&paged).filter_map(|expert| Some((*expert, *held.get(expert)?)));
         let resident: Vec<_> = resident.collect();
         // The cache allocates on use, and holds only experts whose memory was freed before.
-        self.grow_cache(model).await?;
+        self.begin_cache(model).await?;
         let (mut experts, mut bytes) = (0, 0);
         for batch in resident.chunks(ENGINE_JOBS) {
             let moves = batch.iter().map(|&(expert, precision)| self.page_resident(model, expert, precision));
@@ -160,7 +179,9 @@ impl Hosting {
                 (experts, bytes) = (experts + 1, bytes + freed);
             }
         }
-        if experts > 0 {
+        if experts > 0 && !self.limit.is_set() {
+            info!(experts, size = %Size(bytes), "moved experts to disk until the placement fits the new share");
+        } else if experts > 0 {
             self.node.loaded.note_paged_out(experts, bytes);
             let (critical, adapters) = (self.limit.critical, Size(self.limit.adapter_bytes));
             info!(experts, size = %Size(bytes), left_for_experts = %Size(room), %adapters, critical, "memory pressure: moved experts to disk");

@@ -54,7 +54,5 @@ impl Hosting {
             };
         }
         loaded.set_bytes(all, here);
-        let each = held.iter().map(|(&expert, &precision)| (precision, meta.sizes.expert_bytes(expert, precision)));
-        self.node.metrics.note_experts(each);
     }
 }

@@ -79,6 +79,10 @@ pub(super) struct Situation<'a> {
     pub fits_a_layer: bool,
     /// The first device has the whole role now.
     pub is_whole: bool,
+    /// No other node has a share of the model.
+    pub is_only_host: bool,
+    /// The model was loaded beside or after others, and its trunk is on this disk. Waiting for the leader would save no download.
+    pub has_kept_trunk: bool,
     /// The time since the node published its offer; `None` before that.
     pub offered_for: Option<Duration>,
 }
@@ -112,7 +116,10 @@ impl Situation<'_> {
     }
 
     fn is_meant_to_run_all(&self) -> bool {
-        if self.is_whole || self.split == Split::Experts || (self.is_alone() && self.devices == 1) {
+        if self.is_whole
+            || self.split == Split::Experts
+            || ((self.is_alone() || self.is_only_host) && self.devices == 1)
+        {
             return true;
         }
         let Some(placement) = self.state.placement.as_ref().filter(|placement| placement.model == self.model) else {
@@ -120,7 +127,8 @@ impl Situation<'_> {
         };
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
         let patience = if self.split == Split::Layers { PATIENCE_FOR_LAYERS } else { PATIENCE };
-        let is_planned = placement.of(self.node).next().is_some() || self.offered_for >= Some(patience);
+        let is_planned =
+            placement.of(self.node).next().is_some() || self.has_kept_trunk || self.offered_for >= Some(patience);
         placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
     }
 }
@@ -177,6 +185,8 @@ pub(super) mod tests {
             fits_whole: true,
             fits_a_layer: true,
             is_whole: false,
+            is_only_host: false,
+            has_kept_trunk: false,
             offered_for: None,
         })
     }
@@ -211,6 +221,16 @@ pub(super) mod tests {
         deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
         assert!(!runs_all(&own, &deployment, |it| it.offered_for = Some(Duration::MAX)));
         assert!(runs_all(&own, &deployment, |it| it.node = NodeId(1)), "a restarted node serves the old layout");
+    }
+
+    #[test]
+    fn a_model_that_is_loaded_again_does_not_wait_for_the_leader() {
+        let (unplaced, kept, mut deployment) = (mesh(&[1, 2], None), mesh(&[1, 2], Some(1)), Deployment::default());
+        assert!(runs_all(&unplaced, &deployment, |it| it.is_only_host = true));
+        assert!(!runs_all(&unplaced, &deployment, |it| it.has_kept_trunk = true), "the first plan may have stages");
+        assert!(runs_all(&kept, &deployment, |it| it.has_kept_trunk = true));
+        deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
+        assert!(!runs_all(&kept, &deployment, |it| it.has_kept_trunk = true));
     }
 
     #[test]

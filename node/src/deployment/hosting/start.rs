@@ -2,11 +2,11 @@
 //!
 //! The old engines have freed their memory before new ones start, so the budgets hold throughout. A GPU that runs out of memory is
 //! tried again with less, so the attempts end. One that cannot run the model is replaced by the CPU if the user left the choice to
-//! the node, and ends the node otherwise.
+//! the node, and ends the node otherwise. In a mesh of several models the node goes on, and offers this one no memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::device::{Device, DeviceError};
@@ -17,10 +17,11 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::allotment::Allotment;
 use super::loaded::Hosted;
 use super::roles::{Role, Situation};
 use super::survey::Survey;
-use super::{Hosting, HostingError, RETRY, is_gpu};
+use super::{Hosting, HostingError, RECHECK, RETRY, is_gpu};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
@@ -29,6 +30,8 @@ use crate::placement::model_to_serve;
 
 /// How often a node that waits for its role checks whether it has waited long enough.
 const ROLE_PERIOD: Duration = Duration::from_millis(250);
+/// Batches after which an engine that started with a remembered speed measures its own.
+const BATCHES_UNMEASURED_MAX: u64 = 4096;
 
 /// How far the start has come, and what earlier attempts have shown.
 #[derive(Default)]
@@ -39,6 +42,8 @@ pub(super) struct Start {
     pub gpu_bytes_max: BTreeMap<u8, u64>,
     /// The GPU was given up for the CPU.
     pub on_cpu: bool,
+    /// Why the model cannot run here, within which allotment, and since when.
+    failed: Option<(String, Allotment, Instant)>,
 }
 
 /// Why a pass has to begin anew, or cannot go on.
@@ -81,6 +86,8 @@ impl Hosting {
             fits_whole: survey.whole.is_ok(),
             fits_a_layer: survey.whole.is_ok() || meta.sizes.fits_a_layer(&self.budget(0).net()),
             is_whole: self.roles.borrow().first() == Some(&Role::Whole),
+            is_only_host: survey.allotment.is_all_on(view.node()),
+            has_kept_trunk: survey.has_trunk,
             offered_for: survey.offered.as_ref().map(|(_, at)| at.elapsed()),
         };
         let fits = |device, stage: &Stage| {
@@ -100,7 +107,16 @@ impl Hosting {
         sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
     }
 
-    /// Waits until the engines that were started run other layers than the log asks for.
+    /// Whether a compute thread has ended by a fault, and the node goes on for its other models.
+    fn has_lost_engine(&self) -> bool {
+        let Some(engine) = self.node.loaded.stopped().filter(|_| !self.is_sole_model()) else {
+            return false;
+        };
+        warn!(fault = engine.fault(), "a compute thread has stopped; restarting the model's engines");
+        true
+    }
+
+    /// Waits until the engines that were started run other layers than the log asks for, or one of them is lost.
     pub(super) async fn roles_changed(&self) {
         let mut extensions = self.node.view.log().extensions();
         loop {
@@ -108,7 +124,7 @@ impl Hosting {
             let meta = model_to_serve(&self.node.view.state()).and_then(|(id, _)| self.node.registry.get(id));
             let survey = self.surveyed.borrow().clone().filter(|_| !self.roles.borrow().is_empty());
             let wanted = meta.zip(survey).map(|(meta, survey)| self.wanted_roles(&meta, &survey));
-            if wanted.is_some_and(|wanted| wanted.as_ref() != Ok(&*self.roles.borrow())) {
+            if wanted.is_some_and(|wanted| wanted.as_ref() != Ok(&*self.roles.borrow())) || self.has_lost_engine() {
                 return;
             }
             if let Ok(Err(_closed)) = timeout(ROLE_PERIOD, extensions.changed()).await {
@@ -120,13 +136,27 @@ impl Hosting {
     /// Makes sure that each device has an engine in its role, and that the mesh has this node's offer. Loads no weights.
     pub(super) async fn start_engines(&self, state: &State, meta: &Arc<ModelMeta>, name: &str) -> Result<(), Setback> {
         let mut start = self.start.lock().await;
+        if let Some((why, allotment, at)) = &start.failed {
+            if *allotment == self.allotment && at.elapsed() < RECHECK {
+                return Err(HostingError::load("the model", why).into());
+            }
+            *start = Start::default();
+        }
         let known = self.surveyed.borrow().clone();
         let mut survey = match known {
             Some(survey) => survey,
             None => {
                 // Offered together with the trunk: a node that has everything needs no room to receive it.
                 self.take_inventory(meta).await;
-                self.survey(&start, state, meta, name).await?
+                if let Err(unmet) = meta.sizes.check_precisions(&self.node.limits) {
+                    warn!("ignoring {unmet}");
+                }
+                // The kept placement was planned beside that trunk, and it is on the disk.
+                let last = self.node.loaded.remembered().trunk.filter(|(shares, _)| *shares == self.allotment.shares);
+                let decided = self.node.offer.trunk().or(last.map(|(_, trunk)| trunk));
+                let (survey, budgets) = self.survey(&start, state, meta, name, decided).await?;
+                self.node.loaded.set_budgets(budgets);
+                survey
             }
         };
         let roles = self.wanted_roles(meta, &survey).map_err(Setback::Fatal)?;
@@ -145,19 +175,46 @@ impl Hosting {
             };
             start.waiting.push(model.clone());
             self.begin_kv_pool(&model).await.map_err(failed)?;
-            let mut measured = DeviceOffer::default();
-            measured.speed = Some(model.engine.measure_speed().await.map_err(failed)?.into());
-            measured.set_prefill_speedup(model.engine.prefill_speedup());
-            speeds.push(measured);
+            speeds.push(self.speed_of(&model).await.map_err(failed)?);
         }
         if survey.offered.is_none() {
-            self.offer(meta, &mut survey, speeds);
+            self.offer(meta, &mut survey, speeds).await;
         }
         log(&survey.devices, &roles);
         self.surveyed.send_replace(Some(survey));
         self.roles.send_replace(roles);
         self.count(meta);
         Ok(())
+    }
+
+    /// The speed of the engine's device. Measuring it takes longer than loading a small model, so a model that comes and goes
+    /// does that once.
+    async fn speed_of(&self, model: &Hosted) -> Result<DeviceOffer, EngineError> {
+        let known = self.node.loaded.remembered().speeds.remove(&model.device);
+        match known.filter(|(device, _)| *device == model.engine.device() && !self.is_sole_model()) {
+            Some((_, speed)) => Ok(speed),
+            None => self.measure(model).await,
+        }
+    }
+
+    async fn measure(&self, Hosted { device, engine, .. }: &Hosted) -> Result<DeviceOffer, EngineError> {
+        let mut measured = DeviceOffer::default();
+        measured.speed = Some(engine.measure_speed().await?.into());
+        measured.set_prefill_speedup(engine.prefill_speedup());
+        self.node.loaded.remember(|known| _ = known.speeds.insert(*device, (engine.device(), measured.clone())));
+        Ok(measured)
+    }
+
+    /// An engine tracks its speed at work only once it has measured it. One that is much used catches up on that while it is idle.
+    pub(super) async fn measure_when_idle(&self) {
+        for model in self.node.loaded.hosted() {
+            let (engine, activity) = (&model.engine, model.engine.activity());
+            let is_idle = activity.pages_used == 0 && !engine.is_busy();
+            if engine.speed().is_none() && activity.batches > BATCHES_UNMEASURED_MAX && is_idle {
+                // A stopped engine is noticed elsewhere.
+                let _ = self.measure(&model).await;
+            }
+        }
     }
 
     /// An engine without weights. `None` if the budget does not even hold its buffers; the node can still take requests.
@@ -200,7 +257,9 @@ impl Hosting {
             ..EngineOptions::default()
         };
         let device = survey.devices[usize::from(index)];
-        let engine = run_blocking(move || Engine::start_with(device, spec, options, setup)).await?;
+        let mut started = self.started.clone().lock_owned().await;
+        let start = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
+        let engine = run_blocking(start).await?;
         engine.set_source((self.settings.source_for)(layers));
         Ok(Some(Hosted { device: index, role: role.clone(), meta: meta.clone(), sizes, engine, trunk }))
     }
@@ -226,14 +285,32 @@ impl Hosting {
     }
 
     /// Shuts every engine down, and waits until their memory is free. Their requests continue on the next engines.
-    async fn stop_engines(&self, start: &mut Start) {
+    pub(super) async fn stop_engines(&self, start: &mut Start) {
         self.roles.send_replace(Vec::new());
-        let mut running = self.node.loaded.take_all();
-        running.append(&mut start.waiting);
-        if !running.is_empty() {
-            join_all(running.iter().map(|model| model.engine.shut_down())).await;
+        self.node.loaded.clear();
+        start.waiting.clear();
+        let mut started = self.started.lock().await;
+        if !started.is_empty() {
+            join_all(started.iter().map(Engine::shut_down)).await;
+            started.clear();
             run_blocking(trim_heap).await;
         }
+    }
+
+    /// Frees all of the model's memory and withdraws its offer. It may be hosted again afterwards.
+    pub(super) async fn stop(&self) {
+        let (loaded, offer) = (&self.node.loaded, &self.node.offer);
+        let shares = self.surveyed.send_replace(None).map(|survey| survey.allotment.shares);
+        if let Some(last) = shares.zip(offer.trunk()) {
+            loaded.remember(|known| known.trunk = Some(last));
+        }
+        offer.withdraw();
+        self.stop_engines(&mut *self.start.lock().await).await;
+        loaded.adapters().evict_unused(0);
+        loaded.set_budgets(Vec::new());
+        loaded.set_share_bytes(0);
+        loaded.set_bytes(0, 0);
+        loaded.set_problem(None);
     }
 
     /// Prepares another attempt after a setback. Returns `false` if the node ends instead.
@@ -241,7 +318,7 @@ impl Hosting {
         let mut start = self.start.lock().await;
         let why = match setback {
             Setback::Hosting(error) => return Err(error),
-            Setback::Fatal(why) => return self.give_up(why).await,
+            Setback::Fatal(why) => return self.give_up(&mut start, why).await,
             Setback::RolesChanged => {
                 self.stop_engines(&mut start).await;
                 return Ok(true);
@@ -264,7 +341,7 @@ impl Hosting {
             Setback::Engine { error, .. } => return Err(HostingError::load("the trunk", error)),
         };
         if start.on_cpu || !self.settings.request.may_use_cpu() {
-            return self.give_up(why).await;
+            return self.give_up(&mut start, why).await;
         }
         warn!(reason = why, "computing on the CPU instead of the GPU");
         self.stop_engines(&mut start).await;
@@ -273,9 +350,19 @@ impl Hosting {
         Ok(true)
     }
 
-    /// Ends a node that cannot run the model.
-    async fn give_up(&self, why: String) -> Result<bool, HostingError> {
+    /// Ends a node that cannot run the mesh's only model. Any other model is left to the peers, and tried again later.
+    async fn give_up(&self, start: &mut Start, why: String) -> Result<bool, HostingError> {
         let (node, own) = (&self.node, self.node.view.node());
+        if !self.is_sole_model() {
+            self.stop_engines(start).await;
+            self.surveyed.send_replace(None);
+            node.offer.withdraw();
+            if let Some(meta) = model_to_serve(&node.view.state()).and_then(|(id, _)| node.registry.get(id)) {
+                self.offer_nothing(&meta);
+            }
+            start.failed = Some((why.clone(), self.allotment.clone(), Instant::now()));
+            return Err(HostingError::load("the model", why));
+        }
         if node.newcomer && !node.view.log().voters().borrow().contains(&own) {
             // This node cannot be of any use, so it does not stay on as a member that never becomes ready. Once it votes it must not
             // leave like this: its vote could be the quorum's.

@@ -1,6 +1,7 @@
 //! Selects the node's devices, settles their [budgets](super::budget) and offers them to the mesh, before any weights are fetched.
 //!
-//! Budgets and offers are the same in every role. Otherwise each deployment would change the inputs of the next plan.
+//! Budgets and offers are the same in every role. Otherwise each deployment would change the inputs of the next plan. They
+//! change with the model's [allotment](super::allotment).
 
 use std::time::Instant;
 
@@ -8,11 +9,14 @@ use coel_model::budget::gpu::GpuMemory;
 use coel_model::serve::device::{self, Device, DeviceError};
 use coel_model::serve::scratch::gpu_memory;
 use coel_store::{Precision, Split, State};
+use futures::future::join_all;
 use tracing::{info, warn};
 
-use super::budget::{Budget, Request};
+use super::allotment::Allotment;
+use super::budget::{Budget, Portion, Request};
+use super::roles::Role;
 use super::start::{Setback, Start};
-use super::{Hosting, is_gpu};
+use super::{Hosting, is_gpu, trunk};
 use crate::base::system::run_blocking;
 use crate::budget::{DeviceOffer, StageOffer};
 use crate::catalog::registry::ModelMeta;
@@ -21,10 +25,14 @@ use crate::config::{Limits, Size};
 /// What the node has found out about its devices. Their budgets are in [`Loaded`](super::Loaded).
 #[derive(Clone)]
 pub(super) struct Survey {
+    /// What the budgets were settled for.
+    pub allotment: Allotment,
     /// As selected, so never [`Device::Auto`].
     pub devices: Vec<Device>,
     /// The precision at which the first device would hold the whole trunk, or why it cannot.
     pub whole: Result<Precision, String>,
+    /// Whether the disk has that trunk, or the exact one to make it from.
+    pub has_trunk: bool,
     /// The speeds that were first measured of each device, and when they were offered.
     pub offered: Option<(Vec<DeviceOffer>, Instant)>,
 }
@@ -36,29 +44,46 @@ impl Hosting {
     }
 
     /// The disk budget, unless the disk holds the whole model already.
-    fn disk_bytes(&self, meta: &ModelMeta) -> Option<u64> {
-        self.node.limits.disk_bytes.filter(|_| !self.node.offer.get().has_all_of(meta.id))
+    async fn disk_bytes(&self, meta: &ModelMeta) -> Option<u64> {
+        self.node.disk_to_offer(meta).await.filter(|_| !self.node.offer.get().has_all_of(meta.id))
     }
 
-    /// Selects each device and settles its budget.
+    /// The model's part of a device. `None` if it has the node to itself and may take whatever is free.
+    fn portion(&self, index: u8) -> Option<Portion> {
+        let broker = &self.settings.broker;
+        // What running engines have taken is only estimated, so their budgets must not grow beyond the first measurement.
+        let is_bounded = self.allotment.share.is_some() || self.node.loaded.model().is_some();
+        let (share_bytes, node_bytes) = (self.allotment.bytes, broker.limits().memory_bytes);
+        Some(Portion { device: broker.device(index).filter(|_| is_bounded)?, share_bytes, node_bytes })
+    }
+
+    /// What the model's running engine has taken of a device.
+    fn taken_bytes(&self, index: u8) -> u64 {
+        let model = self.node.loaded.hosted().into_iter().find(|model| model.device == index);
+        model.map_or(0, |model| match self.budget(index) {
+            Budget { granted: Limits { vram_bytes: Some(vram), offload_bytes: Some(_), .. }, .. } => vram,
+            budget => self.node.loaded.peak_bytes(model.device) + budget.scratch_bytes,
+        })
+    }
+
+    /// Selects each device and works out its budget. The whole trunk keeps a precision that was `decided`, if that fits.
     pub(super) async fn survey(
         &self,
         start: &Start,
         state: &State,
         meta: &ModelMeta,
         name: &str,
-    ) -> Result<Survey, Setback> {
-        if let Err(unmet) = meta.sizes.check_precisions(&self.node.limits) {
-            warn!("ignoring {unmet}");
-        }
-        let (mut devices, mut whole) = (Vec::new(), Err(String::new()));
+        decided: Option<Precision>,
+    ) -> Result<(Survey, Vec<Budget>), Setback> {
+        let (mut devices, mut budgets, mut whole) = (Vec::new(), Vec::<Budget>::new(), Err(String::new()));
         for (index, mut request) in (0..).zip(self.settings.requests()) {
-            if index > 0 {
+            if let Some(first) = budgets.first() {
                 // The offer has one minimum for the KV pools of all devices.
-                request.limits.kv_tokens = self.budget(0).granted.kv_tokens;
+                request.limits.kv_tokens = first.granted.kv_tokens;
             }
-            let (device, gpu) = select(start, index, request, meta).await?;
-            let mut budget = request.budget(&meta.sizes, gpu);
+            let (device, gpu) = select(start, index, request, meta, self.taken_bytes(index)).await?;
+            let portion = self.portion(index);
+            let mut budget = request.budget_within(&meta.sizes, gpu, portion);
             let shortage = gpu.and_then(|gpu| request.shortage(&meta.sizes, &budget, gpu));
             let shortage = shortage.map(|missing| DeviceError::Missing { device, missing });
             if index == 0 {
@@ -67,21 +92,43 @@ impl Hosting {
                         return Err(Setback::Unusable(error));
                     }
                     Some(error) => Err(error.to_string()),
-                    None => self.whole_trunk(state, meta, name, &budget).await,
+                    None => self.whole_trunk(state, meta, name, &budget, decided).await,
                 };
             }
             if whole.is_err() {
                 // A shorter context did not make the whole trunk fit, and a stage needs less.
-                budget = Request { kv_tokens_is_default: false, ..request }.budget(&meta.sizes, gpu);
+                budget = Request { kv_tokens_is_default: false, ..request }.budget_within(&meta.sizes, gpu, portion);
             }
             let trunk = whole.clone().unwrap_or(Precision::Q4);
             let offload = meta.sizes.check_offload(&budget.net(), trunk);
             offload.map_err(|short| Setback::Fatal(short.to_string()))?;
-            log(device, gpu, &request.limits, &budget);
-            self.node.loaded.set_budget(index, budget);
+            log(device, gpu, &request.limits, &budget, portion.is_none());
+            budgets.push(budget);
             devices.push(device);
         }
-        Ok(Survey { devices, whole, offered: None })
+        if let (Err(why), Some(share)) = (&mut whole, self.allotment.share) {
+            *why = format!("beside other models it has {} of this node: {why}", Size(share));
+        }
+        let has_trunk = match &whole {
+            Ok(trunk) if !self.is_sole_model() => self.has_trunk(meta, *trunk).await,
+            _ => false,
+        };
+        Ok((Survey { allotment: self.allotment.clone(), devices, whole, has_trunk, offered: None }, budgets))
+    }
+
+    /// Whether each part of the trunk is on the disk, at `precision` or exact.
+    async fn has_trunk(&self, meta: &ModelMeta, precision: Precision) -> bool {
+        for part in trunk::parts(meta, &Role::Whole, precision) {
+            let mut is_here = false;
+            for blobs in [part.blobs(), part.at(Precision::Exact).blobs()].into_iter().flatten() {
+                let each = join_all(blobs.iter().map(|(_, blob)| self.node.parts.has(blob))).await;
+                is_here |= each.into_iter().all(|has| has);
+            }
+            if !is_here {
+                return false;
+            }
+        }
+        true
     }
 
     /// The precision of the whole trunk within `budget`, or why it does not fit.
@@ -91,6 +138,7 @@ impl Hosting {
         meta: &ModelMeta,
         name: &str,
         budget: &Budget,
+        decided: Option<Precision>,
     ) -> Result<Precision, String> {
         let (node, sizes, limits) = (&self.node, &meta.sizes, &budget.net());
         let explain = |short| if self.split() == Split::Experts { sizes.explain(&short) } else { short.to_string() };
@@ -101,18 +149,20 @@ impl Hosting {
                 bytes => format!("{why}. Another {} of {flag} is set aside for scratch memory", Size(bytes)),
             }
         })?;
-        let (disk_bytes, gone) = (self.disk_bytes(meta), self.gone().await);
+        let (disk_bytes, gone) = (self.disk_bytes(meta).await, self.gone().await);
         let fits =
             |trunk: &Precision| sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1;
-        let decided = node.offer.trunk().filter(fits);
+        let decided = decided.filter(fits);
         let decided = decided.or_else(|| node.view.facts().trunk_precision_in(&node.view.context(), limits, &gone));
-        let trunk = decided.unwrap_or_else(|| sizes.trunk_precision(limits, disk_bytes, state.members.len()));
+        let hosts = self.allotment.hosts(state.members.len());
+        let trunk = decided.unwrap_or_else(|| sizes.trunk_precision(limits, disk_bytes, hosts));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(name, bytes, trunk)).map_err(explain)?;
         Ok(trunk)
     }
 
     /// Publishes the first offer of a survey, with the `speeds` of its devices.
-    pub(super) fn offer(&self, meta: &ModelMeta, survey: &mut Survey, speeds: Vec<DeviceOffer>) {
+    pub(super) async fn offer(&self, meta: &ModelMeta, survey: &mut Survey, speeds: Vec<DeviceOffer>) {
+        let has_disk_bound = self.disk_bytes(meta).await.is_some();
         let (offer, budget) = (&self.node.offer, self.budget(0));
         let trunk = survey.whole.clone().unwrap_or(Precision::Exact);
         offer.set_limits(&budget.granted, meta.sizes.memory_bytes(&budget.net(), trunk));
@@ -121,7 +171,7 @@ impl Hosting {
         }
         match &survey.whole {
             // A disk budget has no room for a second trunk, and a GPU's memory is divided once.
-            Ok(_) if is_gpu(survey.devices[0]) || self.disk_bytes(meta).is_some() => offer.fix_trunk(trunk),
+            Ok(_) if is_gpu(survey.devices[0]) || has_disk_bound => offer.fix_trunk(trunk),
             Ok(_) => offer.set_trunk(trunk),
             Err(why) => {
                 offer.clear_trunk();
@@ -130,6 +180,25 @@ impl Hosting {
         }
         survey.offered = Some((speeds, Instant::now()));
         self.offer_stages(meta, survey);
+        offer.set_basis(survey.allotment.load, survey.allotment.share);
+    }
+
+    /// Offers no memory. The node still takes the model's requests, and sends them to its hosts.
+    pub(super) fn offer_nothing(&self, meta: &ModelMeta) {
+        let (offer, whole) = (&self.node.offer, self.node.limits);
+        let limits = Limits { memory_bytes: 0, vram_bytes: None, offload_bytes: None, ..whole };
+        self.node.loaded.set_budgets(vec![limits.into()]);
+        offer.set_limits(&limits, 0);
+        offer.clear_trunk();
+        let devices = self.settings.devices.iter().map(|device| {
+            let mut offer = DeviceOffer::default();
+            offer.name = device.to_string();
+            offer
+        });
+        let mut stages = StageOffer::default();
+        (stages.devices, stages.trunk) = (devices.collect(), meta.sizes.trunk_bounds(&whole));
+        offer.set_stage_offer(stages);
+        offer.set_basis(self.allotment.load, self.allotment.share);
     }
 
     /// Publishes what each device can give a stage.
@@ -148,12 +217,13 @@ impl Hosting {
     }
 }
 
-/// The device that `request` names, and its memory if it is a GPU.
+/// The device that `request` names, and its memory if it is a GPU. What the model has `taken_bytes` there counts as free.
 async fn select(
     start: &Start,
     index: u8,
     request: Request,
     meta: &ModelMeta,
+    taken_bytes: u64,
 ) -> Result<(Device, Option<GpuMemory>), Setback> {
     let (wanted, spec) = (if start.on_cpu { Device::Cpu } else { request.device }, meta.sizes.spec().clone());
     let measured = run_blocking(move || {
@@ -161,6 +231,9 @@ async fn select(
         Ok((device, gpu_memory(device, request.executor, Some(&spec))))
     });
     let (device, mut gpu) = measured.await.map_err(Setback::Unusable)?;
+    if let Some(gpu) = &mut gpu {
+        gpu.free = gpu.free.saturating_add(taken_bytes);
+    }
     if let Some((gpu, &most)) =
         gpu.as_mut().zip(start.gpu_bytes_max.get(&index)).filter(|(gpu, most)| **most < gpu.free)
     {
@@ -170,11 +243,11 @@ async fn select(
     Ok((device, gpu))
 }
 
-fn log(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget) {
+fn log(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget, is_whole: bool) {
     let Limits { vram_bytes: Some(vram), offload_bytes, kv_tokens, .. } = budget.granted else { return };
     let (scratch, offload) = (Size(budget.scratch_bytes), Size(offload_bytes.unwrap_or(0)));
     info!(%device, vram = %Size(vram), %scratch, %offload, "GPU budget");
-    if let Some(asked) = asked.vram_bytes.filter(|bytes| gpu.is_some_and(|gpu| *bytes > gpu.free)) {
+    if let Some(asked) = asked.vram_bytes.filter(|bytes| is_whole && gpu.is_some_and(|gpu| *bytes > gpu.free)) {
         warn!("--vram {} is more than the GPU has free; using {}", Size(asked), Size(vram));
     }
     if kv_tokens < asked.kv_tokens {

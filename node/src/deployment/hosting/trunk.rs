@@ -116,7 +116,7 @@ impl Hosting {
     }
 
     /// Gets the trunk to the disk at `precision`. Returns whether it is there.
-    async fn fetch_trunk(&self, state: &State, model: &Hosted, precision: Precision) -> bool {
+    pub(super) async fn fetch_trunk(&self, state: &State, model: &Hosted, precision: Precision) -> bool {
         let parts = parts(&model.meta, &model.role, precision);
         tokio::select! {
             fetched = self.hold_all(&parts, state, &model.meta) => {

@@ -125,7 +125,8 @@ impl Registry {
         let devices = loaded.sharing_with_adapters();
         if devices.is_empty() {
             // The engines are restarting, and the new ones will leave the reservation free.
-            return Available { now: self.node.limits.memory_bytes, most: self.node.limits.memory_bytes };
+            let share = loaded.share_bytes().unwrap_or(self.node.limits.memory_bytes);
+            return Available { now: share, most: share };
         }
         let (mut now, mut most) = (0u64, 0u64);
         for (model, limits) in devices {

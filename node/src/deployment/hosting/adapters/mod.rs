@@ -21,7 +21,7 @@ mod versions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use coel_adapters::stored::Manifest;
@@ -68,8 +68,8 @@ pub(crate) struct Adapters(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// Set when hosting starts. It is weak because the node holds this.
-    node: OnceLock<Weak<HostingHandles>>,
+    /// Set while the model is registered. It is weak because the node holds this.
+    node: watch::Sender<Weak<HostingHandles>>,
     cache: Mutex<Cache<LoadedAdapter>>,
     /// Held during a load.
     loading: tokio::sync::Mutex<()>,
@@ -118,7 +118,7 @@ impl Adapters {
     pub fn registry(&self) -> Result<Registry, AdapterError> {
         let unavailable = |why: &str| AdapterError::Unavailable(why.into());
         let starting = || unavailable("this node does not know the mesh's model yet; try again in a moment");
-        let node = self.0.node.get().and_then(Weak::upgrade).ok_or_else(starting)?;
+        let node = self.0.node.borrow().upgrade().ok_or_else(starting)?;
         let state = node.view.state();
         if !node.view.is_caught_up(&state) {
             return Err(starting());
@@ -130,7 +130,17 @@ impl Adapters {
     }
 
     pub(super) fn connect(&self, node: &Arc<HostingHandles>) {
-        self.0.node.get_or_init(|| Arc::downgrade(node));
+        self.0.node.send_replace(Arc::downgrade(node));
+    }
+
+    /// Unloads adapters that no request holds until at most `bytes_max` are left.
+    pub(super) fn evict_unused(&self, bytes_max: u64) {
+        let mut cache = self.cache();
+        let before = cache.bytes();
+        cache.evict(bytes_max, |_| Duration::ZERO, Instant::now());
+        if cache.bytes() < before {
+            self.0.reserved.send_replace(cache.bytes());
+        }
     }
 
     /// The memory that hosting must leave to adapters, now and as it changes.

@@ -1,0 +1,127 @@
+//! The KV cache that running requests were promised, so that a smaller share does not take it from them.
+//!
+//! Before a pool shrinks, hosting sets a ceiling for new requests and waits for the holds above it. The wait ends, because no new
+//! hold exceeds the ceiling.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+#[derive(Debug, Default)]
+struct Holds {
+    /// The tokens of each hold, by ids that count up.
+    tokens: BTreeMap<u64, usize>,
+    next_id: u64,
+    /// For each device whose pool is about to shrink, its new size.
+    ceilings: BTreeMap<u8, usize>,
+}
+
+impl Holds {
+    fn limit(&self, tokens: usize) -> usize {
+        self.ceilings.values().copied().fold(tokens, usize::min)
+    }
+}
+
+/// The holds of one model on this node.
+#[derive(Debug, Default)]
+pub(super) struct KvHolds(Arc<watch::Sender<Holds>>);
+
+/// Keeps the KV pools large enough for one request until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct KvHold {
+    id: u64,
+    holds: Arc<watch::Sender<Holds>>,
+}
+
+impl KvHolds {
+    /// Holds all that a new request may have.
+    pub fn hold(&self) -> KvHold {
+        let mut id = 0;
+        self.0.send_modify(|holds| {
+            id = holds.next_id;
+            holds.next_id += 1;
+            holds.tokens.insert(id, holds.limit(usize::MAX));
+        });
+        KvHold { id, holds: self.0.clone() }
+    }
+
+    /// How many of a pool's `tokens` a new request may have.
+    pub fn limit(&self, tokens: usize) -> usize {
+        self.0.borrow().limit(tokens)
+    }
+
+    /// Limits new requests to the next size of the device's pool, or ends that.
+    pub fn set_ceiling(&self, device: u8, tokens: Option<usize>) {
+        self.0.send_if_modified(|holds| {
+            match tokens {
+                Some(tokens) => holds.ceilings.insert(device, tokens),
+                None => holds.ceilings.remove(&device),
+            };
+            false
+        });
+    }
+
+    pub fn clear_ceilings(&self) {
+        self.0.send_modify(|holds| holds.ceilings.clear());
+    }
+
+    /// Waits until no hold exceeds `tokens`.
+    pub async fn until_within(&self, tokens: usize) {
+        let _ = self.0.subscribe().wait_for(|holds| holds.tokens.values().all(|held| *held <= tokens)).await;
+    }
+
+    /// Waits until the holds of this moment are dropped.
+    pub async fn until_present_ended(&self) {
+        let later = self.0.borrow().next_id;
+        let _ = self.0.subscribe().wait_for(|holds| holds.tokens.range(..later).next().is_none()).await;
+    }
+}
+
+impl KvHold {
+    /// How many of a pool's `tokens` this request may have.
+    pub fn limit(&self, tokens: usize) -> usize {
+        self.holds.borrow().tokens.get(&self.id).map_or(tokens, |held| tokens.min(*held))
+    }
+
+    /// The request can reach at most `tokens`.
+    pub fn set(&self, tokens: usize) {
+        self.holds.send_modify(|holds| _ = holds.tokens.insert(self.id, tokens));
+    }
+}
+
+impl Drop for KvHold {
+    fn drop(&mut self) {
+        self.holds.send_modify(|holds| _ = holds.tokens.remove(&self.id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_shrink_waits_for_long_requests_only_and_new_ones_cannot_delay_it() {
+        let holds = KvHolds::default();
+        let (long, short) = (holds.hold(), holds.hold());
+        short.set(100);
+        holds.set_ceiling(0, Some(4096));
+        let new = holds.hold();
+        assert_eq!([long.limit(8192), new.limit(8192), holds.limit(8192)], [8192, 4096, 4096]);
+        let mut within = Box::pin(holds.until_within(4096));
+        assert!(within.as_mut().now_or_never().is_none());
+        drop(long);
+        assert!(within.now_or_never().is_some());
+
+        let mut ended = Box::pin(holds.until_present_ended());
+        assert!(ended.as_mut().now_or_never().is_none());
+        let _later = holds.hold();
+        drop((short, new));
+        assert!(ended.now_or_never().is_some());
+        holds.set_ceiling(0, None);
+        assert_eq!(holds.hold().limit(8192), 8192);
+    }
+}
