@@ -25,7 +25,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Bytes gathered before they are hashed and written.
 const BUFFER_BYTES: usize = 1 << 18;
 /// Longest note: a part of 256 GB has 8 MB of hashes in each of its slices.
-const NOTE_BYTES_MAX: usize = 32 << 20;
+pub(super) const NOTE_BYTES_MAX: usize = 32 << 20;
+/// The first byte of a note's key in the index.
+pub(super) const NOTE_PREFIX: u8 = b'N';
 
 /// A blob in the making: what is written to it becomes its content. Dropping it deletes it, unless it was [begun under a
 /// key](Blobs::draft_of).
@@ -171,7 +173,7 @@ pub enum NewSlices {
 }
 
 fn note_key(key: &PartKey) -> Vec<u8> {
-    [b"N".as_slice(), key].concat()
+    [[NOTE_PREFIX].as_slice(), key].concat()
 }
 
 impl Blobs {
@@ -187,6 +189,11 @@ impl Blobs {
     /// Whether somebody writes to the blob that was begun under this key.
     pub fn is_written(&self, key: &PartKey) -> bool {
         lock(&self.0.receiving).contains(&BlobId(*key))
+    }
+
+    /// Bytes on the disk of the blob that was begun under this key.
+    pub fn begun_bytes(&self, key: &PartKey) -> u64 {
+        quota::length(&self.partial_path(&BlobId(*key)))
     }
 
     /// The blob that was begun under this key, with the [bytes](Draft::bytes) that had come, or a new one. It stays when it is
@@ -232,10 +239,12 @@ impl Blobs {
             let (exact, segments) = part.exact;
             let segments = segments.into_iter().map(Segment::absolute).collect::<Result<Vec<_>, _>>()?;
             exact.check()?;
+            self.mark_used([exact.id]);
             segment::check(&exact.id, exact.bytes, &segments)?;
             // A good copy that was fetched before stays, because readers that have it open know it by that name.
             if !self.has_file(&exact) {
-                index(&mut batch, &exact, Keep::Reference(segments))?;
+                verified::note(&mut batch, &exact.id);
+                self.refer(&mut batch, &exact, segments)?;
                 replaced.push(exact.id);
             }
             let mut slices = Slices::exact_only(exact);
@@ -243,12 +252,14 @@ impl Blobs {
                 NewSlices::None => {}
                 NewSlices::Made(mut drafts) => {
                     let [base, refine] = [drafts[0].finish()?, drafts[1].finish()?];
+                    self.mark_used([base.id, refine.id]);
                     for (draft, entry) in drafts.iter().zip([&base, &refine]) {
                         self.name(draft, entry, &mut batch, &mut renames)?;
                     }
                     (slices.base, slices.refine) = (Some(base), Some(refine));
                 }
                 NewSlices::Held([base, refine]) => {
+                    self.mark_used([base.id, refine.id]);
                     self.lies_in(&base)?;
                     self.lies_in(&refine)?;
                     (slices.base, slices.refine) = (Some(base), Some(refine));
@@ -296,6 +307,7 @@ impl Blobs {
     /// Keeps a draft as the blob that it has become.
     pub fn keep_draft(&self, mut draft: Draft) -> Result<BlobEntry, BlobError> {
         let made = draft.finish()?;
+        self.mark_used([made.id]);
         self.keep_finished(&draft, &made)?;
         Ok(made)
     }
@@ -317,7 +329,8 @@ impl Blobs {
         renames: &mut Renames,
     ) -> Result<(), BlobError> {
         self.rename(renames, &draft.path, &self.path(&entry.id))?;
-        index(batch, entry, Keep::File)
+        verified::note(batch, &entry.id);
+        put_record(batch, &index_key(&entry.id), &Record { bytes: entry.bytes, keep: Keep::File }, RECORD_BYTES_MAX)
     }
 
     /// The blobs of a part that an earlier import kept, if all of them are still here, by a look at the files.
@@ -326,6 +339,7 @@ impl Blobs {
             return Ok(None);
         };
         let slices: Slices = cbor::from_slice(&bytes, NOTE_BYTES_MAX)?;
+        self.mark_used(slices.blobs().map(|blob| blob.id));
         // An earlier format had other values for chunks.
         let is_whole = |blob: &BlobEntry| {
             blob.check().is_ok() && self.has(&blob.id) && self.bytes(&blob.id).is_ok_and(|bytes| bytes == blob.bytes)
@@ -333,9 +347,4 @@ impl Blobs {
         let whole = slices.blobs().all(is_whole);
         Ok(whole.then_some(slices))
     }
-}
-
-fn index(batch: &mut WriteBatch, entry: &BlobEntry, keep: Keep) -> Result<(), BlobError> {
-    verified::note(batch, &entry.id);
-    put_record(batch, &index_key(&entry.id), &Record { bytes: entry.bytes, keep }, RECORD_BYTES_MAX)
 }

@@ -20,12 +20,15 @@
 //! All calls block on the disk. The module does not know what a blob means, or from whom it comes. [`store`] holds
 //! the index and reads blobs, [`partial`] receives one, [`draft`] makes one; [`segment`] says where the bytes of a blob lie,
 //! [`quota`] counts them, [`verified`] notes when they were checked, [`error`] names the faults.
+//! `references` handles blobs that several checkpoints contain, and `purge` deletes those of a removed model.
 
 mod draft;
 mod error;
 mod partial;
 mod pin;
+mod purge;
 mod quota;
+mod references;
 mod segment;
 mod store;
 mod verified;
@@ -34,6 +37,7 @@ pub use draft::{Draft, NewPart, NewSlices, PartKey};
 pub use error::BlobError;
 pub use partial::Partial;
 pub use pin::Pinned;
+pub use purge::Tracker;
 pub use quota::Usage;
 pub use segment::Segment;
 pub use store::{BlobReader, Blobs};

@@ -1,12 +1,14 @@
 //! The store itself: the index, the files, and reading what is held.
 
 use super::error::{BlobError, io};
+use super::purge::Marks;
 use super::quota::{self, Quota, Usage};
 use super::segment::{self, Keep, Record, Segment};
-use super::verified;
+use super::{references, verified};
 use crate::cbor::{self, CborError};
 use crate::disk::{
-    Disk, DiskError, FullDisk, OpenError, Renames, Room, WEIGHTS_RESERVE_BYTES, WriteBatch, sync_folder,
+    Disk, DiskError, FullDisk, OpenError, Renames, Room, WEIGHTS_RESERVE_BYTES, WriteBatch, free_disk_bytes,
+    sync_folder,
 };
 use crate::ids::{BlobId, hex};
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
@@ -15,6 +17,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -40,6 +43,10 @@ pub(super) struct Inner {
     promised: Mutex<BTreeMap<BlobId, (Instant, bool)>>,
     /// How many [pins](Blobs::pin) each blob has.
     pub pinned: Mutex<BTreeMap<BlobId, usize>>,
+    /// Locked before `pinned` and `receiving`.
+    pub marks: Mutex<Marks>,
+    /// Counts deleted files.
+    deletions: AtomicU64,
     pub quota: Quota,
     pub room: Room,
 }
@@ -76,6 +83,11 @@ pub(super) fn put_record(
     }
     batch.put(key, &bytes);
     Ok(())
+}
+
+pub(super) fn erase(batch: &mut WriteBatch, key: &[u8]) {
+    // sled finds nothing between a key and the very next one.
+    batch.remove_range(key, &[key, [0xff; 5].as_slice()].concat());
 }
 
 /// Deletes the drafts that a crash left behind, and notes of blobs that are gone.
@@ -143,8 +155,8 @@ impl Blobs {
         sweep(&partial)?;
         let receiving = Mutex::default();
         let room = Room::of(dir, WEIGHTS_RESERVE_BYTES);
-        let (promised, pinned) = Default::default();
-        let mut blobs = Inner { index, files, partial, receiving, promised, pinned, quota: Quota::default(), room };
+        let (promised, pinned, marks, deletions, quota) = Default::default();
+        let mut blobs = Inner { index, files, partial, receiving, promised, pinned, marks, deletions, quota, room };
         let used_bytes = blobs.all_files()?.iter().map(|(_, bytes)| bytes).sum();
         blobs.quota = Quota::new(Usage { used_bytes, budget_bytes });
         let blobs = Self(Arc::new(blobs));
@@ -185,6 +197,20 @@ impl Blobs {
         self.0.quota.read()
     }
 
+    /// Bytes of weights that both the budget and the file system still have room for, if `spare_bytes` were deleted first.
+    pub fn space_bytes(&self, spare_bytes: u64) -> u64 {
+        let free = free_disk_bytes(&self.0.files).unwrap_or(u64::MAX).saturating_sub(Self::RESERVE_BYTES);
+        let Usage { used_bytes, budget_bytes } = self.usage();
+        let room =
+            budget_bytes.map_or(u64::MAX, |budget| budget.saturating_sub(used_bytes.saturating_sub(spare_bytes)));
+        room.min(free.saturating_add(spare_bytes))
+    }
+
+    /// A number that grows whenever a file is deleted.
+    pub fn deletions(&self) -> u64 {
+        self.0.deletions.load(Ordering::Relaxed)
+    }
+
     /// The blobs that have files of their own, complete or being received, with the bytes of these files.
     pub fn files(&self) -> Result<Vec<(BlobId, u64)>, BlobError> {
         let mut files: BTreeMap<BlobId, u64> = BTreeMap::new();
@@ -206,6 +232,10 @@ impl Blobs {
     }
 
     fn record(&self, id: &BlobId) -> Result<Record, BlobError> {
+        Ok(self.with_present_files(id, self.stored_record(id)?))
+    }
+
+    pub(super) fn stored_record(&self, id: &BlobId) -> Result<Record, BlobError> {
         let bytes = self.0.index.get(&index_key(id))?.ok_or(BlobError::Missing { id: *id })?;
         Ok(cbor::from_slice(&bytes, RECORD_BYTES_MAX)?)
     }
@@ -257,7 +287,7 @@ impl Blobs {
 
     /// The length of a held blob in bytes.
     pub fn bytes(&self, id: &BlobId) -> Result<u64, BlobError> {
-        Ok(self.record(id)?.bytes)
+        Ok(self.stored_record(id)?.bytes)
     }
 
     /// Every blob in the index with its length in bytes, in the order of their ids.
@@ -266,7 +296,7 @@ impl Blobs {
         for key in self.0.index.keys(b"B", b"C") {
             let key = key?;
             if let Some(id) = key.strip_prefix(b"B").and_then(|id| id.try_into().ok()).map(BlobId) {
-                held.push((id, self.record(&id)?.bytes));
+                held.push((id, self.bytes(&id)?));
             }
         }
         Ok(held)
@@ -277,9 +307,7 @@ impl Blobs {
         let held = self.0.index.get(&index_key(id))?.is_some();
         if held {
             let mut batch = WriteBatch::default();
-            let key = index_key(id);
-            batch.remove_range(&key, &[&key, [0xff; 5].as_slice()].concat());
-            verified::forget(&mut batch, id);
+            Self::forget(&mut batch, id);
             match self.0.index.write_blocking(batch) {
                 // The record goes with a later write: without its file the blob is not held.
                 Err(DiskError::Full(_)) if self.delete(&self.path(id))? => return Ok(true),
@@ -287,6 +315,12 @@ impl Blobs {
             }
         }
         Ok(self.delete(&self.path(id))? || held)
+    }
+
+    pub(super) fn forget(batch: &mut WriteBatch, id: &BlobId) {
+        erase(batch, &index_key(id));
+        erase(batch, &references::key(id));
+        verified::forget(batch, id);
     }
 
     /// Promises another node to keep a blob for a while: it drops its own copy, since this one is there. Nodes that drop their copies at once
@@ -338,6 +372,7 @@ impl Blobs {
         match fs::remove_file(path) {
             Ok(()) => {
                 self.0.quota.give_back(bytes);
+                self.0.deletions.fetch_add(1, Ordering::Relaxed);
                 Ok(true)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
@@ -376,7 +411,12 @@ impl Blobs {
 
     /// Reads chunk after chunk into `buffer` and checks each. In a buffer as long as the blob they lie one behind the other, in
     /// one as long as a chunk each overwrites the one before.
-    fn check_chunks(&self, entry: &BlobEntry, segments: Vec<Segment>, buffer: &mut [u8]) -> Result<(), BlobError> {
+    pub(super) fn check_chunks(
+        &self,
+        entry: &BlobEntry,
+        segments: Vec<Segment>,
+        buffer: &mut [u8],
+    ) -> Result<(), BlobError> {
         let mut reader = segment::Reader::new(entry.id, segments);
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
@@ -402,11 +442,10 @@ impl Blobs {
         entry: &BlobEntry,
         room: impl FnOnce(usize) -> std::io::Result<B>,
     ) -> Result<B, BlobError> {
-        let keep = self.record_of(entry)?.keep;
         // The files are known to be this long before memory is allocated for them.
-        let segments = self.lies_in(entry)?;
+        self.lies_in(entry)?;
         let mut content = room(entry.bytes as usize).map_err(io(&self.0.files))?;
-        self.check_chunks(entry, segments, &mut content.as_mut()[..entry.bytes as usize]).map_err(keep.fault())?;
+        self.check_or_switch(entry, &mut content.as_mut()[..entry.bytes as usize])?;
         Ok(content)
     }
 
@@ -414,13 +453,6 @@ impl Blobs {
     /// them.
     pub fn reader(&self, entry: &BlobEntry) -> Result<BlobReader, BlobError> {
         Ok(BlobReader(segment::Reader::new(entry.id, self.lies_in(entry)?)))
-    }
-
-    /// Checks every chunk without keeping the content.
-    pub fn verify(&self, entry: &BlobEntry) -> Result<(), BlobError> {
-        let keep = self.record_of(entry)?.keep;
-        let mut buffer = vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize];
-        self.check_chunks(entry, self.lies_in(entry)?, &mut buffer).map_err(keep.fault())
     }
 }
 

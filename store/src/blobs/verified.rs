@@ -4,7 +4,7 @@
 //! one has not been checked since the index was made anew, or was found damaged.
 
 use super::error::BlobError;
-use super::store::Blobs;
+use super::store::{Blobs, erase};
 use crate::disk::WriteBatch;
 use crate::ids::BlobId;
 use crate::manifest::CHUNK_BYTES;
@@ -22,9 +22,7 @@ pub(super) fn note(batch: &mut WriteBatch, id: &BlobId) {
 
 /// Removes the note.
 pub(super) fn forget(batch: &mut WriteBatch, id: &BlobId) {
-    let key = key(id);
-    // sled finds nothing between a key and the very next one.
-    batch.remove_range(&key, &[&key, [0xff; 5].as_slice()].concat());
+    erase(batch, &key(id));
 }
 
 impl Blobs {

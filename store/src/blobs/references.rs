@@ -1,0 +1,121 @@
+//! Blobs that several checkpoints contain.
+//!
+//! A blob refers to the checkpoint that was imported last, and remembers the earlier ones. When that checkpoint is deleted or
+//! overwritten, the blob is read from another, so the models that share it do not depend on each other's folders.
+
+use super::error::BlobError;
+use super::segment::{self, Keep, Record, Segment};
+use super::store::{Blobs, RECORD_BYTES_MAX, index_key, put_record};
+use crate::cbor;
+use crate::disk::WriteBatch;
+use crate::ids::BlobId;
+use crate::manifest::{BlobEntry, CHUNK_BYTES};
+
+/// Earlier references that a blob keeps.
+const EARLIER_MAX: usize = 15;
+const EARLIER_BYTES_MAX: usize = EARLIER_MAX * RECORD_BYTES_MAX;
+
+pub(super) fn key(id: &BlobId) -> Vec<u8> {
+    [b"R".as_slice(), &id.0].concat()
+}
+
+impl Blobs {
+    /// The newest first.
+    fn earlier_references(&self, id: &BlobId) -> Vec<Vec<Segment>> {
+        let stored = self.0.index.get(&key(id)).ok().flatten();
+        stored.and_then(|bytes| cbor::from_slice(&bytes, EARLIER_BYTES_MAX).ok()).unwrap_or_default()
+    }
+
+    /// Makes `segments` the blob's reference, and remembers the one that it replaces.
+    pub(super) fn refer(
+        &self,
+        batch: &mut WriteBatch,
+        entry: &BlobEntry,
+        segments: Vec<Segment>,
+    ) -> Result<(), BlobError> {
+        if let Ok(Record { keep: Keep::Reference(replaced), .. }) = self.stored_record(&entry.id)
+            && replaced != segments
+        {
+            let all = [replaced].into_iter().chain(self.earlier_references(&entry.id));
+            let earlier: Vec<_> = all.filter(|other| *other != segments).take(EARLIER_MAX).collect();
+            put_record(batch, &key(&entry.id), &earlier, EARLIER_BYTES_MAX)?;
+        }
+        let record = Record { bytes: entry.bytes, keep: Keep::Reference(segments) };
+        put_record(batch, &index_key(&entry.id), &record, RECORD_BYTES_MAX)
+    }
+
+    /// `record`, or an earlier reference if its files are gone.
+    pub(super) fn with_present_files(&self, id: &BlobId, record: Record) -> Record {
+        let Keep::Reference(newest) = &record.keep else { return record };
+        let is_present = |segments: &Vec<Segment>| segment::check(id, record.bytes, segments).is_ok();
+        let earlier = self.earlier_references(id);
+        if earlier.is_empty() || is_present(newest) {
+            return record;
+        }
+        match earlier.into_iter().find(is_present) {
+            Some(segments) => Record { bytes: record.bytes, keep: Keep::Reference(segments) },
+            None => record,
+        }
+    }
+
+    /// Reads the blob into `buffer` and checks it. If its checkpoint has changed, it refers to an intact one from now on.
+    pub(super) fn check_or_switch(&self, entry: &BlobEntry, buffer: &mut [u8]) -> Result<(), BlobError> {
+        let keep = self.record_of(entry)?.keep;
+        let Err(fault) = self.check_chunks(entry, self.lies_in(entry)?, buffer).map_err(keep.fault()) else {
+            return Ok(());
+        };
+        let earlier = if fault.is_source_changed() { self.earlier_references(&entry.id) } else { Vec::new() };
+        let mut intact =
+            earlier.into_iter().filter(|segments| segment::check(&entry.id, entry.bytes, segments).is_ok());
+        let Some(segments) = intact.find(|segments| self.check_chunks(entry, segments.clone(), buffer).is_ok()) else {
+            return Err(fault);
+        };
+        let mut batch = WriteBatch::default();
+        self.refer(&mut batch, entry, segments)?;
+        Ok(self.0.index.write_blocking(batch)?)
+    }
+
+    /// Checks every chunk without keeping the content.
+    pub fn verify(&self, entry: &BlobEntry) -> Result<(), BlobError> {
+        self.check_or_switch(entry, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+    use crate::{NewPart, NewSlices};
+
+    const WEIGHTS: &[u8] = b"shared weights";
+
+    fn import(blobs: &Blobs, path: &Path) -> BlobEntry {
+        fs::write(path, WEIGHTS).unwrap();
+        let entry = BlobEntry::of(WEIGHTS);
+        let segments = vec![Segment::File { path: path.into(), offset: 0, bytes: entry.bytes }];
+        let key = BlobId::of(path.as_os_str().as_encoded_bytes()).0;
+        blobs.keep(vec![NewPart { key, exact: (entry.clone(), segments), slices: NewSlices::None }]).unwrap();
+        entry
+    }
+
+    #[test]
+    fn a_shared_blob_outlives_all_but_one_of_its_checkpoints() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path().join("data")).unwrap();
+        let [first, second, third] = ["first", "second", "third"].map(|name| dir.path().join(name));
+        let [_, _, entry] = [&first, &second, &third].map(|path| import(&blobs, path));
+
+        fs::remove_file(&third).unwrap();
+        assert!(blobs.has(&entry.id));
+        assert_eq!(blobs.read_chunk(&entry.id, 0).unwrap(), WEIGHTS);
+
+        fs::write(&second, WEIGHTS.to_ascii_uppercase()).unwrap();
+        assert_eq!(blobs.read_verified(&entry).unwrap(), WEIGHTS);
+        assert_eq!(blobs.read_chunk(&entry.id, 0).unwrap(), WEIGHTS, "unchecked reads follow");
+
+        fs::remove_file(&first).unwrap();
+        assert!(blobs.verify(&entry).unwrap_err().is_source_changed());
+    }
+}
