@@ -33,15 +33,15 @@ use crate::config::{Config, Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
-use crate::deployment::hosting::repair;
+use crate::deployment::hosting::{Broker, repair};
+use crate::deployment::{purge, served};
 use crate::import::pull::{helper, wire as pull_wire};
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
-use crate::mesh::api_address::ApiAddress;
 use crate::mesh::calls::{BoxTask, Calls};
 use crate::mesh::identity::{self, IdentityError};
 use crate::mesh::readmission::{self, Readmitted};
-use crate::mesh::{self, advert, exclusion, leader, members, original, raft_network, reports, suspicion};
+use crate::mesh::{self, exclusion, members, original, raft_network, suspicion};
 use crate::monitor::dashboard::{self, stats};
 use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
@@ -190,13 +190,14 @@ pub(crate) async fn run_until(
     raise_open_files();
     drop_ballast(&data);
     let (request, devices) = (Request::of(&config), config.devices().to_vec());
-    let limits = match config.store_only {
-        true => config.limits,
+    let devices = match config.store_only {
+        true => vec![config.limits],
         false => tokio::select! {
             limits = run_blocking(move || limits_on_devices(request, &devices)) => limits?,
             () = signals.received() => return Ok(()),
         },
     };
+    let limits = devices.iter().copied().reduce(budget::sum).unwrap_or(config.limits);
     match (&origin, has_mesh(&data)) {
         (Origin::New, true) => return Err(RunError::HasMesh(data)),
         (Origin::Existing, false) => return Err(RunError::NoMesh(data)),
@@ -224,7 +225,8 @@ pub(crate) async fn run_until(
     };
     let (mut origin, mut kept) = (origin, None);
     while let Ended::Restart { api, blobs } =
-        run_once(config.clone(), limits, identity.clone(), origin, kept, &mut tell, &mut signals).await?
+        run_once(config.clone(), Broker::new(devices.clone()), identity.clone(), origin, kept, &mut tell, &mut signals)
+            .await?
     {
         // Clients find it where it was.
         config.config.api = api;
@@ -233,10 +235,9 @@ pub(crate) async fn run_until(
     Ok(())
 }
 
-/// The limits of all `devices` together.
-fn limits_on_devices(request: Request, devices: &[Device]) -> Result<Limits, RunError> {
-    let each = devices.iter().map(|device| limits_on_device(request.on(*device))).collect::<Result<Vec<_>, _>>()?;
-    Ok(each.into_iter().reduce(budget::sum).unwrap_or(request.limits))
+/// The limits of each of `devices`.
+fn limits_on_devices(request: Request, devices: &[Device]) -> Result<Vec<Limits>, RunError> {
+    devices.iter().map(|device| limits_on_device(request.on(*device))).collect()
 }
 
 /// Selects and checks the device, which takes seconds on a GPU, and derives the limits from its free memory.
@@ -265,7 +266,7 @@ enum Ended {
 /// Runs a node once. The data folder is this process's. `kept` is the blob store of the previous run, if this is a restart.
 async fn run_once(
     config: NodeConfig,
-    limits: Limits,
+    broker: Broker,
     identity: Identity,
     origin: Origin,
     kept: Option<Arc<Blobs>>,
@@ -277,7 +278,6 @@ async fn run_once(
     let newcomer = matches!(origin, Origin::Join(_)) && !Log::exists(&data);
     let api = http::bind(config.api).await.map_err(|source| RunError::Api { address: config.api, source })?;
     let address = api[0].local_addr().map_err(io("HTTP"))?;
-    let api_url = format!("http://{address}");
     let gossip = tokio::select! {
         started = start_network(&config, identity, port_patience) => started?,
         () = signals.received() => return Ok(Ended::Stopped),
@@ -306,14 +306,15 @@ async fn run_once(
     let lifecycle = Lifecycle::default();
     let node = Node {
         config,
-        limits,
+        limits: broker.limits(),
+        broker,
         gossip: gossip.clone(),
         log: log.clone(),
         blobs: blobs.clone(),
         newcomer,
         lifecycle: lifecycle.clone(),
     };
-    let outcome = serve(node, api, &api_url, started, signals).await;
+    let outcome = serve(node, api, address, started, signals).await;
     NodeFile::remove(&data);
     log.shutdown().await;
     let duplicate = gossip.duplicate();
@@ -392,16 +393,14 @@ pub fn lock(data: &Path) -> Result<File, RunError> {
 async fn serve(
     node: Node,
     api: Vec<TcpListener>,
-    api_url: &str,
+    address: SocketAddr,
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<(), RunError> {
     let data = node.config.data.clone();
     let (socket, mut control) = bind_control(&data)?;
-    let parts = wire_up(&node, api_url);
-    if let Some(address) = api[0].local_addr().ok().filter(|_| !node.config.store_only) {
-        parts.offer.set_api(ApiAddress::own(address));
-    }
+    let (parts, api_url) = (wire_up(&node, address), format!("http://{address}"));
+    let deployments = parts.deployments;
     let Node { config, limits, gossip, log, blobs, lifecycle, .. } = node;
     let mut tasks = JoinSet::new();
     let mut task = |name: &'static str, task: BoxTask| {
@@ -410,14 +409,13 @@ async fn serve(
             name
         });
     };
-    let training = Training::new(parts.deployment_tasks.hosting(), &config);
+    let training = Training::new(deployments.clone(), &config);
     let perception = PerceptionHandles {
         data: data.clone(),
         limits,
         sheds: config.sheds() && !config.store_only,
         gossip: gossip.clone(),
-        offer: parts.offer.clone(),
-        loaded: parts.deployment.loaded.clone(),
+        deployments: deployments.clone(),
         training: training.load().clone(),
     };
     task("perception", Box::pin(perception::run(perception)));
@@ -435,7 +433,9 @@ async fn serve(
     task("pull", calls.serve(pull_wire::PROTOCOL, Access::Members, |calls| helper::serve(calls, helper)));
     task("admission", calls.serve(protocol::PROTOCOL, Access::Anyone, move |calls| protocol::serve(calls, join_view)));
     let uploads = Uploads::new(config.upload_limit.map(|rate| rate.0));
-    parts.deployment_tasks.start(&calls, uploads.clone(), &mut task);
+    served::start(&deployments, &calls, parts.metrics.clone(), uploads.clone(), config.announce.clone(), &mut task);
+    task("models", Box::pin(parts.supervisor.run(uploads.clone())));
+    task("purge", Box::pin(purge::follow(parts.purge)));
     let trained = training.clone();
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));
     let deriver = Deriver::start(blobs.clone());
@@ -453,8 +453,11 @@ async fn serve(
     task("downloads", Box::pin(parts.downloads.run()));
     task("repairs", Box::pin(repair::follow(parts.repairs, parts.damaged)));
     task("weights", calls.serve(weight_wire::PROTOCOL, Access::Members, serve_weights));
-    let pushed = parts.commands.clone();
-    task("pushes", calls.serve(pushing::PROTOCOL, Access::Members, |calls| pushing::serve(calls, pushed)));
+    let (pushed, models) = (parts.commands.clone(), deployments.clone());
+    task(
+        "pushes",
+        calls.serve(pushing::PROTOCOL, Access::Members, |calls| pushing::serve_models(calls, pushed, models)),
+    );
     if let Some(split) = config.split {
         task("split", Box::pin(mesh::split::set(parts.view.clone(), split).then(|()| std::future::pending())));
     }
@@ -465,22 +468,15 @@ async fn serve(
     task("membership", Box::pin(members::stop_if_removed(log.clone(), own, lifecycle.clone())));
     task("listening", Box::pin(original::note(config.data.clone(), parts.view.gossip().clone())));
     task("entry", Box::pin(members::keep_own_entry(parts.view.clone(), name, announced, departure)));
-    let (stats, status) = (parts.stats.clone(), parts.commands.status.clone());
-    task("stats", calls.serve(stats::PROTOCOL, Access::Members, |calls| stats::serve(calls, stats)));
-    task("dashboard", Box::pin(dashboard::follow(parts.dashboard, status, parts.stats)));
-    let own = parts.measurements.clone();
-    task("reports", calls.serve(reports::PROTOCOL, Access::Members, |calls| reports::serve(calls, own)));
-    let own = parts.measurements.clone();
-    task("routing", calls.serve(mesh::routing::PROTOCOL, Access::Members, |calls| mesh::routing::run(calls, own)));
-    task("gathering", Box::pin(reports::follow(parts.measurements)));
-    task("leader", Box::pin(leader::run(parts.view, parts.leader_report)));
-    task("offer", Box::pin(advert::publish(gossip.clone(), parts.offer, log.clone(), config.announce.clone())));
+    let (stats, status, models) = (parts.stats.clone(), parts.commands.status.clone(), deployments.clone());
+    task("stats", calls.serve(stats::PROTOCOL, Access::Members, |calls| stats::serve_models(calls, stats, models)));
+    task("dashboard", Box::pin(dashboard::follow_models(parts.dashboard, status, parts.stats, deployments.clone())));
 
     let file = NodeFile {
         pid: std::process::id(),
         peer_id: gossip.local_peer_id().to_string(),
         name: config.name.clone(),
-        api: api_url.to_owned(),
+        api: api_url.clone(),
         socket,
     };
     file.write(&data).map_err(io("node.json"))?;
@@ -498,7 +494,8 @@ async fn serve(
             () = gossip.stopped() => lifecycle.stop(),
             () = signals.received() => lifecycle.stop(),
             conversation = control.next() => {
-                tokio::spawn(commands::converse_with(conversation, parts.commands.clone(), Some(training.clone())));
+                let (node, models) = (parts.commands.clone(), Some(deployments.clone()));
+                tokio::spawn(commands::converse_with(conversation, node, models, Some(training.clone())));
             }
             Some(ended) = tasks.join_next() => {
                 let why = ended.map_or_else(|error| error.to_string(), |name| format!("the task '{name}' ended"));

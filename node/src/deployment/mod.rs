@@ -1,22 +1,24 @@
-//! This node's part in serving one model: the weights it hosts, its stages, its expert calls and its requests.
+//! This node's part in serving models: the weights it hosts, its stages, its expert calls and its requests.
 //!
-//! [`Deployment::new`] connects the parts and returns their [`Tasks`] for the runtime to start. All state of the serving path
-//! is reached through that handle, and none of it is global. Status and the dashboard read it; nothing here imports them.
+//! Each registered model has a [`Deployment`], over a view of the mesh that shows only that model. [`Deployments`] has them all.
+//! All state of the serving path is reached through these handles, and none of it is global. Status and the dashboard read it;
+//! nothing here imports them.
 
 pub mod experts;
 pub(crate) mod gate;
 pub mod generation;
 pub mod hosting;
+mod models;
+pub(crate) mod purge;
 pub(crate) mod readiness;
+pub(crate) mod served;
 pub(crate) mod stages;
 mod tasks;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_store::{Blobs, NodeId};
+use coel_store::{Blobs, ModelId};
 use coel_transfer::fetch::Fetcher;
-use tokio::sync::watch;
 
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
@@ -24,32 +26,33 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig, Priority};
-use crate::mesh::reports::OwnTraffic;
+use crate::mesh::reports::{OwnMeasurements, OwnTraffic};
 use crate::mesh::{MeshView, OwnOffer};
-use crate::placement::{LeaderReport, WayReport};
 use experts::caller::{Caller, CallerHandles};
 use gate::OwnGate;
 use generation::{AnswerGate, RequestHandles, Requests};
 pub(crate) use hosting::adapters;
-use hosting::{HostingHandles, Loaded, PartStore};
+use hosting::{Broker, HostingHandles, Loaded, PartStore};
+pub(crate) use models::{Admitter, Deployments, Hold, Supervisor};
+pub use models::{ModelShare, ModelState, ModelSummary};
 use readiness::ReadinessView;
 use stages::{StageHandles, Stages};
-pub(crate) use tasks::Tasks;
 
 /// The parts of a node that a deployment uses but does not own.
 pub(crate) struct DeploymentHandles {
     pub config: NodeConfig,
     /// The configured limits on the selected device, before the model is known.
     pub limits: Limits,
+    /// Divides the node's memory among the models.
+    pub broker: Broker,
+    /// Of the whole mesh.
     pub view: MeshView,
-    pub offer: OwnOffer,
     pub registry: ModelRegistry,
     pub blobs: Arc<Blobs>,
     pub fetcher: Fetcher,
     pub parts: PartStore,
     pub cloud: CloudModels,
     pub imports: Imports,
-    pub leader_report: Arc<watch::Sender<LeaderReport>>,
     /// Closed when the node leaves the mesh.
     pub answers: AnswerGate,
     pub metrics: Arc<Metrics>,
@@ -58,23 +61,39 @@ pub(crate) struct DeploymentHandles {
     pub newcomer: bool,
 }
 
-/// The serving path of one model on this node. Cloning is cheap.
+/// The serving path of one model on this node, whether or not it is loaded. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Deployment {
+    /// `None` for the placeholder of a mesh without models.
+    pub model: Option<ModelId>,
+    /// Shows only this model.
+    pub view: MeshView,
+    pub offer: OwnOffer,
     /// The engines, and the experts that they hold.
     pub loaded: Loaded,
     pub readiness: ReadinessView,
     /// The experts that recent tokens were routed to.
     pub traffic: OwnTraffic,
     pub requests: Arc<Requests>,
+    pub stages: Stages,
+    pub admitter: Admitter,
+    wiring: Arc<Wiring>,
+}
+
+/// What a deployment's tasks are started with.
+struct Wiring {
+    config: NodeConfig,
     caller: Arc<Caller>,
+    hosting: HostingHandles,
+    broker: Broker,
 }
 
 impl Deployment {
     /// Nothing is loaded or served until the tasks run.
-    pub fn new(node: DeploymentHandles) -> (Self, Tasks) {
-        let DeploymentHandles { config, limits, view, imports, metrics, lifecycle, .. } = node;
-        let (loaded, traffic) = (Loaded::new(config.quality), OwnTraffic::default());
+    fn new(node: &DeploymentHandles, model: Option<ModelId>) -> Self {
+        let DeploymentHandles { config, limits, imports, metrics, lifecycle, .. } = node;
+        let view = model.map_or_else(|| node.view.clone(), |model| node.view.for_model(model));
+        let (offer, loaded, traffic) = (view.offer().clone(), Loaded::new(config.quality), OwnTraffic::default());
         let caller = Arc::new(Caller::new(CallerHandles {
             loaded: loaded.downgrade(),
             view: view.clone(),
@@ -84,24 +103,24 @@ impl Deployment {
         let stages = Stages::new(StageHandles {
             view: view.clone(),
             loaded: loaded.clone(),
-            offer: node.offer.clone(),
+            offer: offer.clone(),
             traffic: traffic.clone(),
             metrics: metrics.clone(),
             keeps_standby: config.keeps_standby(),
         });
         let hosting = HostingHandles {
-            limits,
+            limits: *limits,
             device: config.device,
             low_priority: config.priority == Priority::Low,
             view: view.clone(),
-            registry: node.registry,
-            blobs: node.blobs,
-            fetcher: node.fetcher,
-            parts: node.parts,
-            offer: node.offer,
+            registry: node.registry.clone(),
+            blobs: node.blobs.clone(),
+            fetcher: node.fetcher.clone(),
+            parts: node.parts.clone(),
+            offer: offer.clone(),
             loaded: loaded.clone(),
             imports: imports.clone(),
-            cloud: node.cloud,
+            cloud: node.cloud.clone(),
             traffic: traffic.clone(),
             metrics: metrics.clone(),
             lifecycle: lifecycle.clone(),
@@ -109,30 +128,51 @@ impl Deployment {
             remote_experts: caller.clone(),
             rows_max: experts::wire::rows_max,
         };
-        let readiness =
-            ReadinessView { view: view.clone(), loaded: loaded.clone(), imports, leader_report: node.leader_report };
+        let readiness = ReadinessView {
+            view: view.clone(),
+            loaded: loaded.clone(),
+            imports: imports.clone(),
+            leader_report: Arc::default(),
+        };
+        let admitter = Admitter::new(model, readiness.clone(), lifecycle.clone());
         let requests = Arc::new(Requests::new(RequestHandles {
-            view,
+            view: view.clone(),
             loaded: loaded.clone(),
             stages: Some(stages.clone()),
             readiness: readiness.clone(),
-            answers: node.answers,
+            admitter: admitter.clone(),
+            answers: node.answers.clone(),
             traffic: traffic.clone(),
-            metrics,
-            lifecycle,
+            metrics: metrics.clone(),
+            lifecycle: lifecycle.clone(),
             gate_biased: config.is_gate_biased(),
             gate: OwnGate::new(config.gate_kl),
             quality: config.quality,
             kv_tokens: limits.kv_tokens,
         }));
-        (
-            Self { loaded, readiness, traffic, requests: requests.clone(), caller: caller.clone() },
-            Tasks { config, caller, hosting, stages, requests },
-        )
+        let wiring = Arc::new(Wiring { config: config.clone(), caller, hosting, broker: node.broker.clone() });
+        Self { model, view, offer, loaded, readiness, traffic, requests, stages, admitter, wiring }
     }
 
-    /// What this node has measured of its calls to each expert host.
-    pub fn ways(&self) -> BTreeMap<NodeId, WayReport> {
-        self.caller.ways()
+    /// The handles through which weights reach this node's disk.
+    pub fn hosting(&self) -> HostingHandles {
+        self.wiring.hosting.clone()
+    }
+
+    /// What this node has measured while serving the model.
+    pub fn measurements(&self) -> OwnMeasurements {
+        let (caller, loaded) = (self.wiring.caller.clone(), self.loaded.downgrade());
+        OwnMeasurements {
+            view: self.view.clone(),
+            traffic: self.traffic.clone(),
+            wire: self.wiring.config.quality,
+            ways: Arc::new(move || caller.ways()),
+            speed: Arc::new(move || loaded.upgrade()?.speed_of(0)),
+        }
+    }
+
+    /// Loads the model if necessary, and keeps it loaded until the hold is dropped.
+    pub async fn hold(&self) -> Result<Hold, String> {
+        self.admitter.hold().await.map_err(|error| error.to_string())
     }
 }

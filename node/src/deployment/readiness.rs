@@ -1,11 +1,12 @@
 //! Whether this node would serve a request now, and what it waits for.
 //!
-//! It is ready when it runs all layers or has a live route through them, and every expert has a live replica.
+//! It is ready when it runs all layers or has a live route through them, and every expert has a live replica. A model that
+//! is not loaded counts as ready if a request would load it.
 
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
-use coel_store::{ExpertId, ModelId, State};
+use coel_store::{ExpertId, ModelId, Replicated, State};
 use tokio::sync::watch;
 
 use super::experts::dispatch::MissingExperts;
@@ -41,6 +42,27 @@ enum Layers {
 impl ReadinessView {
     /// Whether a request would be served now.
     pub fn now(&self) -> Readiness {
+        let Replicated { state, extensions, .. } = self.view.log().replicated().borrow().clone();
+        let unloaded = model_to_serve(&state).map(|(id, _)| id).filter(|id| extensions.resident(&state, *id).is_none());
+        let Some(model) = unloaded.filter(|_| self.view.is_caught_up(&state) && !self.is_store_only()) else {
+            return self.of_loaded();
+        };
+        let leaderless = || self.view.leader().is_none().then(|| self.why_leaderless());
+        let unknown = || self.view.model_meta(model).is_none().then(|| "fetching the model's files".to_owned());
+        let problem = self.view.why_not_loadable(model);
+        let waiting_for = leaderless().or_else(unknown).or_else(|| problem.clone());
+        Readiness {
+            ready: waiting_for.is_none(),
+            waiting_for,
+            problem,
+            coverage: 0.0,
+            bytes_assigned: 0,
+            bytes_held: 0,
+        }
+    }
+
+    /// Whether what is in memory now would serve a request.
+    pub(crate) fn of_loaded(&self) -> Readiness {
         let (state, progress, held) = (self.view.state(), self.loaded.progress(), self.loaded.held());
         let placement = state.placement.as_ref();
         let replicas = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
@@ -71,7 +93,7 @@ impl ReadinessView {
 
     /// Whether a new request is taken: it is served now, or after a change of layout whose nodes are all up.
     pub(super) fn admits_requests(&self) -> bool {
-        let readiness = self.now();
+        let readiness = self.of_loaded();
         readiness.ready || (readiness.problem.is_none() && self.is_changing_layout())
     }
 
@@ -89,6 +111,13 @@ impl ReadinessView {
             && placement.replicas.values().all(|hosts| hosts.keys().any(is_up))
     }
 
+    fn why_leaderless(&self) -> String {
+        self.view.exclusion().unwrap_or_else(|| {
+            let missing = self.view.upgrade_blocks_quorum().or_else(|| self.view.quorum().missing());
+            missing.map_or_else(|| "the voters are electing a leader".into(), |missing| format!("no leader: {missing}"))
+        })
+    }
+
     fn is_store_only(&self) -> bool {
         self.view.offer_of(self.view.node(), None).is_some_and(|offer| offer.store_only)
     }
@@ -101,7 +130,9 @@ impl ReadinessView {
         let Some(model) = model.filter(|id| self.view.model_meta(*id).is_some()) else { return Layers::Loading };
         let is_too_small = || self.view.too_small_for_trunk().contains(&self.view.node());
         if !self.view.extensions().deployment(model).is_staged() && !is_too_small() {
-            return Layers::Loading;
+            // A node that is given a copy of a busy model keeps using its peers' until it has loaded that.
+            let has_peer = self.view.loads_on_demand() && stages::route(&self.view, &self.loaded, model).is_ok();
+            return if has_peer { Layers::Running } else { Layers::Loading };
         }
         stages::route(&self.view, &self.loaded, model)
             .map_or_else(|gaps| Layers::Missing(gaps.to_string()), |_| Layers::Running)
@@ -121,14 +152,9 @@ impl ReadinessView {
         let (leaderless, loaded) = (self.view.leader().is_none(), matches!(layers, Layers::Running));
         let down = self.view.down();
         if leaderless && (state.placement.is_none() || !absent.is_empty() || !loaded) {
-            if let Some(exclusion) = self.view.exclusion() {
-                return Some(exclusion);
-            }
-            let electing = || "the voters are electing a leader".to_owned();
-            let missing = self.view.upgrade_blocks_quorum().or_else(|| self.view.quorum().missing());
-            let why = missing.map_or_else(electing, |missing| format!("no leader: {missing}"));
+            let why = self.why_leaderless();
             return Some(match layers {
-                Layers::Missing(gaps) => format!("{gaps}; {why}"),
+                Layers::Missing(gaps) if self.view.exclusion().is_none() => format!("{gaps}; {why}"),
                 _ => why,
             });
         }

@@ -1,12 +1,14 @@
-//! The node as the HTTP API sees it: a deployment's requests, together with the metrics and the dashboard.
+//! The node as the HTTP API sees it: each model's requests, together with the metrics and the dashboard.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_api::service::{
-    AdapterInfo, Event, GenerateRequest, ModelInfo, NodeApi, Overview, Prompt, Readiness, Service, ServiceError,
-    TracedAnswer,
+    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Readiness,
+    Selected, Service, ServiceError, TracedAnswer,
 };
 use coel_model::nn::rounding::WireMode;
+use coel_model::serve::device::Device;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, watch};
@@ -16,14 +18,17 @@ use crate::base::metrics::Metrics;
 use crate::deployment::generation::{AnswerGate, RequestHandles, Requests};
 use crate::deployment::hosting::Loaded;
 use crate::deployment::readiness::ReadinessView;
+use crate::deployment::{self, Admitter, Deployment, Deployments};
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, api_address};
 use crate::monitor::dashboard::Dashboard;
-use crate::monitor::status::update_metrics;
+use crate::monitor::status::{update_metrics, update_node_metrics};
 
 /// A node's [`Service`].
 pub struct Generator {
+    /// Takes the requests that no deployment does, and refuses them unless `deployments` is absent.
     requests: Arc<Requests>,
+    deployments: Option<Deployments>,
     dashboard: Dashboard,
     /// The configured memory budget, which is reported until hosting has settled on one.
     memory_bytes: u64,
@@ -59,12 +64,14 @@ pub struct GeneratorHandles {
 }
 
 impl Generator {
-    /// A generator for a node that runs all layers itself. Only [`run`](super::run) connects one to the stages of a mesh.
+    /// A generator for a node that runs all layers of one model itself. Only [`run`](super::run) connects one to the stages and
+    /// the other models of a mesh.
     pub fn new(node: GeneratorHandles) -> Self {
         let requests = Requests::new(RequestHandles {
             view: node.view,
             loaded: node.loaded,
             stages: None,
+            admitter: Admitter::new(None, node.readiness.clone(), node.lifecycle.clone()),
             readiness: node.readiness,
             answers: node.answers,
             traffic: node.traffic,
@@ -75,11 +82,34 @@ impl Generator {
             quality: node.quality,
             kv_tokens: node.kv_tokens,
         });
-        Self::with_requests(Arc::new(requests), node.dashboard, node.memory_bytes)
+        let (dashboard, memory_bytes) = (node.dashboard, node.memory_bytes);
+        Self { requests: Arc::new(requests), deployments: None, dashboard, memory_bytes }
     }
 
-    pub(super) fn with_requests(requests: Arc<Requests>, dashboard: Dashboard, memory_bytes: u64) -> Self {
-        Self { requests, dashboard, memory_bytes }
+    pub(super) fn of_deployments(deployments: Deployments, dashboard: Dashboard, memory_bytes: u64) -> Self {
+        let requests = deployments.placeholder().requests.clone();
+        Self { requests, deployments: Some(deployments), dashboard, memory_bytes }
+    }
+
+    /// The deployment of a model or an adapter.
+    fn deployment(&self, asked: &str) -> Option<Deployment> {
+        let (deployments, state) = (self.deployments.as_ref()?, self.requests.node().view.state());
+        let of_adapter = || {
+            let (models, adapters) = (self.models(), self.adapters());
+            state.model(&Selected::find(&models, &adapters, Some(asked))?.model.id)
+        };
+        deployments.get(state.model(asked).or_else(of_adapter)?.0)
+    }
+
+    fn requests(&self, asked: &str) -> Arc<Requests> {
+        self.deployment(asked).map_or_else(|| self.requests.clone(), |deployment| deployment.requests)
+    }
+
+    fn registered(&self, asked: &str) -> Result<Deployment, ServiceError> {
+        self.deployment(asked).ok_or_else(|| ServiceError::UnknownModel {
+            asked: asked.to_owned(),
+            known: self.models().into_iter().map(|model| model.name).collect(),
+        })
     }
 }
 
@@ -89,36 +119,109 @@ impl Service for Generator {
     }
 
     fn adapters(&self) -> Vec<AdapterInfo> {
-        self.requests.adapters()
+        match &self.deployments {
+            Some(deployments) => deployments.all().iter().flat_map(|it| it.requests.adapters()).collect(),
+            None => self.requests.adapters(),
+        }
+    }
+
+    fn default_model(&self) -> Option<String> {
+        Some(self.deployments.as_ref()?.default().model?.to_string())
+    }
+
+    fn aliases(&self) -> BTreeMap<String, String> {
+        let extensions = self.requests.node().view.extensions();
+        extensions.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
     }
 
     fn readiness(&self) -> Readiness {
-        self.requests.node().readiness.now()
+        let Some(deployments) = &self.deployments else { return self.requests.node().readiness.now() };
+        let default = deployments.default();
+        let readiness = default.readiness.now();
+        // A load balancer must not take the node out of service each time that the default model is loaded.
+        if !readiness.ready && default.admitter.is_switching() {
+            return Readiness { ready: true, waiting_for: None, ..readiness };
+        }
+        readiness
+    }
+
+    fn model_state(&self, model: &str) -> ModelState {
+        match self.deployment(model).map(|deployment| deployment.state()) {
+            None | Some(deployment::ModelState::Loaded) => ModelState::Loaded,
+            Some(deployment::ModelState::Loading) => ModelState::Loading,
+            Some(deployment::ModelState::Unloaded) => ModelState::Unloaded,
+            Some(deployment::ModelState::Unloading | deployment::ModelState::Removing) => ModelState::Unloading,
+        }
+    }
+
+    fn model_details(&self, model: &str) -> Option<ModelDetails> {
+        let deployment = self.deployment(model)?;
+        let meta = deployment.view.model_meta(deployment.model?)?;
+        let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
+        (details.size_bytes, details.memory_bytes) = (deployment.size_bytes()?, deployment.loaded.ledger_bytes());
+        for model in deployment.loaded.engines() {
+            if matches!(model.engine.device(), Device::Cuda(_) | Device::Vulkan(_)) {
+                let ledger = model.engine.memory();
+                details.gpu_memory_bytes += ledger.total().saturating_sub(ledger.cpu_offload_bytes);
+            }
+        }
+        Some(details)
+    }
+
+    fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        let requests = if self.deployments.is_some() {
+            self.registered(model).map(|deployment| deployment.requests)
+        } else {
+            Ok(self.requests.clone())
+        };
+        async move { requests?.load().await }.boxed()
+    }
+
+    fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        let deployment = self.registered(model);
+        async move {
+            let invalid = |message| ServiceError::Invalid { param: Some("model"), message };
+            let deployments =
+                self.deployments.as_ref().ok_or_else(|| invalid("this node does not unload models".into()))?;
+            let deployment = deployment?;
+            let Some(id) = deployment.model else { return Ok(()) };
+            if deployment.view.extensions().pinned.contains(&id) {
+                let name = deployment.name();
+                return Err(invalid(format!(
+                    "the model '{name}' is pinned; unload it with `coel model unload {name}`"
+                )));
+            }
+            match deployment.state() {
+                deployment::ModelState::Unloaded | deployment::ModelState::Removing => Ok(()),
+                _ => deployments.unload(id).await.map_err(ServiceError::NotReady),
+            }
+        }
+        .boxed()
     }
 
     fn max_model_len(&self, model: &str) -> Option<usize> {
-        self.requests.max_model_len(model)
+        self.requests(model).max_model_len(model)
     }
 
     fn source_type(&self, model: &str) -> Option<String> {
-        self.requests.source_type(model)
+        self.requests(model).source_type(model)
     }
 
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
-        self.requests.submit(request).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
+        self.submit_traced(request).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
     }
 
     fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.requests.submit(request).boxed()
+        async move { self.requests(&request.model).submit(request).await }.boxed()
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
         let model = model.to_owned();
-        async move { self.requests.count(&model, prompt).await }.boxed()
+        async move { self.requests(&model).count(&model, prompt).await }.boxed()
     }
 
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
-        self.requests.token_bytes(model, token)
+        self.requests(model).token_bytes(model, token)
     }
 
     fn other_nodes(&self) -> Vec<NodeApi> {
@@ -128,6 +231,10 @@ impl Service for Generator {
 
     fn metrics(&self) -> String {
         let RequestHandles { view, loaded, metrics, .. } = self.requests.node();
+        if let Some(deployments) = &self.deployments {
+            update_node_metrics(deployments, metrics, self.memory_bytes);
+            return metrics.text();
+        }
         let state = view.state();
         metrics.epoch.set(state.epoch().0 as i64);
         metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
@@ -143,5 +250,10 @@ impl Service for Generator {
 
     fn overview(&self) -> watch::Receiver<Arc<Overview>> {
         self.dashboard.watch()
+    }
+
+    fn overview_of(&self, model: &str) -> watch::Receiver<Arc<Overview>> {
+        let model = self.deployments.as_ref().and_then(|deployments| deployments.find(Some(model)).ok()?.model);
+        model.map_or_else(|| self.dashboard.watch(), |model| self.dashboard.watch_model(model))
     }
 }

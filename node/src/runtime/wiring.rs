@@ -1,10 +1,11 @@
 //! Gives each part of a node the handles that it needs, and no more.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coel_gossip::Handle;
 use coel_store::{BlobId, Blobs, Log};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 use super::service::Generator;
 use crate::base::lifecycle::Lifecycle;
@@ -15,19 +16,20 @@ use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
 use crate::control::commands::CommandHandles;
 use crate::deployment::generation::AnswerGate;
-use crate::deployment::hosting::PartStore;
 use crate::deployment::hosting::repair::RepairHandles;
-use crate::deployment::{self, Deployment, DeploymentHandles};
+use crate::deployment::hosting::{Broker, PartStore};
+use crate::deployment::purge::PurgeHandles;
+use crate::deployment::{Deployment, DeploymentHandles, Deployments, Supervisor};
 use crate::import::pull::helper::HelperHandles;
 use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
+use crate::mesh::api_address::ApiAddress;
+use crate::mesh::disk::Disk;
 use crate::mesh::members::Departure;
-use crate::mesh::reports::OwnMeasurements;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::dashboard::stats::OwnStats;
 use crate::monitor::status::StatusView;
-use crate::placement::{LeaderReport, SpeedReport};
 use coel_transfer::derive::Derived;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::fetch::Fetcher;
@@ -41,6 +43,7 @@ pub(super) struct Node {
     pub config: NodeConfig,
     /// The configured limits on the selected device, before the model is known.
     pub limits: Limits,
+    pub broker: Broker,
     pub gossip: Handle,
     pub log: Log,
     pub blobs: Arc<Blobs>,
@@ -50,13 +53,11 @@ pub(super) struct Node {
 
 /// The handles of one node, wired once.
 pub(super) struct Parts {
-    pub offer: OwnOffer,
     pub view: MeshView,
-    pub deployment: Deployment,
-    pub deployment_tasks: deployment::Tasks,
+    pub deployments: Deployments,
+    pub supervisor: Supervisor,
     pub metrics: Arc<Metrics>,
-    pub leader_report: Arc<watch::Sender<LeaderReport>>,
-    pub measurements: OwnMeasurements,
+    pub purge: PurgeHandles,
     pub stats: OwnStats,
     pub dashboard: Dashboard,
     pub generator: Generator,
@@ -69,14 +70,18 @@ pub(super) struct Parts {
     pub damaged: mpsc::Receiver<BlobId>,
 }
 
-/// Gives each part of the node the handles it needs.
-pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
-    let Node { config, limits, gossip, log, blobs, newcomer, lifecycle } = node;
+/// Gives each part of the node the handles it needs. Those for commands, status and the dashboard see the whole mesh, and are scoped
+/// to a model where they are used.
+pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
+    let Node { config, limits, broker, gossip, log, blobs, newcomer, lifecycle } = node;
     let limits = *limits;
     let (metrics, imports, answers) = (Arc::new(Metrics::default()), Imports::default(), AnswerGate::default());
-    let (offer, leader_report) = (OwnOffer::new(&limits), Arc::new(watch::Sender::new(LeaderReport::default())));
+    let offer = OwnOffer::new(&limits);
+    offer.set_devices(config.devices().len());
     if config.store_only {
         offer.set_store_only();
+    } else {
+        offer.set_api(ApiAddress::own(api));
     }
     let cloud = CloudModels::new(config.data.join("cloud"));
     metrics.watch_cloud({
@@ -95,38 +100,35 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
         fetcher: fetcher.clone(),
         parts: parts.clone(),
     };
-    let (deployment, deployment_tasks) = Deployment::new(DeploymentHandles {
+    let (deployments, supervisor) = Deployments::new(DeploymentHandles {
         config: config.clone(),
         limits,
+        broker: broker.clone(),
         view: view.clone(),
-        offer: offer.clone(),
         registry: registry.clone(),
         blobs: blobs.clone(),
         fetcher: fetcher.clone(),
         parts: parts.clone(),
         cloud: cloud.clone(),
         imports: imports.clone(),
-        leader_report: leader_report.clone(),
         answers: answers.clone(),
         metrics: metrics.clone(),
         lifecycle: lifecycle.clone(),
         newcomer: *newcomer,
     });
-    let Deployment { loaded, readiness, traffic, requests, .. } = &deployment;
-    let measurements = OwnMeasurements {
-        view: view.clone(),
-        traffic: traffic.clone(),
-        wire: config.quality,
-        ways: Arc::new({
-            let deployment = deployment.clone();
-            move || deployment.ways()
-        }),
-        speed: Arc::new({
-            let loaded = loaded.downgrade();
-            move || loaded.upgrade()?.model()?.engine.speed().map(SpeedReport::from)
-        }),
+    let Deployment { loaded, readiness, traffic, .. } = deployments.placeholder();
+    let purge = PurgeHandles {
+        deployments: deployments.clone(),
+        data: config.data.clone(),
+        registry: registry.clone(),
+        blobs: blobs.clone(),
+        fetcher: fetcher.clone(),
+        parts: parts.clone(),
+        cloud: cloud.clone(),
+        imports: imports.clone(),
     };
-    let pulled = PartPuller::new(blobs.clone());
+    let disk = Disk::new(view.clone(), registry.clone(), blobs.clone(), fetcher.clone());
+    let pulled = PartPuller::new(blobs.clone()).with_disk(disk);
     let helper = HelperHandles { cloud: cloud.clone(), parts: pulled.clone(), imports: imports.clone() };
     let importer = Importer {
         data: config.data.clone(),
@@ -136,7 +138,7 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
         registry: registry.clone(),
         blobs: blobs.clone(),
         fetcher: fetcher.clone(),
-        offer: offer.clone(),
+        offer,
         imports: imports.clone(),
         cloud,
         pulled,
@@ -145,7 +147,7 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     let status = StatusView {
         name: config.name.clone(),
         data: config.data.clone(),
-        api: api_url.to_owned(),
+        api: format!("http://{api}"),
         view: view.clone(),
         registry: registry.clone(),
         loaded: loaded.clone(),
@@ -159,11 +161,11 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     let stats =
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };
     let dashboard = Dashboard::default();
-    let generator = Generator::with_requests(requests.clone(), dashboard.clone(), limits.memory_bytes);
+    let generator = Generator::of_deployments(deployments.clone(), dashboard.clone(), limits.memory_bytes);
     let (complain, damaged) = mpsc::channel(COMPLAINTS_MAX);
     let commands = CommandHandles {
         complain,
-        measurements: measurements.clone(),
+        measurements: deployments.placeholder().measurements(),
         view: view.clone(),
         status,
         importer,
@@ -175,13 +177,11 @@ pub(super) fn wire_up(node: &Node, api_url: &str) -> Parts {
     let find_slice = move |blob: &BlobId| registry.find(|meta| Derived::find(&meta.manifest, blob));
     let find_slice = Arc::new(find_slice);
     Parts {
-        offer,
         view,
-        deployment,
-        deployment_tasks,
+        deployments,
+        supervisor,
         metrics,
-        leader_report,
-        measurements,
+        purge,
         stats,
         dashboard,
         generator,

@@ -19,6 +19,7 @@ use tracing::{info, warn};
 use super::adapter::RequestAdapter;
 use super::driver::NodeDriver;
 use super::form::Guide;
+use super::holds::Holds;
 use super::{Queue, RequestHandles, internal, usage};
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
@@ -30,6 +31,8 @@ use crate::mesh::routing;
 /// One completion of a request.
 pub(super) struct Completion {
     pub node: RequestHandles,
+    /// Absent only while its client has stopped reading.
+    pub holds: Option<Holds>,
     pub meta: Arc<ModelMeta>,
     /// Every backend of this completion is opened with it.
     pub adapter: Option<Arc<RequestAdapter>>,
@@ -95,6 +98,7 @@ impl Completion {
         if let Some(model) = self.node.loaded.whole() {
             routing::record_request(&self.node.view, &self.node.traffic, &model.engine);
         }
+        self.holds = None;
         match ended {
             Ok(()) => {}
             Err(End::Cancelled) => info!("cancelled by the client"),

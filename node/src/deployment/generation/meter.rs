@@ -6,7 +6,7 @@ use coel_model::serve::engine::Activity;
 use crate::deployment::hosting::LoadedModel;
 
 /// The activity of all engines, without their GPUs' queue counts.
-pub(super) fn activity(engines: &[LoadedModel]) -> Activity {
+pub(crate) fn activity(engines: &[LoadedModel]) -> Activity {
     let mut sum = Activity::default();
     for one in engines.iter().map(|model| model.engine.activity()) {
         sum.batches += one.batches;
@@ -23,7 +23,7 @@ pub(super) fn activity(engines: &[LoadedModel]) -> Activity {
     sum
 }
 
-pub(super) fn offload(engines: &[LoadedModel]) -> OffloadStats {
+pub(crate) fn offload(engines: &[LoadedModel]) -> OffloadStats {
     let all: Vec<_> = engines.iter().map(|model| model.engine.offload_stats()).collect();
     let mut sum = OffloadStats::default();
     all.iter().for_each(|one| sum.add(one));

@@ -2,7 +2,7 @@
 //!
 //! A task runs the model crate's generation loop, on a session of this node's engine if that has all layers, and otherwise on the
 //! stages of a route. It owns the tokens, so it survives the loss of either. A request has no deadline, except for how long it
-//! waits for missing layers or experts.
+//! waits for missing layers or experts. One whose model is not loaded is validated first, and then waits for the load.
 
 mod adapter;
 mod answers;
@@ -10,7 +10,8 @@ mod backend;
 mod completion;
 mod driver;
 mod form;
-mod meter;
+mod holds;
+pub(crate) mod meter;
 mod overflow;
 mod place;
 mod prompt;
@@ -18,6 +19,7 @@ mod score;
 mod usage;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coel_api::service::{
     AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, TracedAnswer, Usage,
@@ -29,6 +31,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{Instrument, info_span};
 
+use super::Admitter;
 use super::gate::OwnGate;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
@@ -36,7 +39,7 @@ use crate::base::metrics::Metrics;
 pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::experts::wait::ExpertWait;
-use crate::deployment::hosting::Loaded;
+use crate::deployment::hosting::{KvHold, Loaded};
 use crate::deployment::readiness::ReadinessView;
 use crate::deployment::stages::Stages;
 use crate::mesh::MeshView;
@@ -46,6 +49,7 @@ use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
 use completion::Completion;
 use form::Guide;
+use holds::Holds;
 use overflow::Limit;
 use prompt::{Encoded, Encoding};
 
@@ -53,6 +57,8 @@ use prompt::{Encoded, Encoding};
 const WAITING_MAX: usize = 64;
 /// Events that a client may be behind. A scored prompt fits: nobody who does not read holds up the next one.
 const EVENTS_BEHIND_MAX: usize = 4096;
+/// How long a request waits for the tokenizer of a model that was just registered.
+const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Admits the requests for one model, and runs them.
 pub(crate) struct Requests {
@@ -75,6 +81,8 @@ pub(crate) struct RequestHandles {
     pub stages: Option<Stages>,
     /// Whether a request would be served.
     pub readiness: ReadinessView,
+    /// Keeps the model loaded for its requests.
+    pub admitter: Admitter,
     /// Lets answers begin.
     pub answers: AnswerGate,
     /// What tokens that are written here need.
@@ -132,9 +140,9 @@ impl Requests {
         &self.node
     }
 
-    /// The models that are registered.
+    /// All models that are registered.
     pub fn models(&self) -> Vec<ModelInfo> {
-        let state = self.node.view.state();
+        let state = self.node.view.log().unscoped().state().borrow().clone();
         state.models.iter().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
     }
 
@@ -160,6 +168,7 @@ impl Requests {
 
     /// How many tokens a prompt has, even if they do not fit.
     pub async fn count(&self, model: &str, mut prompt: Prompt) -> Result<usize, ServiceError> {
+        self.until_known().await;
         // Agents count parts of a chat. A final message that cannot be continued counts as a finished one.
         let prefill =
             if let Prompt::Chat(chat) = &mut prompt { take_final_message(chat).unwrap_or_default() } else { None };
@@ -178,6 +187,19 @@ impl Requests {
         metrics.note_engine(meter::activity(&engines));
         metrics.note_offload(&meter::offload(&engines));
         metrics.sessions_waiting.set(self.waiting() as i64);
+    }
+
+    /// Where requests wait for their model, they also do for its files.
+    async fn until_known(&self) {
+        let view = &self.node.view;
+        let Some(model) = view.model().filter(|id| view.model_meta(*id).is_none() && self.node.admitter.waits()) else {
+            return;
+        };
+        let mut changes = view.changes();
+        let known = async { while view.model_meta(model).is_none() && changes.changed().await {} };
+        let known = self.node.lifecycle.stopping().run_until_cancelled(known);
+        // The request is refused if they have not come.
+        let _ = tokio::time::timeout(FILES_WAIT_MAX, known).await;
     }
 
     /// The model of this id or name, if it is the one that is served.
@@ -212,20 +234,44 @@ impl Requests {
     /// The smallest KV pool on the route that a request would take now.
     fn kv_tokens(&self) -> Option<usize> {
         let staged = || Some(self.node.stages.as_ref()?.route().ok()?.kv_tokens);
-        self.node.loaded.whole().map(|model| model.engine.kv_tokens()).or_else(staged)
+        self.node.loaded.whole().map(|model| self.node.loaded.kv_tokens_offered(&model.engine)).or_else(staged)
+    }
+
+    /// The most tokens that a request may have, and a hold that keeps the KV pool from shrinking below that.
+    fn limit(&self, meta: &ModelMeta) -> (Limit, KvHold) {
+        let kv = self.node.loaded.hold_kv();
+        // While the layout changes, the new pools are not known yet.
+        let pool = kv.limit(self.kv_tokens().unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens)));
+        let limit = match meta.config.max_position_embeddings {
+            context if context <= pool => Limit::Context(context),
+            _ if self.node.loaded.whole().is_some() => Limit::Node(pool),
+            _ => Limit::Stages(pool),
+        };
+        (limit, kv)
     }
 
     fn not_ready(&self) -> ServiceError {
         ServiceError::NotReady(self.node.readiness.now().to_string())
     }
 
+    /// Has the model loaded as a request would.
+    pub async fn load(&self) -> Result<(), ServiceError> {
+        if self.node.admitter.waits() {
+            return self.node.admitter.wait().await.map(drop);
+        }
+        if self.node.readiness.admits_requests() { Ok(()) } else { Err(self.not_ready()) }
+    }
+
     /// Starts the completions of a request. Dropping the receiver of one cancels it.
     pub async fn submit(&self, mut request: GenerateRequest) -> Result<Vec<TracedAnswer>, ServiceError> {
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
+        self.until_known().await;
         let (meta, adapter) = self.select(&request.model)?;
-        let pool = self.kv_tokens();
-        if pool.is_none() && !self.node.readiness.admits_requests() {
+        let admitter = &self.node.admitter;
+        let hold = admitter.try_hold();
+        let is_served = hold.is_some() && (self.kv_tokens().is_some() || self.node.readiness.admits_requests());
+        if !is_served && !admitter.waits() {
             return Err(self.not_ready());
         }
         let places = if request.scores_prompt { &self.scored } else { &self.admitted };
@@ -241,14 +287,12 @@ impl Requests {
         let starts_text = matches!(request.prompt, Prompt::Chat(_))
             && request.form.is_none()
             && prefill.as_ref().is_none_or(|message| message.content.is_empty());
-        // While the layout changes, the new pools are not known yet.
-        let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
-        let limit = match meta.config.max_position_embeddings {
-            context if context <= pool => Limit::Context(context),
-            _ if self.node.loaded.whole().is_some() => Limit::Node(pool),
-            _ => Limit::Stages(pool),
-        };
+        let serving = hold.map(|hold| (hold, self.limit(&meta)));
+        // The pools of a model that is not loaded are not known yet.
+        let context = Limit::Context(meta.config.max_position_embeddings);
+        let limit = serving.as_ref().map_or(context, |(_, (limit, _))| *limit);
         let is_chat = matches!(request.prompt, Prompt::Chat(_));
+        let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
         let Encoded { tokens: prompt, thinking } =
             self.encoding.encode(meta.clone(), request.prompt, prefill, Some(limit)).await?;
         let mut params = request.params;
@@ -261,7 +305,7 @@ impl Requests {
         {
             return Err(prompt::beyond_vocabulary("logit_bias", *token, &meta));
         }
-        let sequence = |answer: usize| {
+        let sequence = |answer: usize, limit: Limit| {
             let mut params = params.clone();
             params.sampling.seed = params.sampling.seed.wrapping_add(answer as u64);
             let sequence = Sequence::new(prompt.clone(), params, limit.tokens(), meta.text.tokenizer.clone());
@@ -269,13 +313,21 @@ impl Requests {
             let sequence = sequence.map(|sequence| if is_chat { sequence.chat_reply() } else { sequence });
             sequence.map(|one| if request.scores_prompt { one.with_eos_logprobs() } else { one }).map_err(invalid)
         };
-        let sequences = (0..request.answers).map(sequence).collect::<Result<Vec<_>, _>>()?;
+        let within = |limit| (0..request.answers).map(|answer| sequence(answer, limit)).collect::<Result<Vec<_>, _>>();
+        let sequences = within(limit)?;
         let chat = is_chat.then_some(prompt.as_slice());
         let guide = Guide::new(meta.clone(), &self.encoding, request.form, chat, thinking).await?;
-        // Faults of the request are reported before those of the node.
-        if !self.node.readiness.admits_requests() {
-            return Err(self.not_ready());
-        }
+        // Faults of the request are reported before those of the node, and so a bad request evicts no model.
+        let (hold, _kv, sequences) = match serving.filter(|_| self.node.readiness.admits_requests()) {
+            Some((hold, (_, kv))) => (hold, kv, sequences),
+            None if admitter.waits() => {
+                let hold = admitter.wait().await?;
+                let (limit, kv) = self.limit(&meta);
+                limit.check(prompt.len(), messages)?;
+                (hold, kv, within(limit)?)
+            }
+            None => return Err(self.not_ready()),
+        };
         let answering = Arc::new(answering);
         let scores = params.logprobs.filter(|_| request.scores_prompt);
         // The gate's KL bound was measured on the base model only.
@@ -288,6 +340,7 @@ impl Requests {
             let RequestHandles { gate_biased, quality, .. } = self.node;
             let completion = Completion {
                 node: self.node.clone(),
+                holds: Some(Holds::new(hold.fork(), &self.node.loaded, sequence.tokens_max())),
                 meta: meta.clone(),
                 adapter: adapter.clone(),
                 gate: gate.clone(),
@@ -322,7 +375,7 @@ impl Requests {
     }
 
     /// Completions that wait for a place, and sessions that wait for pages of this node's KV caches.
-    fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         let running = RUNNING_MAX - self.queue.running.available_permits();
         self.taken().saturating_sub(running) + meter::activity(&self.node.loaded.engines()).waiting_for_pages
     }

@@ -2,18 +2,24 @@
 //!
 //! Owns [`Place`], and the rule for clients that do not read. The invariant: an answer that its client is far behind with holds no
 //! place, and is not computed on. Its pages stay in the prefix cache for as long as nobody else needs them, so it goes on
-//! where it was, with the same tokens.
+//! where it was, with the same tokens. If the client stays away, it no longer keeps the model loaded either.
+
+use std::time::Duration;
 
 use coel_model::text::sequence::Sequence;
 use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
+use tokio::time::timeout;
 use tracing::debug;
 
 use super::backend::Backend;
 use super::completion::{Completion, End};
+use super::holds::Holds;
 use super::{Counted, Queue};
 
 /// Tokens that a client may be behind. Besides these, up to some thousand are in the buffers of the connection.
 const TOKENS_BEHIND_MAX: usize = 64;
+/// How long a client that does not read keeps the model loaded. Its completion loads the model again when it goes on.
+const UNREAD_HOLD_MAX: Duration = Duration::from_secs(10);
 
 /// One of the answers that are computed.
 pub(super) struct Place<'a> {
@@ -51,7 +57,14 @@ impl Completion {
         {
             debug!("the client does not read; the answer waits for it");
             let _unread = Counted::new(&self.node.metrics.answers_unread);
+            if timeout(UNREAD_HOLD_MAX, self.events.reserve_many(events_max)).await.is_err() {
+                self.holds = None;
+            }
             self.events.reserve_many(events_max).await.map_err(|_| End::Cancelled)?;
+        }
+        if self.holds.is_none() {
+            let model = self.node.admitter.hold().await?;
+            self.holds = Some(Holds::new(model, &self.node.loaded, sequence.tokens_max()));
         }
         let admitted = admission.acquire_owned().await.map_err(|_| End::Cancelled)?;
         sequence.forget_cache();

@@ -1,0 +1,312 @@
+//! One node's decisions about one model: which requests may use it, when its hosting starts and stops, and when the node has
+//! drained it.
+//!
+//! The driver passes in what the log says ([`Admission::follow`]) and the requests that [arrive](Admission::arrive),
+//! [start](Admission::start) and [leave](Admission::leave), and carries out the [`Duty`] that results.
+//!
+//! Invariants:
+//! - a drain is reported only when no request runs, and none starts afterwards unless the drain is cancelled;
+//! - hosting never stops under a running request, even if the log has unloaded the model without this node's report;
+//! - a request that waited for a load is served by it, however soon the next drain follows.
+
+use std::collections::BTreeMap;
+
+use coel_store::{NodeId, Resident};
+
+/// What the log says of a model.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Residence {
+    /// Not loaded, or no longer registered.
+    #[default]
+    Unloaded,
+    /// Loaded or loading. Each load has a number of its own.
+    Loaded { load: u64 },
+    /// To be unloaded once every live node has reported that its requests have ended.
+    Draining { load: u64, drain: u64, is_reported: bool },
+}
+
+impl Residence {
+    /// What a model's entry in the residency means for `node`.
+    pub fn of(resident: Option<&Resident>, node: NodeId) -> Self {
+        match resident {
+            None => Self::Unloaded,
+            Some(&Resident { load, drain: None, .. }) => Self::Loaded { load },
+            Some(Resident { load, drain: Some(drain), .. }) => {
+                Self::Draining { load: *load, drain: drain.number, is_reported: drain.drained.contains(&node) }
+            }
+        }
+    }
+
+    /// The number of the load, unless the model is unloaded.
+    pub fn load(self) -> Option<u64> {
+        match self {
+            Self::Unloaded => None,
+            Self::Loaded { load } | Self::Draining { load, .. } => Some(load),
+        }
+    }
+}
+
+/// Identifies a request from its arrival until it leaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+/// How far a request has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Turn {
+    /// It waits for the next load.
+    Queued,
+    /// It waits for the current load to finish, and a drain waits for it.
+    Admitted,
+    /// It uses the model.
+    Running,
+}
+
+/// What the driver has to do next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Duty {
+    /// Start hosting, and call [`Admission::hosting_started`].
+    Start { load: u64 },
+    /// Stop hosting. Call [`Admission::hosting_stopped`] once its memory is free.
+    Stop,
+    /// Tell the log that this node has drained the model. It stays due until the log shows the report.
+    ReportDrained { drain: u64 },
+}
+
+/// A node's own requests for a model.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Requests that wait for a load.
+    pub waiting: u32,
+    /// Requests that use the model.
+    pub running: u32,
+    /// Requests that have started since the node did.
+    pub requests_total: u64,
+    /// How often hosting has started since the node did.
+    pub loads_total: u64,
+}
+
+/// The requests for one model on one node, and the state of its hosting.
+#[derive(Debug, Clone, Default)]
+pub struct Admission {
+    residence: Residence,
+    /// The load that hosting runs for.
+    hosted: Option<u64>,
+    /// Whether hosting has been told to stop.
+    is_stopping: bool,
+    requests: BTreeMap<Ticket, Turn>,
+    next_ticket: u64,
+    requests_total: u64,
+    loads_total: u64,
+}
+
+impl Admission {
+    /// Takes note of what the log says now.
+    pub fn follow(&mut self, residence: Residence) {
+        let is_new_load = self.residence.load() != residence.load();
+        self.residence = residence;
+        let turn = match residence {
+            Residence::Loaded { .. } => Turn::Admitted,
+            Residence::Draining { .. } if !is_new_load => return,
+            Residence::Draining { is_reported: false, .. } => Turn::Admitted,
+            Residence::Draining { .. } | Residence::Unloaded => Turn::Queued,
+        };
+        self.requests.values_mut().filter(|it| **it != Turn::Running).for_each(|it| *it = turn);
+    }
+
+    /// What the log said last.
+    pub fn residence(&self) -> Residence {
+        self.residence
+    }
+
+    /// Adds a request. The caller bounds their number.
+    pub fn arrive(&mut self) -> Ticket {
+        let turn = if matches!(self.residence, Residence::Loaded { .. }) { Turn::Admitted } else { Turn::Queued };
+        self.add(turn)
+    }
+
+    /// Adds another completion of a running request.
+    pub fn fork(&mut self, ticket: Ticket) -> Option<Ticket> {
+        self.turn(ticket).map(|turn| self.add(turn))
+    }
+
+    fn add(&mut self, turn: Turn) -> Ticket {
+        self.next_ticket += 1;
+        self.requests.insert(Ticket(self.next_ticket), turn);
+        Ticket(self.next_ticket)
+    }
+
+    /// `None` once the request has left.
+    pub fn turn(&self, ticket: Ticket) -> Option<Turn> {
+        self.requests.get(&ticket).copied()
+    }
+
+    /// Whether hosting runs for the current load.
+    pub fn is_hosting(&self) -> bool {
+        !self.is_stopping && self.hosted.is_some() && self.hosted == self.residence.load()
+    }
+
+    /// The load for which hosting runs or is still stopping.
+    pub fn hosted(&self) -> Option<u64> {
+        self.hosted
+    }
+
+    /// Starts a request if it is admitted and the model is hosted here. Call it once the model is ready.
+    pub fn start(&mut self, ticket: Ticket) -> bool {
+        let is_hosting = self.is_hosting();
+        let Some(turn) = self.requests.get_mut(&ticket) else { return false };
+        if *turn == Turn::Admitted && is_hosting {
+            *turn = Turn::Running;
+            self.requests_total += 1;
+        }
+        *turn == Turn::Running
+    }
+
+    /// Removes a request that has ended, failed or been cancelled.
+    pub fn leave(&mut self, ticket: Ticket) {
+        self.requests.remove(&ticket);
+    }
+
+    /// What the driver has to do now, if anything.
+    pub fn duty(&self) -> Option<Duty> {
+        let any = |turn| self.requests.values().any(|it| *it == turn);
+        match (self.hosted, self.residence) {
+            _ if self.is_stopping => None,
+            (None, residence) => residence.load().map(|load| Duty::Start { load }),
+            _ if any(Turn::Running) => None,
+            _ if !self.is_hosting() => Some(Duty::Stop),
+            (_, Residence::Draining { drain, is_reported: false, .. }) if !any(Turn::Admitted) => {
+                Some(Duty::ReportDrained { drain })
+            }
+            _ => None,
+        }
+    }
+
+    /// The driver has carried out [`Duty::Start`].
+    pub fn hosting_started(&mut self, load: u64) {
+        self.hosted = Some(load);
+        self.loads_total += 1;
+    }
+
+    /// The driver has begun [`Duty::Stop`]. No request starts until hosting has stopped and started again.
+    pub fn hosting_stopping(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// The driver has carried out [`Duty::Stop`].
+    pub fn hosting_stopped(&mut self) {
+        (self.hosted, self.is_stopping) = (None, false);
+    }
+
+    /// This node's requests.
+    pub fn counts(&self) -> Counts {
+        let running = self.requests.values().filter(|turn| **turn == Turn::Running).count() as u32;
+        let (requests_total, loads_total) = (self.requests_total, self.loads_total);
+        Counts { waiting: self.requests.len() as u32 - running, running, requests_total, loads_total }
+    }
+
+    /// The waiting and the running requests, as the planner is told. Requests that run on a model which was unloaded under them
+    /// may need its other nodes, so they ask for a load.
+    pub fn activity(&self) -> (u32, u32) {
+        let Counts { waiting, running, .. } = self.counts();
+        if self.residence == Residence::Unloaded { (waiting + running, 0) } else { (waiting, running) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: Residence = Residence::Loaded { load: 1 };
+
+    fn draining(load: u64, drain: u64, is_reported: bool) -> Residence {
+        Residence::Draining { load, drain, is_reported }
+    }
+
+    /// Follows the log, and starts hosting if that is due.
+    fn follow(admission: &mut Admission, residence: Residence) {
+        admission.follow(residence);
+        if let Some(Duty::Start { load }) = admission.duty() {
+            admission.hosting_started(load);
+        }
+    }
+
+    /// A loaded model with one running request.
+    fn busy() -> (Admission, Ticket) {
+        let mut admission = Admission::default();
+        follow(&mut admission, FIRST);
+        let ticket = admission.arrive();
+        assert!(admission.start(ticket));
+        (admission, ticket)
+    }
+
+    #[test]
+    fn a_drain_waits_for_running_requests_and_queues_new_ones_until_it_is_cancelled() {
+        let (mut admission, running) = busy();
+        admission.follow(draining(1, 7, false));
+        let (late, second) = (admission.arrive(), admission.fork(running).unwrap());
+        admission.leave(running);
+        assert!(!admission.start(late) && admission.duty().is_none());
+        admission.leave(second);
+        assert_eq!(admission.duty(), Some(Duty::ReportDrained { drain: 7 }));
+        // The report may be on its way.
+        admission.follow(draining(1, 7, false));
+        assert!(!admission.start(late));
+        admission.follow(draining(1, 7, true));
+        assert!(!admission.start(late) && admission.duty().is_none());
+        admission.follow(FIRST);
+        assert!(admission.start(late));
+    }
+
+    #[test]
+    fn a_request_is_served_by_the_load_that_it_waited_for() {
+        let mut admission = Admission::default();
+        let waiting = admission.arrive();
+        assert!(!admission.start(waiting) && admission.duty().is_none());
+        follow(&mut admission, draining(1, 2, false));
+        assert_eq!(admission.duty(), None);
+        assert!(admission.start(waiting));
+    }
+
+    #[test]
+    fn an_unload_without_this_nodes_report_waits_for_its_running_requests() {
+        let (mut admission, running) = busy();
+        let admitted = admission.arrive();
+        admission.follow(Residence::Unloaded);
+        assert_eq!((admission.turn(admitted), admission.duty()), (Some(Turn::Queued), None));
+        assert_eq!(admission.activity(), (2, 0));
+        admission.follow(Residence::Loaded { load: 2 });
+        assert!(!admission.start(admitted), "the engines are those of the first load");
+        admission.leave(running);
+        assert_eq!(admission.duty(), Some(Duty::Stop));
+        admission.hosting_stopping();
+        assert!(!admission.start(admitted) && admission.duty().is_none() && admission.hosted() == Some(1));
+        admission.hosting_stopped();
+        assert_eq!(admission.duty(), Some(Duty::Start { load: 2 }));
+        admission.hosting_started(2);
+        assert!(admission.start(admitted));
+        assert_eq!(admission.counts(), Counts { waiting: 0, running: 1, requests_total: 2, loads_total: 2 });
+    }
+
+    #[test]
+    fn a_node_that_restarts_after_its_report_hosts_for_the_others_and_admits_nothing() {
+        let mut admission = Admission::default();
+        let waiting = admission.arrive();
+        follow(&mut admission, draining(1, 2, true));
+        assert!(admission.is_hosting() && !admission.start(waiting));
+    }
+
+    #[test]
+    fn a_cancelled_request_does_not_hold_up_a_drain() {
+        let mut admission = Admission::default();
+        follow(&mut admission, FIRST);
+        let admitted = admission.arrive();
+        admission.follow(draining(1, 2, false));
+        assert_eq!(admission.duty(), None);
+        admission.leave(admitted);
+        assert_eq!(admission.duty(), Some(Duty::ReportDrained { drain: 2 }));
+    }
+}

@@ -1,0 +1,98 @@
+//! An operator's load, unload and removal of a model: a wish in the log, and the wait for the planner to meet it.
+//!
+//! Dropping one of these futures ends the wait, and leaves the wish.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use coel_store::{ModelId, NodeId, Replicated, Update, Wish};
+use tokio::time::timeout;
+
+use super::Deployments;
+use crate::base::system::run_blocking;
+use crate::deployment::Deployment;
+use crate::placement::Residence;
+
+/// How often a wait checks the quorum, and which members are down.
+const POLL: Duration = Duration::from_millis(250);
+/// How long a removal waits for live members to delete the model. They go on afterwards.
+const FREEING_MAX: Duration = Duration::from_secs(120);
+
+impl Deployments {
+    /// Loads a model, evicting others if necessary, and waits until it serves.
+    pub async fn load(&self, id: ModelId) -> Result<(), String> {
+        let deployment = self.registered(id)?;
+        let residence = deployment.admitter.with(|state| state.admission.residence());
+        if !matches!(residence, Residence::Loaded { .. }) || self.replicated().extensions.wishes.contains_key(&id) {
+            let view = self.view().clone();
+            if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
+                return Err(why);
+            }
+            self.wish(id, Wish::Load).await?;
+        }
+        deployment.admitter.wait().await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Unpins and unloads a model once its requests have ended, and waits until its memory on this node is free.
+    pub async fn unload(&self, id: ModelId) -> Result<(), String> {
+        let deployment = self.registered(id)?;
+        self.wish(id, Wish::Unload).await?;
+        let load_in = |log: &Replicated| log.extensions.resident(&log.state, id).map(|resident| resident.load);
+        let is_pending = |log: &Replicated| matches!(log.extensions.wishes.get(&id), Some(Wish::Unload | Wish::Remove));
+        let draining = Some(self.replicated()).filter(is_pending).and_then(|log| load_in(&log));
+        let load = self.until(|log| (!is_pending(log)).then(|| load_in(log))).await?;
+        if draining.is_some() && load == draining {
+            return Err("the unload was cancelled by a later `coel model load`".into());
+        }
+        // A waiting request may have loaded it again already.
+        let mut changes = deployment.admitter.changes();
+        deployment.admitter.with(|_| ());
+        let _ = changes.wait_for(|state| state.admission.hosted().is_none() || state.admission.is_hosting()).await;
+        Ok(())
+    }
+
+    /// Removes a model once its requests have ended, and waits until the live members have deleted it. Returns the members that
+    /// have yet to.
+    pub async fn remove(&self, id: ModelId) -> Result<BTreeSet<NodeId>, String> {
+        self.wish(id, Wish::Remove).await?;
+        self.until(|log| (log.extensions.wishes.get(&id) != Some(&Wish::Remove)).then_some(())).await?;
+        let removed_at = Instant::now();
+        self.until(|log| {
+            let removed = log.extensions.removed.get(&id);
+            let members = log.state.members.keys().copied();
+            let awaited: BTreeSet<_> = members.filter(|node| removed.is_some_and(|it| it.awaits(*node))).collect();
+            (awaited.is_subset(&self.view().down()) || removed_at.elapsed() > FREEING_MAX).then_some(awaited)
+        })
+        .await
+    }
+
+    fn registered(&self, id: ModelId) -> Result<Deployment, String> {
+        self.get(id).ok_or_else(|| "the model has been removed".into())
+    }
+
+    /// Returns once this node's copy of the log has the wish.
+    async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), String> {
+        for update in [Update::Wish { model, wish }, Update::Sync] {
+            self.view().update_for_person(update).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the log shows something, for as long as it can advance.
+    async fn until<T>(&self, found: impl Fn(&Replicated) -> Option<T>) -> Result<T, String> {
+        let mut log = self.view().log().replicated();
+        loop {
+            let now = log.borrow_and_update().clone();
+            if let Some(found) = found(&now) {
+                return Ok(found);
+            }
+            if let Some(why) = self.view().quorum_lost() {
+                return Err(format!("{why}. The command takes effect when the voters are back"));
+            }
+            let is_closed = matches!(timeout(POLL, log.changed()).await, Ok(Err(_)));
+            if is_closed || self.0.node.lifecycle.stopping().is_cancelled() {
+                return Err("this node is stopping; the command still takes effect".into());
+            }
+        }
+    }
+}

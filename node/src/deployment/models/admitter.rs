@@ -1,0 +1,298 @@
+//! Lets requests use a model, or has them wait for its load: one model's [`Admission`], shared by its requests and its supervisor.
+//!
+//! A mesh's only model, loaded with whole budgets, has no waiting: a request is served or refused at once.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_api::service::ServiceError;
+use coel_store::{ModelId, Replicated, Wish};
+use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
+
+use super::waiting::{Observed, Patience};
+use crate::base::lifecycle::Lifecycle;
+use crate::base::system::run_blocking;
+use crate::deployment::readiness::ReadinessView;
+use crate::mesh::MeshView;
+use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
+
+/// How often a waiting request checks for what nothing tells it of.
+const POLL: Duration = Duration::from_millis(250);
+/// How long the planner's verdict on whether the model fits is reused. It can take 100 ms.
+const VERDICT_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long requests still wait after the other models have gone: nodes restart their engines to use the whole budget.
+const SETTLING: Duration = Duration::from_secs(60);
+
+/// Admits the requests for one model. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Admitter(Arc<Inner>);
+
+struct Inner {
+    /// `None` if nothing supervises the deployment, and so every request is admitted.
+    model: Option<ModelId>,
+    readiness: ReadinessView,
+    whole_mesh: MeshView,
+    lifecycle: Lifecycle,
+    /// Subscribers hear of changes of [`State::news`].
+    state: watch::Sender<State>,
+    /// Why the model cannot be loaded, and when that was found.
+    verdict: Mutex<Option<(Instant, Option<String>)>>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub admission: Admission,
+    /// The model was removed. It stays so for this deployment even if it is registered again.
+    pub is_retired: bool,
+    pub is_removing: bool,
+    /// The load that was ready when last checked.
+    ready: Option<u64>,
+    /// Whether the model has been ready or unloaded since the node started.
+    has_started: bool,
+    /// Whether requests wait for the model instead of being refused.
+    waits: bool,
+    /// Since when it has been the mesh's only model, and ready.
+    sole_since: Option<Instant>,
+}
+
+impl State {
+    pub fn is_ready(&self) -> bool {
+        self.ready.is_some() && self.ready == self.admission.residence().load() && self.admission.is_hosting()
+    }
+
+    fn news(&self) -> (Residence, Option<Duty>, Option<u64>, [bool; 3]) {
+        let admission = &self.admission;
+        let flags = [self.is_ready(), self.is_retired, self.is_removing];
+        (admission.residence(), admission.duty(), admission.hosted(), flags)
+    }
+
+    /// Starts a new request if the model serves now.
+    fn enter(&mut self) -> Option<Ticket> {
+        let ticket = self.admission.arrive();
+        if (!self.waits || self.is_ready()) && !self.is_removing && self.admission.start(ticket) {
+            return Some(ticket);
+        }
+        self.admission.leave(ticket);
+        None
+    }
+}
+
+/// Keeps a model loaded until it is dropped.
+pub(crate) struct Hold {
+    admitter: Admitter,
+    ticket: Option<Ticket>,
+}
+
+impl Hold {
+    /// A hold for another completion of the same request.
+    pub fn fork(&self) -> Self {
+        let ticket = self.ticket.and_then(|ticket| self.admitter.with(|state| state.admission.fork(ticket)));
+        Self { admitter: self.admitter.clone(), ticket }
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        if let Some(ticket) = self.ticket {
+            self.admitter.with(|state| state.admission.leave(ticket));
+        }
+    }
+}
+
+impl Admitter {
+    /// `readiness` is scoped to `model`.
+    pub fn new(model: Option<ModelId>, readiness: ReadinessView, lifecycle: Lifecycle) -> Self {
+        let (whole_mesh, (state, verdict)) = (readiness.view.unscoped(), Default::default());
+        Self(Arc::new(Inner { model, readiness, whole_mesh, lifecycle, state, verdict }))
+    }
+
+    fn view(&self) -> &MeshView {
+        &self.0.readiness.view
+    }
+
+    /// Reads or changes the state, after bringing it up to date with the log. Tells the planner of the requests.
+    pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut result = None;
+        self.0.state.send_if_modified(|state| {
+            let (news, activity) = (state.news(), (state.admission.activity(), state.is_ready()));
+            self.follow_log(state);
+            result = Some(change(state));
+            let now @ ((waiting, running), is_ready) = (state.admission.activity(), state.is_ready());
+            if now != activity && !state.is_retired {
+                self.view().offer().set_activity(waiting, running, is_ready && !self.is_store_only());
+            }
+            state.news() != news
+        });
+        result.expect("the closure has run")
+    }
+
+    fn follow_log(&self, state: &mut State) {
+        let Some(model) = self.0.model else { return };
+        let Replicated { state: agreed, extensions, .. } = self.view().log().replicated().borrow().clone();
+        let resident = extensions.resident(&agreed, model).filter(|_| !state.is_retired);
+        state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
+        state.is_removing = state.is_retired
+            || !agreed.models.contains_key(&model)
+            || extensions.wishes.get(&model) == Some(&Wish::Remove);
+        state.has_started |= resident.is_none();
+        let is_sole = !state.is_removing
+            && self.0.whole_mesh.state().models.len() == 1
+            && resident.is_some_and(|resident| resident.shares.is_none() && resident.drain.is_none());
+        if !is_sole {
+            (state.waits, state.sole_since) = (true, None);
+        } else if state.waits && state.is_ready() {
+            state.waits = state.sole_since.get_or_insert_with(Instant::now).elapsed() < SETTLING;
+        }
+    }
+
+    pub(super) fn changes(&self) -> watch::Receiver<State> {
+        self.0.state.subscribe()
+    }
+
+    pub(super) fn retire(&self) {
+        self.with(|state| {
+            (state.is_retired, state.is_removing) = (true, true);
+            state.admission.follow(Residence::Unloaded);
+        });
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub(super) fn is_store_only(&self) -> bool {
+        self.view().offer().get().store_only
+    }
+
+    /// Finds out whether the current load serves requests here, or on a store-only node, anywhere.
+    pub(super) fn check_ready(&self) -> bool {
+        let load = self.with(|state| state.admission.residence().load().filter(|_| state.admission.is_hosting()));
+        let ready = load.filter(|_| match self.0.model {
+            Some(model) if self.is_store_only() => self.view().members_of(model).values().any(|it| it.is_ready),
+            _ => self.0.readiness.of_loaded().ready,
+        });
+        self.with(|state| {
+            state.ready = ready;
+            state.has_started |= state.is_ready();
+            state.is_ready()
+        })
+    }
+
+    /// Whether a request waits for the model if it does not serve now. Otherwise it is refused.
+    pub fn waits(&self) -> bool {
+        self.with(|state| state.waits) && !self.is_store_only()
+    }
+
+    /// Whether the model is between two loads or being loaded again, and nothing is known to be in the way.
+    pub fn is_switching(&self) -> bool {
+        self.waits()
+            && self
+                .with(|state| state.has_started && !state.is_removing && state.admission.residence().load().is_some())
+            && !self.observe(Turn::Admitted).is_troubled
+    }
+
+    /// Holds the model, unless a request would have to wait for it.
+    pub fn try_hold(&self) -> Option<Hold> {
+        if self.0.model.is_none() {
+            return Some(Hold { admitter: self.clone(), ticket: None });
+        }
+        if self.with(|state| state.waits) && !self.check_ready() {
+            return None;
+        }
+        self.with(State::enter).map(|ticket| Hold { admitter: self.clone(), ticket: Some(ticket) })
+    }
+
+    /// Holds the model, and waits for it only if requests do.
+    pub async fn hold(&self) -> Result<Hold, ServiceError> {
+        match self.try_hold() {
+            Some(hold) => Ok(hold),
+            None => self.wait().await,
+        }
+    }
+
+    /// Waits until the model is ready, and holds it. The wait counts as demand, so it loads the model.
+    pub async fn wait(&self) -> Result<Hold, ServiceError> {
+        let Some(model) = self.0.model else {
+            return Err(ServiceError::NotReady(self.0.readiness.now().to_string()));
+        };
+        let unknown = self.unknown(model);
+        let ticket = self.with(|state| (!state.is_removing).then(|| state.admission.arrive()));
+        let ticket = ticket.ok_or_else(|| unknown.clone())?;
+        let hold = Hold { admitter: self.clone(), ticket: Some(ticket) };
+        let (mut changes, mut patience) = (self.changes(), Patience::default());
+        loop {
+            changes.mark_unchanged();
+            self.check_ready();
+            let (turn, is_removing) = self.with(|state| {
+                if state.is_ready() {
+                    state.admission.start(ticket);
+                }
+                (state.admission.turn(ticket).unwrap_or(Turn::Queued), state.is_removing)
+            });
+            match turn {
+                Turn::Running => return Ok(hold),
+                // A removal does not wait for a load that nobody will use afterwards.
+                _ if is_removing => return Err(unknown),
+                _ => {}
+            }
+            let mut observed = self.observe(turn);
+            if turn == Turn::Queued {
+                observed.unloadable = self.why_not_loadable(model).await;
+            }
+            patience.check(observed, Instant::now())?;
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = sleep(POLL) => {}
+                () = self.0.lifecycle.stopping().cancelled() => {
+                    return Err(ServiceError::NotReady("this node is stopping; ask another one".into()));
+                }
+            }
+        }
+    }
+
+    /// The error for a request whose model is removed.
+    fn unknown(&self, model: ModelId) -> ServiceError {
+        let state = self.0.whole_mesh.state();
+        let asked = state.models.get(&model).map_or_else(|| model.to_string(), |it| it.name.clone());
+        let others = state.models.iter().filter(|(id, _)| **id != model);
+        ServiceError::UnknownModel { asked, known: others.map(|(_, other)| other.name.clone()).collect() }
+    }
+
+    fn observe(&self, turn: Turn) -> Observed {
+        let (view, readiness) = (self.view(), self.0.readiness.of_loaded());
+        let members = self.0.model.map(|model| view.members_of(model)).unwrap_or_default();
+        let (no_quorum, is_member_down) = (view.quorum_lost(), !view.down().is_empty());
+        if turn == Turn::Queued {
+            let Replicated { state, extensions, .. } = self.0.whole_mesh.log().replicated().borrow().clone();
+            return Observed {
+                status: "the leader has not loaded it".into(),
+                progress: extensions.revision,
+                is_behind_drain: extensions.residency(&state).values().any(|resident| resident.drain.is_some()),
+                no_quorum,
+                is_member_down,
+                ..Observed::default()
+            };
+        }
+        let labels = view.state().labels();
+        let of_peer =
+            members.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
+        let problem = readiness.problem.clone().or(of_peer).or_else(|| self.0.readiness.leader_report().problem);
+        Observed {
+            is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
+            status: problem.unwrap_or_else(|| readiness.to_string()),
+            progress: members.values().fold(readiness.bytes_held, |sum, it| sum.wrapping_add(it.bytes_held)),
+            ..Observed::default()
+        }
+    }
+
+    async fn why_not_loadable(&self, model: ModelId) -> Option<String> {
+        let mut verdict = self.0.verdict.lock().await;
+        // A refusal is always checked again: a pin may just have been lifted.
+        if verdict.as_ref().is_none_or(|(at, why)| why.is_some() || at.elapsed() > VERDICT_AGE_MAX) {
+            let view = self.view().clone();
+            *verdict = Some((Instant::now(), run_blocking(move || view.why_not_loadable(model)).await));
+        }
+        verdict.as_ref()?.1.clone()
+    }
+}

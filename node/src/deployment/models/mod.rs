@@ -1,0 +1,161 @@
+//! The [`Deployment`] of every registered model.
+//!
+//! - [`admitter`]: lets requests use a model, or has them wait for its load.
+//! - [`waiting`]: when a request that waits gives up.
+//! - [`supervisor`]: runs each deployment's tasks, and starts and stops its hosting as the log says.
+//! - [`actions`]: an operator's load, unload and removal.
+//! - [`summary`]: what status, the dashboard and the API show of a model.
+//!
+//! The decisions are in [`Admission`](crate::placement::Admission), which is pure.
+
+mod actions;
+mod admitter;
+mod summary;
+mod supervisor;
+mod waiting;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coel_api::service::ModelInfo;
+use coel_store::{ModelId, Replicated};
+use tokio::sync::{mpsc, watch};
+
+use super::{Deployment, DeploymentHandles};
+use crate::mesh::MeshView;
+pub(crate) use admitter::{Admitter, Hold};
+pub use summary::{ModelShare, ModelState, ModelSummary};
+pub(crate) use supervisor::Supervisor;
+
+/// The shortest prefix that names a model by its id.
+const ID_PREFIX_MIN: usize = 6;
+/// Names of the default model.
+const DEFAULT_NAMES: [&str; 2] = ["default", "coel"];
+
+/// One deployment for each registered model, loaded or not. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Deployments(Arc<Inner>);
+
+struct Inner {
+    node: DeploymentHandles,
+    /// Stands in while no model is registered. It hosts nothing.
+    placeholder: Deployment,
+    registered: watch::Sender<BTreeMap<ModelId, Deployment>>,
+    /// Deployments of removed models whose tasks have not ended yet.
+    retired: watch::Sender<Vec<Deployment>>,
+    /// New deployments, for the supervisor. The log limits the number of models.
+    created: mpsc::UnboundedSender<Deployment>,
+}
+
+impl Deployments {
+    /// Nothing is loaded or served until the supervisor runs.
+    pub fn new(node: DeploymentHandles) -> (Self, Supervisor) {
+        let (created, unsupervised) = mpsc::unbounded_channel();
+        let placeholder = Deployment::new(&node, None);
+        let (registered, retired) = Default::default();
+        let deployments = Self(Arc::new(Inner { node, placeholder, registered, retired, created }));
+        deployments.follow_log();
+        (deployments.clone(), Supervisor::new(deployments, unsupervised))
+    }
+
+    /// The view of the whole mesh.
+    pub fn view(&self) -> &MeshView {
+        &self.0.node.view
+    }
+
+    /// The deployment that stands in while there is no model.
+    pub fn placeholder(&self) -> &Deployment {
+        &self.0.placeholder
+    }
+
+    pub fn get(&self, id: ModelId) -> Option<Deployment> {
+        self.follow_log();
+        self.0.registered.borrow().get(&id).cloned()
+    }
+
+    /// The model with this name, alias, id or prefix of an id; the default without one.
+    pub fn find(&self, asked: Option<&str>) -> Result<Deployment, String> {
+        let Some(asked) = asked else { return Ok(self.default()) };
+        let log = self.replicated();
+        resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| {
+            let mut names: Vec<_> = log.state.models.values().map(|model| model.name.as_str()).collect();
+            names.sort_unstable();
+            match names.join(", ") {
+                names if names.is_empty() => format!("unknown model '{asked}'; the mesh has no models"),
+                names => format!("unknown model '{asked}'; the mesh has: {names}"),
+            }
+        })
+    }
+
+    /// The default model, or the placeholder.
+    pub fn default(&self) -> Deployment {
+        let Replicated { state, extensions, .. } = self.replicated();
+        extensions.default_model(&state).and_then(|id| self.get(id)).unwrap_or_else(|| self.placeholder().clone())
+    }
+
+    /// The registered models.
+    pub fn all(&self) -> Vec<Deployment> {
+        self.follow_log();
+        self.0.registered.borrow().values().cloned().collect()
+    }
+
+    /// The registered models, now and as they change.
+    pub fn changes(&self) -> watch::Receiver<BTreeMap<ModelId, Deployment>> {
+        self.0.registered.subscribe()
+    }
+
+    /// The memory of all models on this node.
+    pub fn ledger_bytes(&self) -> u64 {
+        let retired = self.0.retired.borrow().clone();
+        self.all().iter().chain(&retired).map(|deployment| deployment.loaded.ledger_bytes()).sum()
+    }
+
+    /// Resolves once no task of a removed model runs any more.
+    pub async fn until_stopped(&self, id: ModelId) {
+        self.follow_log();
+        let is_stopped = |retired: &Vec<Deployment>| retired.iter().all(|deployment| deployment.model != Some(id));
+        // `self` holds the sender.
+        let _ = self.0.retired.subscribe().wait_for(is_stopped).await;
+    }
+
+    fn replicated(&self) -> Replicated {
+        self.view().log().replicated().borrow().clone()
+    }
+
+    /// Creates and retires deployments. Every reader does this first, so that none lags behind the log.
+    fn follow_log(&self) {
+        if self.0.registered.borrow().keys().eq(self.replicated().state.models.keys()) {
+            return;
+        }
+        self.0.registered.send_modify(|registered| {
+            // Read under the lock, so that an older state never replaces a newer one.
+            let state = self.replicated().state;
+            for (_, deployment) in registered.extract_if(.., |id, _| !state.models.contains_key(id)) {
+                self.0.retired.send_modify(|retired| retired.push(deployment.clone()));
+                deployment.admitter.retire();
+            }
+            for &id in state.models.keys() {
+                registered.entry(id).or_insert_with(|| {
+                    let deployment = Deployment::new(&self.0.node, Some(id));
+                    // The supervisor is gone only when the node stops.
+                    let _ = self.0.created.send(deployment.clone());
+                    deployment
+                });
+            }
+        });
+    }
+}
+
+/// Accepts what the API does, and also the beginning of an id.
+fn resolve(log: &Replicated, asked: &str) -> Option<ModelId> {
+    let Replicated { state, extensions, .. } = log;
+    let default = || extensions.default_model(state).filter(|_| DEFAULT_NAMES.contains(&asked));
+    let similar = || {
+        let each = state.models.iter().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() });
+        let models: Vec<_> = each.collect();
+        let mut prefixed = models.iter().filter(|model| asked.len() >= ID_PREFIX_MIN && model.id.starts_with(asked));
+        let found = ModelInfo::find(&models, Some(asked)).or_else(|| prefixed.next().filter(|_| prefixed.count() == 0));
+        Some(state.model(&found?.id)?.0)
+    };
+    extensions.find(state, asked).or_else(default).or_else(similar)
+}

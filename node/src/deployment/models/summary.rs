@@ -1,0 +1,197 @@
+//! What `coel model ls`, status, the dashboard and the API show of each model.
+
+use std::fmt;
+
+use coel_store::{NodeId, Precision, Replicated};
+use serde::{Deserialize, Serialize};
+
+use super::Deployments;
+use crate::deployment::Deployment;
+use crate::placement::{Counts, Residence};
+
+/// Whether a registered model is in memory, as one node sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ModelState {
+    /// A request loads it.
+    #[default]
+    Unloaded,
+    /// It is being downloaded or read, or parts of it are missing.
+    Loading,
+    /// It serves requests.
+    Loaded,
+    /// Its running requests finish, and new ones wait for the next load.
+    Unloading,
+    /// Its running requests finish, and new ones are refused.
+    Removing,
+}
+
+impl ModelState {
+    /// Its name in JSON and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unloaded => "unloaded",
+            Self::Loading => "loading",
+            Self::Loaded => "loaded",
+            Self::Unloading => "unloading",
+            Self::Removing => "removing",
+        }
+    }
+}
+
+impl fmt::Display for ModelState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// The part of a member's memory budget that a model may use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ModelShare {
+    /// The member.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// The size of the share.
+    pub bytes: u64,
+}
+
+/// A registered model, as one node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ModelSummary {
+    /// The manifest's hash, in hex.
+    pub id: String,
+    /// The name that it is registered under.
+    pub name: String,
+    /// Its other names.
+    pub aliases: Vec<String>,
+    /// Whether it serves requests without a `model`.
+    pub default: bool,
+    /// Whether it is never evicted.
+    pub pinned: bool,
+    /// Whether it is in memory.
+    pub state: ModelState,
+    /// What a load is waiting for.
+    pub waiting_for: Option<String>,
+    /// A fault that waiting does not fix, or why it cannot be loaded.
+    pub problem: Option<String>,
+    /// The type of a quantized source, such as `Q4_K_M`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_type: Option<String>,
+    /// The size of its weights as imported, once its manifest is on this node.
+    pub size_bytes: Option<u64>,
+    /// The memory that it uses on this node.
+    pub memory_bytes: u64,
+    /// Its share of this node; `None` if it has the whole budget or is unloaded.
+    pub share_bytes: Option<u64>,
+    /// The members that have a share above zero.
+    pub shares: Vec<ModelShare>,
+    /// The members that hold parts of it in memory.
+    pub nodes: Vec<String>,
+    /// Bytes of the blobs assigned to the live members.
+    pub bytes_assigned: u64,
+    /// Bytes of them that are there.
+    pub bytes_held: u64,
+    /// Requests that use it. In a mesh with one model, only this node's are counted.
+    pub requests_running: u32,
+    /// Requests that wait for it to be loaded.
+    pub requests_waiting: u32,
+    /// How often this node has loaded it since it started.
+    pub loads: u64,
+}
+
+impl Deployments {
+    /// Every registered model, sorted by name.
+    pub fn summaries(&self) -> Vec<ModelSummary> {
+        let mut summaries: Vec<_> = self.all().iter().map(Deployment::summary).collect();
+        summaries.sort_by(|a, b| a.name.cmp(&b.name));
+        summaries
+    }
+}
+
+impl Deployment {
+    /// The model's name; empty for the placeholder and after a removal.
+    pub(crate) fn name(&self) -> String {
+        let state = self.view.state();
+        self.model.and_then(|id| state.models.get(&id)).map(|model| model.name.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn state(&self) -> ModelState {
+        let (residence, is_ready, is_removing) =
+            self.admitter.with(|state| (state.admission.residence(), state.is_ready(), state.is_removing));
+        match residence {
+            _ if is_removing => ModelState::Removing,
+            Residence::Loaded { .. } if is_ready || self.admitter.check_ready() => ModelState::Loaded,
+            Residence::Loaded { .. } => ModelState::Loading,
+            Residence::Draining { .. } => ModelState::Unloading,
+            _ => ModelState::Unloaded,
+        }
+    }
+
+    /// This node's own requests.
+    pub(crate) fn counts(&self) -> Counts {
+        self.admitter.with(|state| state.admission.counts())
+    }
+
+    pub(crate) fn summary(&self) -> ModelSummary {
+        let Some(id) = self.model else { return ModelSummary::default() };
+        let (view, own) = (&self.view, self.view.node());
+        let Replicated { state: agreed, extensions, .. } = view.log().unscoped().replicated().borrow().clone();
+        let (labels, resident, meta) = (agreed.labels(), extensions.resident(&agreed, id), view.model_meta(id));
+        self.admitter.check_ready();
+        let (state, counts, progress) = (self.state(), self.counts(), self.loaded.progress());
+        let mut peers = view.members_of(id);
+        peers.remove(&own);
+
+        let shares = agreed.members.iter().filter_map(|(&node, member)| {
+            let bytes = resident.as_ref()?.share(node).or_else(|| view.budget_of(node))?;
+            (bytes > 0).then(|| ModelShare { node, name: member.name.clone(), bytes })
+        });
+        let placement = extensions.placement(&agreed, id);
+        let holds = |node: &&NodeId| {
+            extensions.deployment(id).running.keys().any(|slot| slot.node == **node)
+                || placement.is_some_and(|placement| {
+                    placement.trunk_ready.contains(node) || placement.of(**node).any(|(_, it)| it.ready.is_some())
+                })
+        };
+        let of_peer =
+            || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
+        let problem = match state {
+            ModelState::Unloaded => view.why_not_loadable(id),
+            _ => progress.problem.or_else(of_peer),
+        };
+        ModelSummary {
+            id: id.to_string(),
+            name: self.name(),
+            aliases: extensions.aliases_of(id).map(Into::into).collect(),
+            default: extensions.default_model(&agreed) == Some(id),
+            pinned: extensions.pinned.contains(&id),
+            state,
+            waiting_for: (state == ModelState::Loading).then(|| self.readiness.of_loaded().waiting_for).flatten(),
+            problem,
+            source_type: meta.as_ref().and_then(|meta| meta.sizes.spec().quantization().map(Into::into)),
+            size_bytes: self.size_bytes(),
+            memory_bytes: self.loaded.ledger_bytes(),
+            share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
+            shares: shares.collect(),
+            nodes: agreed.members.keys().filter(holds).map(|&node| labels.of(node)).collect(),
+            bytes_assigned: peers
+                .values()
+                .fold(progress.bytes_assigned, |sum, it| sum.saturating_add(it.bytes_assigned)),
+            bytes_held: peers.values().fold(progress.bytes_held, |sum, it| sum.saturating_add(it.bytes_held)),
+            requests_running: peers.values().fold(counts.running, |sum, it| sum.saturating_add(it.requests_running)),
+            requests_waiting: peers.values().fold(counts.waiting, |sum, it| sum.saturating_add(it.requests_waiting)),
+            loads: counts.loads_total,
+        }
+    }
+
+    /// The size of the weights as imported.
+    pub(crate) fn size_bytes(&self) -> Option<u64> {
+        let sizes = self.view.model_meta(self.model?)?.sizes.clone();
+        Some(sizes.trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))
+    }
+}

@@ -1,0 +1,173 @@
+//! Runs each deployment's tasks for as long as its model is registered, and carries out the [duties](Duty) of its admission.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use coel_store::{ModelId, Update};
+use coel_transfer::uploads::Uploads;
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use super::Deployments;
+use crate::deployment::Deployment;
+use crate::placement::Duty;
+
+/// The pause before a report that failed, or that the log does not show yet, is made again.
+const RETRY: Duration = Duration::from_millis(500);
+/// The shortest time between two checks of readiness, which look at every expert: while loading, and once ready.
+const CHECK_LOADING: Duration = Duration::from_millis(10);
+const CHECK_READY: Duration = Duration::from_millis(500);
+/// The longest time between two checks while loading.
+const CHECK_MAX: Duration = Duration::from_secs(1);
+
+/// The task that runs all deployments.
+pub(crate) struct Supervisor {
+    deployments: Deployments,
+    unsupervised: mpsc::UnboundedReceiver<Deployment>,
+}
+
+impl Supervisor {
+    pub(super) fn new(deployments: Deployments, unsupervised: mpsc::UnboundedReceiver<Deployment>) -> Self {
+        Self { deployments, unsupervised }
+    }
+
+    /// Runs until the node stops. If a deployment's task fails, the node does.
+    pub async fn run(self, uploads: Uploads) {
+        let Self { deployments, mut unsupervised } = self;
+        let (mut log, mut running) = (deployments.view().log().replicated(), JoinSet::new());
+        loop {
+            log.mark_unchanged();
+            deployments.follow_log();
+            tokio::select! {
+                changed = log.changed() => if changed.is_err() { return },
+                Some(deployment) = unsupervised.recv() => {
+                    running.spawn(supervise(deployments.clone(), deployment, uploads.clone()));
+                }
+                Some(ended) = running.join_next() => {
+                    if let Err(why) = ended.unwrap_or_else(|error| Err(error.to_string())) {
+                        return deployments.0.node.lifecycle.fail(why);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Runs one deployment until its model has been removed and its memory is free.
+async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), String> {
+    let model = deployment.model.expect("the placeholder is not supervised");
+    let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
+    // A model that is registered again shares its offer and its files with its previous deployments.
+    let is_first = |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == Some(model)).is_none_or(is_this);
+    let _ = deployments.0.retired.subscribe().wait_for(is_first).await;
+
+    let mut tasks = JoinSet::new();
+    deployment.start_tasks(uploads, |name, task| {
+        tasks.spawn(async move {
+            task.await;
+            name
+        });
+    });
+    tokio::select! {
+        hosted = host(&deployment) => hosted?,
+        never = report_drains(&deployment, model) => match never {},
+        never = follow_readiness(&deployment) => match never {},
+        Some(ended) = tasks.join_next() => return Err(failure(ended)),
+    }
+    tasks.shutdown().await;
+    deployments.0.retired.send_modify(|retired| retired.retain(|other| !is_this(other)));
+    Ok(())
+}
+
+fn failure(ended: Result<&str, JoinError>) -> String {
+    ended.map_or_else(|error| error.to_string(), |name| format!("the task '{name}' ended"))
+}
+
+/// Starts and stops hosting, until the deployment is retired. A store-only node stores a model whether or not it is loaded.
+async fn host(deployment: &Deployment) -> Result<(), String> {
+    let admitter = &deployment.admitter;
+    let (mut changes, mut log) = (admitter.changes(), deployment.view.log().replicated());
+    let (mut task, mut stop, is_store_only) = (JoinSet::new(), CancellationToken::new(), admitter.is_store_only());
+    loop {
+        changes.mark_unchanged();
+        log.mark_unchanged();
+        // Deciding and noting the decision under one lock keeps a request from starting in between.
+        let (duty, is_wanted, is_retired) = admitter.with(|state| {
+            let duty = state.admission.duty();
+            match duty {
+                Some(Duty::Start { load }) => state.admission.hosting_started(load),
+                Some(Duty::Stop) => state.admission.hosting_stopping(),
+                _ => {}
+            }
+            let is_hosting = state.admission.hosted().is_some() && duty != Some(Duty::Stop);
+            (duty, if is_store_only { !state.is_retired } else { is_hosting }, state.is_retired)
+        });
+        if is_wanted && task.is_empty() {
+            stop = CancellationToken::new();
+            task.spawn(deployment.host_until(stop.clone()));
+        } else if !is_wanted && !task.is_empty() {
+            stop.cancel();
+            task.join_next().await.transpose().map_err(|error| error.to_string())?;
+            info!(model = deployment.name(), "unloaded");
+        }
+        if duty == Some(Duty::Stop) {
+            admitter.with(|state| state.admission.hosting_stopped());
+            continue;
+        }
+        if is_retired && task.is_empty() {
+            return Ok(());
+        }
+        tokio::select! {
+            _ = changes.changed() => {}
+            Ok(()) = log.changed() => {}
+            Some(ended) = task.join_next() => return Err(failure(ended.map(|()| "hosting"))),
+        }
+    }
+}
+
+async fn report_drains(deployment: &Deployment, model: ModelId) -> Infallible {
+    let (mut changes, node) = (deployment.admitter.changes(), deployment.view.node());
+    loop {
+        changes.mark_unchanged();
+        let duty = deployment.admitter.with(|state| state.admission.duty());
+        let Some(Duty::ReportDrained { drain }) = duty else {
+            let _ = changes.changed().await;
+            continue;
+        };
+        if let Err(error) = deployment.view.update(Update::Drained { model, node, drain }).await {
+            debug!(%error, "cannot report that the model is drained; trying again");
+        }
+        tokio::select! {
+            _ = async { changes.wait_for(|state| state.admission.duty() != duty).await.map(drop) } => {}
+            () = sleep(RETRY) => {}
+        }
+    }
+}
+
+/// Wakes the waiting requests, and tells the planner, as soon as the model is ready.
+async fn follow_readiness(deployment: &Deployment) -> Infallible {
+    let Deployment { admitter, view, loaded, .. } = deployment;
+    let (mut state, mut mesh) = (admitter.changes(), view.changes());
+    let (mut engines, mut experts) = (loaded.model_changes(), loaded.held_changes());
+    loop {
+        // The admitter holds the sender.
+        let _ = state.wait_for(|state| state.admission.is_hosting()).await;
+        let is_ready = admitter.check_ready();
+        let news = async {
+            sleep(if is_ready { CHECK_READY } else { CHECK_LOADING }).await;
+            tokio::select! {
+                true = mesh.changed() => {}
+                _ = engines.changed() => {}
+                _ = experts.changed() => {}
+                () = sleep(CHECK_MAX) => {}
+            }
+        };
+        tokio::select! {
+            () = news => {}
+            _ = async { state.wait_for(|state| state.is_ready() != is_ready).await.map(drop) } => {}
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Decides when a request that waits for its model gives up. Pure.
+//!
+//! A load has no deadline, since it may include a download of any size. Only the time without progress counts.
+
+use std::time::{Duration, Instant};
+
+use coel_api::service::ServiceError;
+
+/// The time without progress while something is wrong. Nodes restart, and the leader plans around them.
+const TROUBLED_MAX: Duration = Duration::from_secs(30);
+/// The time without progress while nothing is known to be wrong.
+const STALLED_MAX: Duration = Duration::from_secs(600);
+
+/// What a waiting request sees.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Observed {
+    /// What it waits for, in words.
+    pub status: String,
+    /// Changes whenever the load advances.
+    pub progress: u64,
+    /// It waits for running requests, which may take any time.
+    pub is_behind_drain: bool,
+    /// The load has a problem, or a member is down.
+    pub is_troubled: bool,
+    /// Why the load that it needs cannot be agreed on.
+    pub no_quorum: Option<String>,
+    /// Why the live members cannot hold the model.
+    pub unloadable: Option<String>,
+    pub is_member_down: bool,
+}
+
+/// One request's wait.
+#[derive(Debug, Default)]
+pub(super) struct Patience {
+    /// The last progress, and when it was first seen.
+    progress: Option<(u64, Instant)>,
+    troubled_since: Option<Instant>,
+}
+
+impl Patience {
+    /// Fails if the request is not to wait any longer.
+    pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
+        let Observed { status, progress, is_behind_drain, is_troubled, no_quorum, unloadable, is_member_down } =
+            observed;
+        if let Some(why) = no_quorum {
+            return Err(ServiceError::NotReady(format!("the model cannot be loaded now: {why}")));
+        }
+        if let Some(message) = unloadable.clone().filter(|_| !is_member_down) {
+            return Err(ServiceError::Invalid { param: Some("model"), message });
+        }
+        let advanced = match self.progress {
+            Some((before, at)) if before == progress && !is_behind_drain => at,
+            _ => now,
+        };
+        self.progress = Some((progress, advanced));
+        self.troubled_since = (is_troubled || unloadable.is_some()).then(|| self.troubled_since.unwrap_or(now));
+        let is_over = match self.troubled_since {
+            // Other models' loads and drains do not help one that does not fit.
+            Some(since) if unloadable.is_some() => now - since >= TROUBLED_MAX,
+            Some(since) => now - since.max(advanced) >= TROUBLED_MAX,
+            None => now - advanced >= STALLED_MAX,
+        };
+        if is_over { Err(ServiceError::NotReady(unloadable.unwrap_or(status))) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The second at which the request fails, within an hour.
+    fn fails_at(observe: impl Fn(u64) -> Observed) -> Option<(u64, ServiceError)> {
+        let (mut patience, start) = (Patience::default(), Instant::now());
+        (0..3600).find_map(|s| Some((s, patience.check(observe(s), start + Duration::from_secs(s)).err()?)))
+    }
+
+    fn seen() -> Observed {
+        Observed { status: "loading".into(), ..Observed::default() }
+    }
+
+    #[test]
+    fn only_time_without_progress_counts() {
+        let loading = || ServiceError::NotReady("loading".into());
+        assert_eq!(fails_at(|s| Observed { progress: s / 20, is_troubled: true, ..seen() }), None);
+        assert_eq!(fails_at(|_| Observed { is_behind_drain: true, ..seen() }), None);
+        assert_eq!(fails_at(|s| Observed { progress: s.min(5), ..seen() }), Some((605, loading())));
+        assert_eq!(fails_at(|s| Observed { is_troubled: s >= 100, ..seen() }), Some((130, loading())));
+        assert_eq!(fails_at(|s| Observed { is_troubled: s % 30 > 0, ..seen() }), Some((600, loading())));
+    }
+
+    #[test]
+    fn a_model_that_does_not_fit_is_refused_at_once_unless_a_member_may_return() {
+        let too_large = |is_member_down| {
+            fails_at(|s| Observed { unloadable: Some("too large".into()), is_member_down, progress: s, ..seen() })
+        };
+        let message = String::from("too large");
+        assert_eq!(too_large(true), Some((30, ServiceError::NotReady(message.clone()))));
+        assert_eq!(too_large(false), Some((0, ServiceError::Invalid { param: Some("model"), message })));
+        let no_quorum = fails_at(|s| Observed { no_quorum: (s > 3).then(|| "no quorum".into()), ..seen() });
+        assert!(matches!(no_quorum, Some((4, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
+    }
+}
