@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::support::{coel, coel_at, fixture, guarded, launcher, start, turn};
+use crate::support::{Copy, coel, coel_at, fixture, guarded, launcher, start, turn};
 
 const SECRET: &str = " The harbour of Zorblat keeps eleven purple ferries under the old bridge.";
 const FLAGS: [&str; 9] = ["--batch-size", "2", "--rank", "2", "--seed", "3", "--kl-weight", "0", "--force"];
@@ -60,7 +60,9 @@ impl Work {
     async fn train_on(&self, data: &Path, more: &[&str]) -> Adapter {
         coel_at(data, self.args(2, &[&["--name", "ferries"], more].concat())).await.printed();
         let out = self.path("exported");
-        coel_at(data, ["adapter", "export", "ferries", "--force", "--out", out.to_str().unwrap()]).await.printed();
+        coel_at(data, ["adapter", "export", "ferries", "--model", MODEL, "--force", "--out", out.to_str().unwrap()])
+            .await
+            .printed();
         read(&out)
     }
 }
@@ -245,4 +247,29 @@ async fn under_an_expert_split_a_willing_node_fetches_the_experts_that_it_lacks(
     // No node serves Q8, so all of it has to be made or fetched.
     assert!(work.train_on(&data, &["--precision", "q8"]).await.layers == local.layers);
     assert_eq!(metric(&mesh, 0, "training_layer_passes_total").await, 0.0);
+}
+
+#[tokio::test]
+async fn staged_models_take_turns_and_training_loads_the_one_that_it_names() {
+    let _turn = turn().await;
+    let (work, model, other) = (Work::new(), fixture(), Copy::new());
+    other.edit("config.json", |config| config["rope_parameters"]["rope_theta"] = 100.into());
+    let nodes = ["a", "b"].map(|name| node(name, shares().stage(2), &[]));
+    let (mesh, local) = tokio::join!(mesh(Split::Layers, nodes.into(), Goal::STAGED), work.train_locally(&model));
+    let (data, follower) = (mesh.nodes()[0].data(), client(&mesh, 1));
+    let reply = async |model| {
+        let reply = follower.complete(request(model, 8)).await.unwrap();
+        assert_eq!(Route::of_usage(&reply.usage).0.len(), 2, "{model}: {reply:?}");
+        reply
+    };
+    let first = reply(MODEL).await;
+    let follower_data = mesh.nodes()[1].data();
+    coel_at(&follower_data, ["model", "import", other.dir().to_str().unwrap(), "--name", "other"]).await.printed();
+    let second = reply("other").await;
+    assert!(second.first_difference(&first).is_some());
+
+    coel_at(&data, ["model", "default", "other"]).await.printed();
+    assert!(work.train_on(&data, &["--model", MODEL]).await.layers == local.layers);
+    assert_eq!(reply(MODEL).await.first_difference(&first), None);
+    assert_eq!(reply("other").await.first_difference(&second), None);
 }

@@ -1,7 +1,7 @@
 //! Drives the leader's state machine: gathers facts, hands them to [`Leader`], and carries its effects out.
 //!
 //! No decision is made here. A look at the mesh follows every change, and on the leader also passes at regular intervals, since the
-//! consensus group changes without telling.
+//! consensus group changes without telling. A node runs one state machine for the members, and one for each loaded model.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
@@ -16,31 +17,78 @@ use crate::base::system::run_blocking;
 use crate::config::Size;
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
-use crate::placement::{Effect, Leader, LeaderReport, MeshContext};
+use crate::placement::{Decisions, Effect, Leader, LeaderReport, MeshContext};
 
 /// Time between two looks: at least this, and on the leader no more.
 const PERIOD: Duration = Duration::from_millis(500);
+/// The least time between two looks while requests may be waiting for a load. Changes come in bursts.
+const LOAD_PAUSE: Duration = Duration::from_millis(5);
 
-/// Does the leader's duties, while this node leads, until the node stops. `report` shows what the leader has to say.
+/// Which of a [`Leader`]'s duties a driver carries out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Duties {
+    All,
+    Members,
+    Placement,
+}
+
+/// Does the leader's duties for a mesh with one model, while this node leads, until the node stops. `report` shows what the
+/// leader has to say.
 pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
+    drive(&view, Duties::All, &report).await;
+}
+
+/// Like [`run`], but only keeps the voters and the members up to date.
+pub(crate) async fn run_membership(view: MeshView) {
+    drive(&view, Duties::Members, &watch::Sender::default()).await;
+}
+
+/// Like [`run`], but only places the model of a scoped view. Start it anew for each load.
+pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderReport>) {
+    drive(view, Duties::Placement, report).await;
+}
+
+async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
+    let (mut state, mut own, mut direct) = (view.log().state(), view.offer().subscribe(), view.heard().offer_changes());
     loop {
-        let facts = view.facts();
-        let (leads, context) = (facts.leads(), planning_context(&view));
-        let decisions;
-        // A plan for a large model takes a moment.
-        (leader, decisions) = run_blocking(move || {
-            let decisions = leader.step(&facts, &context, Instant::now());
-            (leader, decisions)
-        })
-        .await;
+        state.mark_unchanged();
+        own.mark_unchanged();
+        direct.mark_unchanged();
+        let (facts, context) = view.planning_inputs();
+        let (leads, context) = (facts.leads(), with_round_trips(view, context));
+        let mut decisions = Decisions::default();
+        if duties == Duties::Members {
+            decisions.effects = leader.step_membership(&facts, &context, Instant::now());
+        } else {
+            // A plan for a large model takes a moment.
+            (leader, decisions) = run_blocking(move || {
+                let decisions = leader.step(&facts, &context, Instant::now());
+                (leader, decisions)
+            })
+            .await;
+        }
+        if duties == Duties::Placement {
+            decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
+        }
         if let Some(update) = decisions.update.filter(|_| !view.is_placement_held()) {
-            change_stages(&view, update, &decisions.moves).await;
+            change_stages(view, update, &decisions.moves).await;
         }
         for effect in decisions.effects {
-            carry_out(&view, effect, &decisions.moves, &report).await;
+            carry_out(view, effect, &decisions.moves, report).await;
         }
-        tokio::time::sleep(PERIOD).await;
+        let news = async {
+            sleep(LOAD_PAUSE).await;
+            tokio::select! {
+                changed = state.changed() => changed,
+                changed = own.changed() => changed,
+                changed = direct.changed() => changed,
+            }
+        };
+        tokio::select! {
+            () = sleep(PERIOD) => {}
+            Ok(()) = news, if leads && duties == Duties::Placement && view.loads_on_demand() => {}
+        }
         if !leads && !changes.changed().await {
             return;
         }
@@ -49,7 +97,10 @@ pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
 
 /// What the planner needs besides the facts, with this node's own round trips.
 pub(crate) fn planning_context(view: &MeshView) -> MeshContext {
-    let mut context = view.context();
+    with_round_trips(view, view.context())
+}
+
+fn with_round_trips(view: &MeshView, mut context: MeshContext) -> MeshContext {
     context.expects_stage_offers = true;
     context.round_trips_us = view.round_trips_us();
     context

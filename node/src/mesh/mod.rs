@@ -8,6 +8,7 @@
 //! - `api_address`: where clients can reach the other members.
 //! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
+//! - `models`: views of single models, and what the members say of each.
 //! - [`updates`]: reads and updates the log's extensions through the view.
 //! - `releases`: members that run another release.
 //! - [`quorum`]: whether the voters can agree on anything; pure.
@@ -21,6 +22,7 @@
 //! - [`reports`]: what each home has measured, for the planner.
 //! - `routing`: live routing counts, from each node to the leader and into the log.
 //! - [`leader`]: drives the leader's state machine, which is [`crate::placement`]'s.
+//! - `residency`: drives the planner that decides which models are loaded.
 //!
 //! Nothing here decides where experts go.
 
@@ -28,11 +30,13 @@ pub mod admission;
 pub mod advert;
 pub(crate) mod api_address;
 pub(crate) mod calls;
+pub(crate) mod disk;
 pub mod exclusion;
 pub mod flips;
 pub mod identity;
 pub mod leader;
 pub mod members;
+mod models;
 pub mod original;
 pub(crate) mod orphan;
 pub mod questions;
@@ -41,6 +45,7 @@ pub mod raft_network;
 pub mod readmission;
 pub(crate) mod releases;
 pub mod reports;
+pub(crate) mod residency;
 pub(crate) mod routing;
 pub(crate) mod split;
 pub mod standing;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
-use coel_store::NodeId;
+use coel_store::{ModelId, NodeId};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -22,7 +22,7 @@ const ANSWERS_MAX: usize = 8;
 /// How long an answer may take to be read.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-/// Asks every other member that is up.
+/// Asks every other member that is up. The header of each question names the model of a scoped view.
 pub async fn ask(
     view: &MeshView,
     protocol: Protocol,
@@ -33,7 +33,7 @@ pub async fn ask(
     let others = state.members.iter().filter(|(node, _)| **node != view.node() && !down.contains(node));
     let asked = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
     let asked = asked.map(|(node, peer)| {
-        let question = Frame { header: Bytes::new(), payload: question(node) };
+        let question = Frame { header: model_header(view.model()), payload: question(node) };
         async move { Some((node, view.gossip().request(peer, protocol, question, deadline).await.ok()?.payload)) }
     });
     join_all(asked).await.into_iter().flatten().collect()
@@ -44,13 +44,23 @@ pub async fn serve<A: Future<Output = Vec<u8>> + Send>(
     incoming: Incoming,
     answer: impl Fn(Bytes) -> A + Clone + Send + Sync + 'static,
 ) {
-    serve_with_sender(incoming, move |_, question| answer(question)).await;
+    serve_frames(incoming, move |_, question| answer(question.payload)).await;
 }
 
-/// Like [`serve`], and tells `answer` who asks.
-pub(super) async fn serve_with_sender<A: Future<Output = Vec<u8>> + Send>(
+/// The header of a frame that concerns `model`.
+pub(crate) fn model_header(model: Option<ModelId>) -> Bytes {
+    model.map(|id| Bytes::copy_from_slice(&id.0)).unwrap_or_default()
+}
+
+/// The model that a [header](model_header) names.
+pub(crate) fn model_of(frame: &Frame) -> Option<ModelId> {
+    frame.header.as_ref().try_into().ok().map(ModelId)
+}
+
+/// Like [`serve`], and gives `answer` the sender and the whole frame.
+pub(super) async fn serve_frames<A: Future<Output = Vec<u8>> + Send>(
     mut incoming: Incoming,
-    answer: impl Fn(PeerId, Bytes) -> A + Clone + Send + Sync + 'static,
+    answer: impl Fn(PeerId, Frame) -> A + Clone + Send + Sync + 'static,
 ) {
     let places = Arc::new(Semaphore::new(ANSWERS_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {
@@ -59,7 +69,7 @@ pub(super) async fn serve_with_sender<A: Future<Output = Vec<u8>> + Send>(
             // A stream stays open between two questions, and takes no place meanwhile.
             while let Ok(Some(question)) = stream.recv().await {
                 let Ok(_place) = places.acquire().await else { break };
-                let payload = answer(peer, question.payload).await.into();
+                let payload = answer(peer, question).await.into();
                 let reply = Frame { header: Bytes::new(), payload };
                 if !matches!(timeout(READ_WITHIN, stream.send(&reply)).await, Ok(Ok(()))) {
                     break;

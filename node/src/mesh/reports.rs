@@ -9,10 +9,9 @@ use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use coel_gossip::{Incoming, Protocol};
+use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::nn::rounding::WireMode;
-use coel_store::{Deployment, ExpertId, NodeId, Split, cbor};
+use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 use tokio::time::sleep;
 
 use super::{MeshView, questions};
@@ -41,6 +40,8 @@ struct Own {
     recent: RecentTraffic,
     written: Written,
     routing: RoutingWindow,
+    /// The latest window that each peer has sent to this node as its leader.
+    received: BTreeMap<PeerId, Arc<RoutingWindow>>,
     /// Counts the changes of what is known, from a number of this process.
     version: u64,
 }
@@ -51,6 +52,7 @@ impl Default for Own {
             recent: RecentTraffic::default(),
             written: Written::default(),
             routing: RoutingWindow::default(),
+            received: BTreeMap::new(),
             version: rand::random(),
         }
     }
@@ -71,6 +73,11 @@ impl OwnTraffic {
     /// Gives access to the routing counts that are not in the log yet.
     pub(super) fn with_routing<T>(&self, with: impl FnOnce(&mut RoutingWindow) -> T) -> T {
         with(&mut self.lock().routing)
+    }
+
+    /// Gives access to the routing counts that peers have sent.
+    pub(super) fn with_received<T>(&self, with: impl FnOnce(&mut BTreeMap<PeerId, Arc<RoutingWindow>>) -> T) -> T {
+        with(&mut self.lock().received)
     }
 
     /// How often this home's latest tokens needed each expert.
@@ -127,11 +134,20 @@ impl OwnMeasurements {
 
 /// Tells members what this home has measured, until the swarm stops.
 pub async fn serve(incoming: Incoming, own: OwnMeasurements) {
-    let answer = move |question: Bytes| {
-        let known = cbor::from_slice(&question, QUESTION_BYTES_MAX).ok();
-        ready(cbor::to_vec(&own.report(known)).expect("numbers are plain data"))
+    serve_models(incoming, move |_| own.clone()).await;
+}
+
+/// Like [`serve`], with the measurements of the model that a question names, or of the default one.
+pub(crate) async fn serve_models(
+    incoming: Incoming,
+    find: impl Fn(Option<ModelId>) -> OwnMeasurements + Clone + Send + Sync + 'static,
+) {
+    let answer = move |_, question: Frame| {
+        let known = cbor::from_slice(&question.payload, QUESTION_BYTES_MAX).ok();
+        let report = find(questions::model_of(&question)).report(known);
+        ready(cbor::to_vec(&report).expect("numbers are plain data"))
     };
-    questions::serve(incoming, answer).await;
+    questions::serve_frames(incoming, answer).await;
 }
 
 /// Asks every member that is up. Who does not answer in time is left out. What is known already, and has not changed, is not sent again.

@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use coel_gossip::{Frame, Incoming, PeerId, Protocol};
+use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::engine::Engine;
-use coel_store::{NodeId, cbor};
+use coel_store::{ModelId, NodeId, cbor};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -23,40 +22,31 @@ use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow, model_to_serv
 
 /// The largest window: five bytes for each of 200,000 experts.
 const BYTES_MAX: usize = 1 << 20;
-/// The protocol of this module. The request is a window in CBOR, and the reply is empty.
+/// The protocol of this module. The request is a window in CBOR, with its model in the header, and the reply is empty.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/routing/1", BYTES_MAX as u32 + 64);
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How often a node checks whether it has anything to send or to decide.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// The latest window of each peer.
-#[derive(Clone, Default)]
-struct Received(Arc<Mutex<BTreeMap<PeerId, Arc<RoutingWindow>>>>);
-
-impl Received {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Arc<RoutingWindow>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+/// Keeps the windows of peers with the model that they name, until the swarm stops. Followers accept them too: the sender may
+/// learn of an election before the winner does.
+pub(crate) async fn receive(
+    incoming: Incoming,
+    find: impl Fn(ModelId) -> Option<OwnTraffic> + Clone + Send + Sync + 'static,
+) {
+    let keep = move |peer, message: Frame| {
+        let window = cbor::from_slice(&message.payload, BYTES_MAX).ok();
+        if let Some((window, traffic)) = window.zip(questions::model_of(&message).and_then(&find)) {
+            traffic.with_received(|received| received.insert(peer, Arc::new(window)));
+        }
+        ready(Vec::new())
+    };
+    questions::serve_frames(incoming, keep).await;
 }
 
-/// Sends, receives and commits routing counts until the swarm stops.
-pub(crate) async fn run(incoming: Incoming, own: OwnMeasurements) {
-    let received = Received::default();
-    // Accepted on followers too: the sender may learn of an election before the winner does.
-    let receive = {
-        let received = received.clone();
-        move |peer, message: Bytes| {
-            if let Ok(window) = cbor::from_slice(&message, BYTES_MAX) {
-                received.lock().insert(peer, Arc::new(window));
-            }
-            ready(Vec::new())
-        }
-    };
-    tokio::select! {
-        () = questions::serve_with_sender(incoming, receive) => {}
-        () = send(&own) => {}
-        () = commit(&own, &received) => {}
-    }
+/// Sends and commits the routing counts of one model, until it is dropped.
+pub(crate) async fn follow(own: &OwnMeasurements) {
+    tokio::join!(send(own), commit(own));
 }
 
 /// Adds what `engine` has routed to this node's window. Call it when a request ends, since each call's weight is capped.
@@ -101,20 +91,23 @@ async fn send(own: &OwnMeasurements) {
 async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Option<Frame> {
     let peer = ids::peer_id(&view.state().members.get(&leader)?.peer)?;
     let payload = cbor::to_vec(window).expect("numbers are plain data").into();
-    view.gossip().request(peer, PROTOCOL, Frame { header: Bytes::new(), payload }, DEADLINE).await.ok()
+    let header = questions::model_header(view.model());
+    view.gossip().request(peer, PROTOCOL, Frame { header, payload }, DEADLINE).await.ok()
 }
 
 /// Proposes what the tracker decides, while this node leads.
-async fn commit(own: &OwnMeasurements, received: &Received) {
+async fn commit(own: &OwnMeasurements) {
     let (view, mut tracker) = (&own.view, RoutingTracker::default());
     loop {
         sleep(PERIOD).await;
         let state = view.state();
-        received.lock().retain(|peer, _| state.members.values().any(|member| member.peer == ids::peer_key(*peer)));
+        let mut windows: Vec<_> = own.traffic.with_received(|received| {
+            received.retain(|peer, _| state.node_of(&ids::peer_key(*peer)).is_some());
+            received.values().cloned().collect()
+        });
         if view.leader() != Some(view.node()) {
             continue;
         }
-        let mut windows: Vec<_> = received.lock().values().cloned().collect();
         windows.push(Arc::new(window(own)));
         let (facts, extensions) = (view.facts(), view.extensions());
         let update;

@@ -4,8 +4,8 @@
 //! the log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coel_gossip::{Handle, PeerId, PeerView};
@@ -17,7 +17,9 @@ use coel_model::weights::parts::PartKind;
 use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, Slice, Slot, Stage, State};
 use tokio::sync::watch;
 
-use super::advert::{self, OwnOffer, offer_of};
+use super::advert::heard::Heard;
+use super::advert::{self, OwnOffer};
+use super::models::Adverts;
 use super::quorum::Quorum;
 use super::releases::{OtherRelease, Releases};
 use super::standing::{explain, parted_from_voter};
@@ -36,7 +38,12 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 /// What nodes take turns to read from the cloud, besides experts.
 const TRUNK: &str = "the trunk";
 
+type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
+
 /// Handles on what this node knows of the mesh. Cloning is cheap.
+///
+/// A view may be scoped to one model, and then shows a mesh that has no other. An unscoped view shows all models, with the
+/// placement and the offers of the default one.
 #[derive(Clone)]
 pub struct MeshView {
     log: Log,
@@ -45,7 +52,8 @@ pub struct MeshView {
     registry: ModelRegistry,
     releases: Releases,
     exclusion: Arc<watch::Sender<Option<String>>>,
-    reports: Arc<watch::Sender<Arc<BTreeMap<NodeId, HomeReport>>>>,
+    heard: Heard,
+    reports: Arc<Mutex<BTreeMap<Option<ModelId>, Reports>>>,
     is_placement_held: Arc<AtomicBool>,
     kl_budget: Option<KlBudget>,
     lossy: LossySettings,
@@ -55,7 +63,7 @@ impl MeshView {
     /// The view through these handles.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
         registry.follow(log.extensions());
-        let (exclusion, reports, is_placement_held) = Default::default();
+        let (exclusion, heard, reports, is_placement_held) = Default::default();
         Self {
             releases: Releases::new(gossip.clone()),
             log,
@@ -63,6 +71,7 @@ impl MeshView {
             offer,
             registry,
             exclusion,
+            heard,
             reports,
             is_placement_held,
             kl_budget: None,
@@ -78,6 +87,29 @@ impl MeshView {
     /// Sets `--fuse` and `--prune`.
     pub(crate) fn with_lossy(self, lossy: LossySettings) -> Self {
         Self { lossy, ..self }
+    }
+
+    /// The view of a mesh in which `id` is the only model.
+    pub(crate) fn for_model(&self, id: ModelId) -> Self {
+        Self { log: self.log.for_model(id), offer: self.offer.for_model(id), ..self.clone() }
+    }
+
+    /// The view of all models.
+    pub(crate) fn unscoped(&self) -> Self {
+        Self { log: self.log.unscoped(), offer: self.offer.whole(), ..self.clone() }
+    }
+
+    /// What this node offers the view's model, or its whole offer if the view is unscoped.
+    pub(crate) fn offer(&self) -> &OwnOffer {
+        &self.offer
+    }
+
+    pub(super) fn heard(&self) -> &Heard {
+        &self.heard
+    }
+
+    pub(super) fn registry(&self) -> &ModelRegistry {
+        &self.registry
     }
 
     /// The log.
@@ -307,35 +339,34 @@ impl MeshView {
 
     /// What this node knows of the mesh now, for the planner.
     pub fn facts(&self) -> MeshFacts {
+        self.facts_from(&self.adverts(self.subject()))
+    }
+
+    pub(super) fn facts_from(&self, adverts: &Adverts) -> MeshFacts {
         let state = self.state();
         let known = model_to_serve(&state).and_then(|(id, _)| self.registry.get(id));
-        let model = known.map(|meta| model_facts(&meta));
-        let reports = self.reports.borrow().clone();
-        MeshFacts { node: self.node(), leader: self.leader(), members: self.members(&state), state, model, reports }
+        let (model, members) = (known.map(|meta| model_facts(&meta)), member_facts(&state, adverts));
+        MeshFacts { node: self.node(), leader: self.leader(), members, state, model, reports: self.reports() }
     }
 
     /// The settings and outside load that the planner needs besides [`Self::facts`].
     pub(crate) fn context(&self) -> MeshContext {
+        self.context_from(self.adverts(self.subject()))
+    }
+
+    pub(super) fn context_from(&self, adverts: Adverts) -> MeshContext {
         let (state, peers) = (self.state(), self.peers());
         let mut context = MeshContext::default();
         context.incompatible = self.other_releases().into_keys().collect();
         context.extensions = self.extensions();
-        for (&node, member) in &state.members {
-            let (allowance, trunk, status) = match ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer)) {
-                _ if node == self.node() => {
-                    (*self.offer.allowance().borrow(), self.offer.trunk_accepts(), self.gossip.status())
-                }
-                Some(view) => (advert::allowance_of(view), advert::trunk_accepts_of(view), view.status),
-                None => continue,
-            };
-            let stage_offer = match ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer)) {
-                Some(view) if node != self.node() => advert::stage_offer_of(view),
-                _ => self.offer.stage_offer(),
-            };
-            context.stage_offers.extend(stage_offer.map(|offer| (node, offer)));
+        for (node, (_, advert)) in adverts {
+            let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;
+            let (status, advert) =
+                (if node == self.node() { self.gossip.status() } else { of_peer() }, advert.unwrap_or_default());
+            context.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
             context.compute.extend(status.map(|status| (node, status.compute)));
-            context.allowances.insert(node, allowance);
-            context.trunk_accepts.extend(trunk.map(|bounds| (node, bounds)));
+            context.allowances.insert(node, advert.allowance);
+            context.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
         }
         context
     }
@@ -369,12 +400,20 @@ impl MeshView {
 
     /// What each home has measured, as far as this node has asked for it.
     pub fn reports(&self) -> Arc<BTreeMap<NodeId, HomeReport>> {
-        self.reports.borrow().clone()
+        let model = self.subject();
+        self.reports_by_model().get(&model).cloned().unwrap_or_default()
     }
 
     /// Notes what each home has measured.
     pub fn set_reports(&self, reports: BTreeMap<NodeId, HomeReport>) {
-        self.reports.send_replace(Arc::new(reports));
+        let (model, all) = (self.subject(), self.log.unscoped().state().borrow().clone());
+        let mut by_model = self.reports_by_model();
+        by_model.retain(|model, _| model.is_some_and(|id| all.models.contains_key(&id)));
+        by_model.insert(model, Arc::new(reports));
+    }
+
+    fn reports_by_model(&self) -> MutexGuard<'_, BTreeMap<Option<ModelId>, Reports>> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Microseconds of a round trip to the other members that are there, where measured.
@@ -398,28 +437,24 @@ impl MeshView {
         self.is_placement_held.load(Ordering::Relaxed)
     }
 
-    /// Liveness and offer of every member that gossip knows, this node included.
-    fn members(&self, state: &State) -> BTreeMap<NodeId, MemberFacts> {
-        let peers = self.peers();
-        let each = state.members.iter().filter_map(|(&node, member)| {
-            if node == self.node() {
-                return Some((node, MemberFacts { liveness: Liveness::Up, offer: Some(self.offer.get()) }));
-            }
-            let view = peers.get(&ids::peer_id(&member.peer)?)?;
-            let offer = offer_of(view).map(Arc::new);
-            Some((node, MemberFacts { liveness: liveness(view), offer }))
-        });
-        each.collect()
+    /// The liveness of every member that gossip knows, this node included, and its offer to `model`.
+    fn members(&self, state: &State, model: ModelId) -> BTreeMap<NodeId, MemberFacts> {
+        member_facts(state, &self.adverts(Some(model)))
     }
 
-    /// What a member offers, as far as this node knows.
+    /// What a member offers this view's model, as far as this node knows.
     pub fn offer_of(&self, node: NodeId, view: Option<&PeerView>) -> Option<Arc<Offer>> {
-        if node == self.node() { Some(self.offer.get()) } else { view.and_then(offer_of).map(Arc::new) }
+        if node == self.node() {
+            return Some(self.own_offer_to(self.subject()).get());
+        }
+        self.advert_of(node, view).map(|advert| advert.offer)
     }
 
     /// What a member says for people to read.
     pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<advert::About> {
-        if node == self.node() { Some(self.offer.about()) } else { view.and_then(advert::about) }
+        let about = if node == self.node() { self.offer.about() } else { advert::about(view?)? };
+        let advert = self.advert_of(node, view)?;
+        Some(advert::About { vram_bytes: advert.vram_bytes, speed_age_s: advert.speed_age_s, ..about })
     }
 
     /// Members that gossip takes for dead.
@@ -444,7 +479,7 @@ impl MeshView {
 
     /// The other members that are there, and whether one of them has every blob of the model.
     pub fn others(&self, model: ModelId) -> (BTreeSet<NodeId>, bool) {
-        let members = self.members(&self.state());
+        let members = self.members(&self.state(), model);
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
         let complete = |facts: &MemberFacts| facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model));
         (there.clone().map(|(&node, _)| node).collect(), there.clone().any(|(_, facts)| complete(facts)))
@@ -506,7 +541,7 @@ impl MeshView {
     /// The members that may have a blob: nodes that serve this slice of the expert or say that it lies on their disk, nodes that have the
     /// whole model, those that can make it of exact weights, and the others that are there.
     pub fn peer_sources(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Vec<BlobSource> {
-        let members = self.members(state);
+        let members = self.members(state, model);
         let wanted = expert.map_or(Slice::Exact, |(_, slice)| slice);
         let serving = |slice| serving(state, model, expert.map(|(expert, _)| (expert, slice)));
         let (serves, derives) = (serving(wanted), serving(Slice::Exact));
@@ -551,11 +586,14 @@ impl MeshView {
                 (expert.to_string(), wanting.map(|(&node, _)| node).collect())
             }
             None => {
-                let measured = self.context().stage_offers;
+                let measured = self.context_from(self.adverts(Some(model))).stage_offers;
                 let may_load = |(node, facts): &(NodeId, MemberFacts)| {
                     !measured.contains_key(node) || facts.offer.as_ref().is_some_and(|offer| offer.trunk.is_some())
                 };
-                (TRUNK.to_owned(), self.members(state).into_iter().filter(may_load).map(|(node, _)| node).collect())
+                (
+                    TRUNK.to_owned(),
+                    self.members(state, model).into_iter().filter(may_load).map(|(node, _)| node).collect(),
+                )
             }
         };
         self.cloud_turn(state, model, &what, &wanting - &serving(state, model, expert))
@@ -564,7 +602,7 @@ impl MeshView {
     /// The cloud, if it is this node's turn to read `what` there for those that are `lacking` it.
     fn cloud_turn(&self, state: &State, model: ModelId, what: &str, lacking: BTreeSet<NodeId>) -> Option<BlobSource> {
         let location = state.models.get(&model)?.source.clone()?;
-        let members = self.members(state);
+        let members = self.members(state, model);
         let is_there = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
         let lacking = lacking.into_iter().filter(is_there).chain([self.node()]);
         (reads_cloud(what, lacking, now_ms()) == Some(self.node())).then_some(BlobSource {
@@ -614,6 +652,7 @@ impl MeshView {
             leader: self.log.leader(),
             peers: self.gossip.peers(),
             offer: self.offer.subscribe(),
+            direct: self.heard.offer_changes(),
             models: self.registry.subscribe(),
         }
     }
@@ -625,6 +664,7 @@ pub struct Changes {
     leader: watch::Receiver<Option<NodeId>>,
     peers: watch::Receiver<Arc<BTreeMap<PeerId, PeerView>>>,
     offer: watch::Receiver<Arc<Offer>>,
+    direct: watch::Receiver<()>,
     models: watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
 }
 
@@ -636,6 +676,7 @@ impl Changes {
             changed = self.leader.changed() => changed,
             changed = self.peers.changed() => changed,
             changed = self.offer.changed() => changed,
+            changed = self.direct.changed() => changed,
             changed = self.models.changed() => changed,
         };
         changed.is_ok()
@@ -654,7 +695,15 @@ fn serving(state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> 
     }
 }
 
-fn liveness(view: &PeerView) -> Liveness {
+fn member_facts(state: &State, adverts: &Adverts) -> BTreeMap<NodeId, MemberFacts> {
+    let each =
+        adverts.iter().filter(|(node, _)| state.members.contains_key(node)).map(|(&node, (liveness, advert))| {
+            (node, MemberFacts { liveness: *liveness, offer: advert.as_ref().map(|advert| advert.offer.clone()) })
+        });
+    each.collect()
+}
+
+pub(super) fn liveness(view: &PeerView) -> Liveness {
     match view.liveness {
         coel_gossip::Liveness::Up => Liveness::Up,
         coel_gossip::Liveness::Suspect => Liveness::Suspect,

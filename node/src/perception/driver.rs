@@ -12,11 +12,11 @@ use super::estimate::{Estimator, Headroom, SAMPLE_PERIOD, reserve_bytes};
 use super::imposed::ImposedLoad;
 use super::readings::{Gpu, Readings, Usage};
 use super::sensor::Sensor;
+use super::shares::part_of;
 use crate::base::system::run_blocking;
 use crate::base::training::TrainingLoad;
 use crate::config::{Limits, Size};
-use crate::deployment::hosting::Loaded;
-use crate::mesh::OwnOffer;
+use crate::deployment::{Deployment, Deployments};
 use crate::placement::{Allowance, Governor};
 
 /// How long training gets to free its memory before serving has to give up any.
@@ -25,13 +25,12 @@ const EVICTION_TIME: Duration = Duration::from_secs(1);
 /// What perception needs of its node.
 pub(crate) struct PerceptionHandles {
     pub data: PathBuf,
-    /// They apply until the engine has a budget.
+    /// The whole budget. It applies unless one model has it all, and has settled its own.
     pub limits: Limits,
     /// Whether load changes the allowance. The status is gossiped either way.
     pub sheds: bool,
     pub gossip: Handle,
-    pub offer: OwnOffer,
-    pub loaded: Loaded,
+    pub deployments: Deployments,
     pub training: TrainingLoad,
 }
 
@@ -71,13 +70,14 @@ fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
 
 /// Runs until the task is dropped.
 pub(crate) async fn run(handles: PerceptionHandles) {
-    let PerceptionHandles { data, limits, sheds, gossip, offer, loaded, training } = handles;
+    let PerceptionHandles { data, limits, sheds, gossip, deployments, training } = handles;
     let measured = || Source::Measured(Box::default(), Estimator::default());
     let mut source = ImposedLoad::from_env(&data).map_or_else(measured, Source::Imposed);
     let mut governor = Governor::default();
     let cpu_threads = std::thread::available_parallelism().map_or(1, usize::from);
     loop {
-        let (usage, gpus) = usage(limits, &loaded, cpu_threads);
+        let models = deployments.all();
+        let Survey { usage, gpus, budgets } = survey(limits, &models, cpu_threads);
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let load = training.clone();
         let headroom;
@@ -92,34 +92,65 @@ pub(crate) async fn run(handles: PerceptionHandles) {
         }
         if sheds {
             let allowance = governor.observe(budget_bytes, status.memory, status.compute, critical, Instant::now());
-            if offer.set_allowance(allowance) {
+            if deployments.view().offer().set_allowance(allowance) {
                 log(allowance, budget_bytes);
+            }
+            let all_bytes = budgets.iter().flatten().fold(0, |all: u64, bytes| all.saturating_add(*bytes));
+            for (model, budget_bytes) in models.iter().zip(budgets) {
+                model.offer.set_allowance(part_of(allowance, budget_bytes, all_bytes));
             }
         }
         tokio::time::sleep(SAMPLE_PERIOD).await;
     }
 }
 
-/// The budgets and ledgers of the node's devices together, and of each GPU that an engine runs on.
-fn usage(configured: Limits, loaded: &Loaded, cpu_threads: usize) -> (Usage, Vec<(Device, Usage)>) {
-    let mut devices = loaded.in_use();
-    if devices.is_empty() {
-        devices.push((configured, None));
+/// The budgets and ledgers of all models.
+struct Survey {
+    /// Of all devices together.
+    usage: Usage,
+    /// Of each GPU that an engine runs on.
+    gpus: Vec<(Device, Usage)>,
+    /// The memory budget of each model, once it is settled.
+    budgets: Vec<Option<u64>>,
+}
+
+fn survey(whole: Limits, models: &[Deployment], cpu_threads: usize) -> Survey {
+    let (mut all, mut gpus, mut budgets) = (Usage::new(0, 0, 0), Vec::<(Device, Usage)>::new(), Vec::new());
+    for model in models {
+        let devices = model.loaded.in_use();
+        for (limits, engine) in &devices {
+            let (usage, gpu) = device_usage(limits, engine.as_ref(), cpu_threads);
+            all = sum(all, usage, cpu_threads);
+            match gpus.iter_mut().find(|(device, _)| Some(*device) == gpu) {
+                Some((_, shared)) => *shared = sum(*shared, usage, cpu_threads),
+                None => gpus.extend(gpu.map(|gpu| (gpu, usage))),
+            }
+        }
+        budgets.push(devices.iter().map(|(limits, _)| limits.memory_bytes).reduce(u64::saturating_add));
     }
-    let (mut all, mut gpus) = (Usage::new(0, 0, 0), Vec::new());
-    for (limits, engine) in &devices {
-        let (usage, gpu) = device_usage(limits, engine.as_ref(), cpu_threads);
-        all.host_budget_bytes = all.host_budget_bytes.saturating_add(usage.host_budget_bytes);
-        all.gpu_budget_bytes = all.gpu_budget_bytes.saturating_add(usage.gpu_budget_bytes);
-        (all.host_bytes, all.gpu_bytes) = (all.host_bytes + usage.host_bytes, all.gpu_bytes + usage.gpu_bytes);
-        all.threads = (all.threads + usage.threads).min(cpu_threads);
-        gpus.extend(gpu.map(|gpu| (gpu, usage)));
+    // The governor's limit is a fraction of the budget, so the budget must not change with every load.
+    let has_share = |model: &Deployment| model.offer.basis().is_some_and(|basis| basis.share_bytes.is_some());
+    if budgets.iter().flatten().count() != 1 || models.iter().any(has_share) {
+        let (whole, _) = device_usage(&whole, None, cpu_threads);
+        all.host_budget_bytes = all.host_budget_bytes.max(whole.host_budget_bytes);
+        all.gpu_budget_bytes = all.gpu_budget_bytes.max(whole.gpu_budget_bytes);
+        all.threads = all.threads.max(whole.threads);
     }
     if all.gpu_budget_bytes == 0 {
         // With the weights that are being loaded.
-        all.host_bytes = loaded.ledger_bytes();
+        all.host_bytes = models.iter().map(|model| model.loaded.ledger_bytes()).sum();
     }
-    (all, gpus)
+    Survey { usage: all, gpus, budgets }
+}
+
+fn sum(one: Usage, other: Usage, cpu_threads: usize) -> Usage {
+    Usage {
+        host_budget_bytes: one.host_budget_bytes.saturating_add(other.host_budget_bytes),
+        host_bytes: one.host_bytes + other.host_bytes,
+        gpu_budget_bytes: one.gpu_budget_bytes.saturating_add(other.gpu_budget_bytes),
+        gpu_bytes: one.gpu_bytes + other.gpu_bytes,
+        threads: (one.threads + other.threads).min(cpu_threads),
+    }
 }
 
 /// One device's budgets and ledger, and the GPU that its engine runs on.

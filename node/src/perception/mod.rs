@@ -7,6 +7,7 @@
 //! | `sensor` | takes readings of the real machine |
 //! | `cgroup` | the sensor's source besides `sysinfo` and the GPU's driver |
 //! | `imposed` | replaces measurement in process tests |
+//! | `shares` | divides the allowance among the loaded models; pure |
 //! | `driver` | samples periodically, and publishes the status and the allowance |
 //!
 //! A simulator builds [`Readings`] itself and passes them to an [`Estimator`].
@@ -19,6 +20,7 @@ mod estimate;
 mod imposed;
 mod readings;
 mod sensor;
+mod shares;
 
 pub(crate) use driver::{PerceptionHandles, run};
 pub use estimate::{Estimator, Headroom, SAMPLE_PERIOD, reserve_bytes};

@@ -1,6 +1,7 @@
 //! What a node does for a `coel train` command on its own machine. Each [`Ask`] has a connection of its own.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use coel_model::weights::model_files::is_extra;
@@ -11,31 +12,33 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::Training;
 use super::host::with_progress;
 use super::link::Link;
 use super::plan::{self, Ranges};
 use super::weights::trunk_part;
 use super::wire::{self, Capacity, Fault, HEARTBEAT, HELLO_BYTES_MAX, Hello, Job, Open, PROTOCOL, Packet};
+use super::{ModelTraining, Training};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::base::training::Share;
 use crate::deployment::hosting::on_disk::DiskProgress;
-use crate::deployment::stages;
-use crate::placement::model_to_serve;
+use crate::deployment::{ModelState, stages};
 
 /// How long a run waits for nodes that are down or loading. The leader moves a dead node's layers within this time.
 const ROUTE_WAIT: Duration = Duration::from_secs(120);
 /// A shorter wait is not reported.
 const QUIET_WAIT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(500);
+const HOLD_RETRY: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first message of a command's connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Ask {
-    /// The reply is a [`ModelFiles`].
+    /// The reply is the [`ModelFiles`] of the default model. It is loaded, and stays so while the connection is open.
     Model,
+    /// The same for the model with this name, id or alias.
+    NamedModel(String),
     /// The replies are `Result<Plan, String>`: any number of reasons for waiting, then a [`Plan`].
     Plan(Job),
     /// The reply is the length of each blob of a part of the trunk, then their verified bytes in any number of messages.
@@ -44,7 +47,7 @@ pub(crate) enum Ask {
     Stage(NodeId),
 }
 
-/// The served model without its tensors.
+/// A model without its tensors.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ModelFiles {
     pub id: ModelId,
@@ -70,30 +73,65 @@ impl Training {
             let served = self.answer(&mut link).await;
             link.finish(served).await;
         };
-        self.node.lifecycle.stopping().run_until_cancelled(serve).await;
+        self.node().lifecycle.stopping().run_until_cancelled(serve).await;
     }
 
     async fn answer(&self, link: &mut Link) -> Result<(), Fault> {
         match wire::decode(&link.recv_message(HELLO_BYTES_MAX).await?)? {
-            Ask::Model => {
-                let model = link.during(self.model_files(), || Packet::Alive).await?;
-                link.send_message(wire::encode(&model)).await
-            }
-            Ask::Plan(job) => self.send_plan(link, job).await,
-            Ask::Trunk { model, name, precision } => self.send_trunk(link, model, &name, precision).await,
-            Ask::Stage(node) if node == self.node.view.node() => {
-                self.host(link, &self.node.view.state().labels().of(node)).await
+            Ask::Model => self.lend(link, None).await,
+            Ask::NamedModel(name) => self.lend(link, Some(&name)).await,
+            Ask::Plan(job) => self.of(job.model)?.send_plan(link, job).await,
+            Ask::Trunk { model, name, precision } => self.of(model)?.send_trunk(link, &name, precision).await,
+            Ask::Stage(node) if node == self.deployments.view().node() => {
+                self.host(link, &self.deployments.view().state().labels().of(node)).await
             }
             Ask::Stage(node) => relay(link, self.connect(node).await?).await,
         }
     }
 
-    async fn model_files(&self) -> Result<ModelFiles, Fault> {
-        let failed = |error: &dyn std::fmt::Display| Fault::Failed(error.to_string());
-        let (view, state) = (&self.node.view, self.node.view.state());
+    /// Sends the model's files, and keeps it loaded until the command ends. The run's other connections hold nothing, because a
+    /// second hold could queue behind a drain that waits for the first.
+    async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let why =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
-        let (id, registered) = model_to_serve(&state).ok_or_else(|| failed(&why))?;
+        let model = self.deployments.find(name).map_err(Fault::Failed)?.model;
+        let model = self.of(model.ok_or_else(|| Fault::Failed(why.into()))?)?;
+        let files = link.during(model.model_files(), || Packet::Alive).await?;
+        link.send_message(wire::encode(&files)).await?;
+        tokio::select! {
+            never = model.keep_loaded() => match never {},
+            () = async { while link.recv().await.is_ok() {} } => Ok(()),
+        }
+    }
+
+    async fn connect(&self, node: NodeId) -> Result<Link, Fault> {
+        let view = self.deployments.view();
+        let peer = view.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
+        let peer = peer.ok_or_else(|| Fault::Lost("it has left the mesh".into()))?;
+        let stream = view.gossip().open(peer, PROTOCOL).await;
+        let stream = stream.map_err(|error| Fault::Lost(format!("it cannot be reached: {error}")))?;
+        Ok(Link::opened(stream, self.node().metrics))
+    }
+}
+
+impl ModelTraining<'_> {
+    /// [`Self::plan`] tells the command if the model cannot be loaded.
+    async fn keep_loaded(&self) -> Infallible {
+        loop {
+            // Set first, so that the planner cancels a drain that the hold would wait for.
+            let kept = self.deployment.offer.keep();
+            if let Ok(_hold) = self.deployment.hold().await {
+                return std::future::pending().await;
+            }
+            drop(kept);
+            sleep(HOLD_RETRY).await;
+        }
+    }
+
+    async fn model_files(&self) -> Result<ModelFiles, Fault> {
+        let failed = |error: &dyn std::fmt::Display| Fault::Failed(error.to_string());
+        let (view, state, id) = (&self.node.view, self.node.view.state(), self.model);
+        let registered = state.models.get(&id).ok_or_else(|| failed(&"the model has been removed"))?;
         let sources = view.sources(&state, id, None);
         let meta = self.node.registry.obtain(id, registered, &sources).await.map_err(|error| failed(&error))?;
         let extensions = view.extensions();
@@ -109,8 +147,8 @@ impl Training {
         Ok(ModelFiles { id, name: registered.name.clone(), files })
     }
 
-    async fn send_trunk(&self, link: &mut Link, model: ModelId, name: &str, precision: Precision) -> Result<(), Fault> {
-        let (meta, progress) = (self.meta(model)?, DiskProgress::default());
+    async fn send_trunk(&self, link: &mut Link, name: &str, precision: Precision) -> Result<(), Fault> {
+        let (meta, progress) = (self.meta()?, DiskProgress::default());
         let part = trunk_part(&meta, name, precision)?;
         let fetch = async { Ok(self.node.keep_on_disk(&meta, &[&part], &progress).await?) };
         let _pinned = with_progress(link, &progress, fetch).await?;
@@ -127,25 +165,24 @@ impl Training {
         Ok(())
     }
 
-    async fn connect(&self, node: NodeId) -> Result<Link, Fault> {
-        let view = &self.node.view;
-        let peer = view.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
-        let peer = peer.ok_or_else(|| Fault::Lost("it has left the mesh".into()))?;
-        let stream = view.gossip().open(peer, PROTOCOL).await;
-        let stream = stream.map_err(|error| Fault::Lost(format!("it cannot be reached: {error}")))?;
-        Ok(Link::opened(stream, self.node.metrics.clone()))
-    }
-
     /// Sends a plan, and until there is one, each new reason for waiting.
     async fn send_plan(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
         let (start, mut told) = (Instant::now(), None);
+        let (mut stuck_since, mut held_bytes) = (start, 0);
         loop {
             let why = match link.during(async { Ok(self.plan(job).await) }, || Packet::Alive).await? {
                 Ok(plan) => return link.send_message(wire::encode(&Ok::<_, String>(plan))).await,
                 Err(Fault::Lost(why)) => why,
                 Err(fault) => return Err(fault),
             };
-            if start.elapsed() >= ROUTE_WAIT {
+            // A load on demand takes as long as it takes, while it waits for its turn or weights arrive.
+            let view = &self.node.view;
+            let held = view.members_of(self.model).values().map(|member| u128::from(member.bytes_held)).sum::<u128>();
+            if view.loads_on_demand() && (view.resident().is_none() || std::mem::replace(&mut held_bytes, held) < held)
+            {
+                stuck_since = Instant::now();
+            }
+            if stuck_since.elapsed() >= ROUTE_WAIT {
                 return Err(Fault::Failed(format!("after waiting {} s: {why}", ROUTE_WAIT.as_secs())));
             }
             if start.elapsed() >= QUIET_WAIT && told.replace(why.clone()).as_ref() != Some(&why) {
@@ -161,7 +198,7 @@ impl Training {
             return self.probe(&job).await;
         }
         let ask = async {
-            let mut link = self.connect(node).await?;
+            let mut link = self.all.connect(node).await?;
             link.send_message(wire::encode(&Hello::Probe(job))).await?;
             wire::decode::<Capacity>(&link.recv_message(HELLO_BYTES_MAX).await?)
         };
@@ -170,10 +207,26 @@ impl Training {
         if is_whole { Ok(capacity) } else { Err(Fault::invalid("it describes another number of layers")) }
     }
 
+    /// Fails while the model waits for a load, or for the experts whose precisions a run follows.
+    async fn check_loaded(&self) -> Result<(), Fault> {
+        let (view, model) = (self.node.view.clone(), self.model);
+        match self.deployment.state() {
+            ModelState::Removing => Err(Fault::Failed("the model is being removed".into())),
+            ModelState::Loaded => Ok(()),
+            _ if !view.state().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
+            _ if !view.loads_on_demand() => Ok(()),
+            _ => Err(match run_blocking(move || view.why_not_loadable(model)).await {
+                Some(why) => Fault::Failed(why),
+                None => Fault::Lost("the model is not loaded yet".into()),
+            }),
+        }
+    }
+
     /// Asks the nodes that run layers, and divides the model among those that are willing.
     async fn plan(&self, job: Job) -> Result<Plan, Fault> {
         let view = &self.node.view;
-        self.meta(job.model)?;
+        self.check_loaded().await?;
+        self.meta()?;
         let deployed = stages::topology(view, &self.node.loaded, job.model);
         let mut nodes: Vec<_> = deployed.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node).collect();
         // This node first: what it trains itself does not leave the machine.

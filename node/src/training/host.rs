@@ -19,7 +19,7 @@ use super::gate::Gate;
 use super::link::Link;
 use super::weights::{self, StoredPart};
 use super::wire::{self, Capacity, Fault, HELLO_BYTES_MAX, Hello, Job, Open, Packet, Ready};
-use super::{Training, lower_priority};
+use super::{ModelTraining, Training, lower_priority};
 use crate::base::metrics::Metrics;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::base::training::{Counted, Share};
@@ -84,21 +84,23 @@ impl Training {
     /// Serves one stream of the node named `client`.
     pub(super) async fn host(&self, link: &mut Link, client: &str) -> Result<(), Fault> {
         match wire::decode(&link.recv_message(HELLO_BYTES_MAX).await?)? {
-            Hello::Probe(job) => link.send_message(wire::encode(&self.probe(&job).await?)).await,
-            Hello::Open(open) => self.run_stage(link, open, client).await,
+            Hello::Probe(job) => link.send_message(wire::encode(&self.of(job.model)?.probe(&job).await?)).await,
+            Hello::Open(open) => self.of(open.job.model)?.run_stage(link, open, client).await,
         }
     }
+}
 
+impl ModelTraining<'_> {
     pub(super) async fn probe(&self, job: &Job) -> Result<Capacity, Fault> {
         self.check_allowed()?;
-        self.runs.check_idle(job.run)?;
+        self.all.runs.check_idle(job.run)?;
         self.check_disk()?;
-        let meta = self.meta(job.model)?;
+        let meta = self.meta()?;
         self.capacity(&meta, job).await
     }
 
     fn check_allowed(&self) -> Result<(), Fault> {
-        match self.memory_bytes {
+        match self.all.memory_bytes {
             Some(0) => Err(Fault::Failed("it refuses training (--train-memory 0)".into())),
             _ => Ok(()),
         }
@@ -113,12 +115,12 @@ impl Training {
 
     async fn run_stage(&self, link: &mut Link, open: Open, client: &str) -> Result<(), Fault> {
         self.check_allowed()?;
-        let meta = self.meta(open.job.model)?;
+        let meta = self.meta()?;
         let layers = usize::from(open.layers.start)..usize::from(open.layers.end);
         let parts = self.parts_by_layer(&meta, &open.job)?;
         let parts = parts.get(layers.clone()).filter(|parts| !parts.is_empty());
         let parts = parts.ok_or_else(|| Fault::invalid("the model has no such layers"))?;
-        let gate = CloseOnDrop(self.runs.admit(open.job.run, open.stages_here, client)?);
+        let gate = CloseOnDrop(self.all.runs.admit(open.job.run, open.stages_here, client)?);
 
         let stored = parts.iter().map(|parts| parts.iter().map(StoredPart::of).collect());
         let stored: Vec<Vec<StoredPart>> = stored.collect::<Result<_, _>>()?;
@@ -138,7 +140,7 @@ impl Training {
         let evicted = share.evicted.clone();
         let metrics = self.node.metrics.clone();
         let source = source(self.node.blobs.clone(), layers.start, stored, gate.0.clone(), metrics.clone());
-        let counted = self.load.count(share);
+        let counted = self.all.load.count(share);
         let lease = Lease { _weights: pinned, counted, gate: gate.0.clone(), layers: layers.len(), metrics };
         lease.report(1);
         let (calls, started) = self.spawn(meta.clone(), layers.clone(), source, device, worker_bytes, lease)?;
@@ -183,11 +185,11 @@ impl Training {
             _ => None,
         });
         let gpu = run_blocking(move || device::memory(EngineDevice::Cuda(cuda?))).await;
-        let unmeasured = || coel_model::system::memory_bytes().saturating_sub(self.node.loaded.ledger_bytes());
+        let unmeasured = || coel_model::system::memory_bytes().saturating_sub(self.all.deployments.ledger_bytes());
         let bounds = Bounds {
             command: open.job.memory_bytes,
-            setting: self.memory_bytes,
-            spare: self.load.spare_bytes().unwrap_or_else(unmeasured),
+            setting: self.all.memory_bytes,
+            spare: self.all.load.spare_bytes().unwrap_or_else(unmeasured),
             // Perception takes a GPU for full when less than a twentieth is free.
             gpu: gpu.map(|memory| memory.free.saturating_sub((memory.total / 20).min(1 << 30))),
         };
@@ -224,12 +226,14 @@ impl Training {
         Ok((calls, started))
     }
 
-    /// Tells `gate` whether an engine has work, until serving needs the disk. The training thread does not look itself: at its
+    /// Tells `gate` whether an engine of any model has work, until serving needs the disk. The training thread does not look itself: at its
     /// priority it could hold the list of engines for long.
     async fn follow_serving(&self, gate: &Gate) -> Result<Infallible, Fault> {
         loop {
             self.check_disk()?;
-            gate.set_serving(self.node.loaded.engines().iter().any(|model| model.engine.is_busy()));
+            let mut engines = self.all.deployments.all().into_iter().flat_map(|model| model.loaded.engines());
+            gate.set_serving(engines.any(|model| model.engine.is_busy()));
+            drop(engines);
             sleep(SERVING_POLL).await;
         }
     }

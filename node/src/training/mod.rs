@@ -1,4 +1,4 @@
-//! This node's part in fine-tuning the mesh's model.
+//! This node's part in fine-tuning one of the mesh's models.
 //!
 //! The training loop runs in the `coel train` process, which also computes the embedding and the loss. The node that it talks
 //! to ([`entry`]) divides the layers among nodes ([`plan`]) and relays one stream to each. There, [`host`] runs a worker over
@@ -25,7 +25,7 @@ use crate::base::training::TrainingLoad;
 use crate::catalog::registry::ModelMeta;
 use crate::config::NodeConfig;
 use crate::deployment::hosting::HostingHandles;
-use crate::placement::model_to_serve;
+use crate::deployment::{Deployment, Deployments};
 use admission::Runs;
 use link::Link;
 use wire::Fault;
@@ -35,7 +35,7 @@ pub use wire::{accepts, samples};
 /// This node's part in training. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Training {
-    node: Arc<HostingHandles>,
+    deployments: Deployments,
     /// `--train-memory`.
     memory_bytes: Option<u64>,
     data: PathBuf,
@@ -43,10 +43,18 @@ pub(crate) struct Training {
     runs: Runs,
 }
 
+/// This node's part in training one model.
+struct ModelTraining<'a> {
+    all: &'a Training,
+    model: ModelId,
+    deployment: Deployment,
+    node: HostingHandles,
+}
+
 impl Training {
-    pub fn new(node: HostingHandles, config: &NodeConfig) -> Self {
+    pub fn new(deployments: Deployments, config: &NodeConfig) -> Self {
         let (memory_bytes, data) = (config.train_memory_bytes(), config.data.clone());
-        Self { node: Arc::new(node), memory_bytes, data, load: TrainingLoad::default(), runs: Runs::default() }
+        Self { deployments, memory_bytes, data, load: TrainingLoad::default(), runs: Runs::default() }
     }
 
     pub fn load(&self) -> &TrainingLoad {
@@ -58,28 +66,39 @@ impl Training {
         let mut sessions = JoinSet::new();
         while let Some((peer, stream)) = incoming.next().await {
             while sessions.try_join_next().is_some() {}
-            let state = self.node.view.state();
+            let state = self.deployments.view().state();
             let Some(node) = state.node_of(&ids::peer_key(peer)) else { continue };
             let (training, client) = (self.clone(), state.labels().of(node));
             sessions.spawn(async move {
-                let mut link = Link::accepted(stream, training.node.metrics.clone());
+                let mut link = Link::accepted(stream, training.node().metrics);
                 let served = training.host(&mut link, &client).await;
                 link.finish(served).await;
             });
         }
     }
 
+    /// For what is the same for all models.
+    fn node(&self) -> HostingHandles {
+        self.deployments.default().hosting()
+    }
+
+    fn of(&self, model: ModelId) -> Result<ModelTraining<'_>, Fault> {
+        let Some(deployment) = self.deployments.get(model) else {
+            // This node's log may be behind.
+            return Err(Fault::Lost("the model is not registered there, or has been removed".into()));
+        };
+        Ok(ModelTraining { all: self, model, node: deployment.hosting(), deployment })
+    }
+}
+
+impl ModelTraining<'_> {
     /// The nice value of training threads: about a tenth of the engine's share of a core.
     fn nice(&self) -> i32 {
         if self.node.low_priority { 19 } else { 10 }
     }
 
-    /// The model that is served, which must be `model`.
-    fn meta(&self, model: ModelId) -> Result<Arc<ModelMeta>, Fault> {
-        if model_to_serve(&self.node.view.state()).is_some_and(|(served, _)| served != model) {
-            return Err(Fault::Failed("the mesh now serves another model".into()));
-        }
-        self.node.view.model_meta(model).ok_or_else(|| Fault::Lost("it has not loaded the model yet".into()))
+    fn meta(&self) -> Result<Arc<ModelMeta>, Fault> {
+        self.node.view.model_meta(self.model).ok_or_else(|| Fault::Lost("it has not loaded the model yet".into()))
     }
 }
 

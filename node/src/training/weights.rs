@@ -6,7 +6,7 @@ use coel_model::weights::tensors::Tensors;
 use coel_store::{BlobEntry, Blobs, ExpertId, Precision, free_disk_bytes};
 use coel_transfer::exact::mapped_tensors;
 
-use super::Training;
+use super::ModelTraining;
 use super::wire::{Capacity, Fault, Job};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
@@ -60,7 +60,7 @@ impl From<HostingError> for Fault {
     }
 }
 
-impl Training {
+impl ModelTraining<'_> {
     /// The trunk and all experts of each layer, at the job's precision or else as they are served.
     pub(super) fn parts_by_layer<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<Vec<WantedPart<'a>>>, Fault> {
         let (view, loaded) = (&self.node.view, &self.node.loaded);
@@ -87,7 +87,7 @@ impl Training {
     pub(super) async fn capacity(&self, meta: &ModelMeta, job: &Job) -> Result<Capacity, Fault> {
         let stored = |parts: &Vec<WantedPart<'_>>| parts.iter().map(StoredPart::of).collect::<Result<Vec<_>, _>>();
         let layers = self.parts_by_layer(meta, job)?.iter().map(stored).collect::<Result<Vec<_>, _>>()?;
-        let (blobs, data) = (self.node.blobs.clone(), self.data.clone());
+        let (blobs, data) = (self.node.blobs.clone(), self.all.data.clone());
         let count = move || {
             let on_disk = free_disk_bytes(&data).map_or(u64::MAX, |free| free.saturating_sub(Blobs::RESERVE_BYTES));
             let free_bytes = blobs.usage().room_bytes().map_or(on_disk, |quota| quota.min(on_disk));

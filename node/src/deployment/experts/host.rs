@@ -38,8 +38,23 @@ pub struct HostHandles {
     pub uploads: Uploads,
 }
 
+/// [`HostHandles`] for any number of models.
+#[derive(Clone)]
+pub(crate) struct Hosts {
+    /// The model with this [tag](model_tag).
+    pub find: Arc<dyn Fn(u32) -> Option<Loaded> + Send + Sync>,
+    pub metrics: Arc<Metrics>,
+    pub uploads: Uploads,
+}
+
 /// Serves expert calls until the swarm stops. The calls of one stream are answered in order.
-pub async fn serve(mut incoming: Incoming, handles: HostHandles) {
+pub async fn serve(incoming: Incoming, handles: HostHandles) {
+    let HostHandles { loaded, metrics, uploads } = handles;
+    serve_models(incoming, Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads }).await;
+}
+
+/// Like [`serve`]. A stream may carry calls for any model, so it outlasts their loads.
+pub(crate) async fn serve_models(mut incoming: Incoming, handles: Hosts) {
     let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, stream)) = incoming.next().await {
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
@@ -53,7 +68,7 @@ pub async fn serve(mut incoming: Incoming, handles: HostHandles) {
     }
 }
 
-async fn answer(peer: PeerId, mut stream: FrameStream, handles: &HostHandles) -> Result<(), String> {
+async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Hosts) -> Result<(), String> {
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
         let _first = handles.uploads.yield_to_call();
         let reply = compute(peer, &frame, handles).await;
@@ -62,7 +77,7 @@ async fn answer(peer: PeerId, mut stream: FrameStream, handles: &HostHandles) ->
     Ok(())
 }
 
-async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
+async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
     let since = Instant::now();
     let (Call { model, format, sums: sum_format, experts: call }, requests) = match decode_call_with(frame) {
         Ok(call) => call,
@@ -74,11 +89,12 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
     let span = debug_span!("experts", %peer, layer = call.layer);
     let asked: BTreeSet<_> =
         call.routes.iter().flatten().map(|route| ExpertId { layer: call.layer, index: route.expert }).collect();
-    let engine = handles.loaded.engine_for(ExpertId { layer: call.layer, index: 0 });
-    let Some(serving) = engine.filter(|loaded| model_tag(loaded.meta.id) == model) else {
+    let loaded = (handles.find)(model);
+    let engine = loaded.as_ref().and_then(|loaded| loaded.engine_for(ExpertId { layer: call.layer, index: 0 }));
+    let Some((loaded, serving)) = loaded.zip(engine).filter(|(_, serving)| model_tag(serving.meta.id) == model) else {
         return encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()));
     };
-    let held = handles.loaded.held();
+    let held = loaded.held();
     let missing: Vec<_> = asked.iter().copied().filter(|expert| !held.contains_key(expert)).collect();
     if !missing.is_empty() {
         return encode_reply(&ReplyHeader::NotHeld(missing));
@@ -88,7 +104,7 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &HostHandles) -> Frame {
         return encode_reply(&ReplyHeader::RowsWanted);
     }
     let (served, class) = (call.slots() as u64, serving.class(&precisions));
-    let adapters = match load_adapters(&handles.loaded, call.layer, &requests).await {
+    let adapters = match load_adapters(&loaded, call.layer, &requests).await {
         Ok(adapters) => adapters,
         Err(error) => {
             warn!(%peer, %error, "an expert call needs an adapter that cannot be loaded");

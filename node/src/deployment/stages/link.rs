@@ -1,22 +1,28 @@
-//! The streams between this node and its peers: one outgoing stream per peer, kept open, and whatever peers open to it.
+//! The streams between this node and its peers: one outgoing stream per peer and loaded model, kept open, and whatever peers open to it.
 //!
 //! A link never resends. When it breaks, its queue is dropped and the state machines are told, and the next message opens a
 //! new one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, FrameStream, Incoming};
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
 use coel_pipeline::Message;
-use coel_store::NodeId;
+use coel_store::{ModelId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use super::outbox::Outbox;
 use super::{PROTOCOL, Stages};
 use crate::base::ids;
+use crate::mesh::questions::{model_header, model_of};
+
+/// How long a new stream may take to name its model.
+const NAME_WITHIN: Duration = Duration::from_secs(10);
 
 /// The outgoing stream to one peer. Dropping it resets the stream.
 pub(super) struct Link {
@@ -64,6 +70,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
     let (view, metrics) = (&stages.0.node.view, &stages.0.node.metrics);
     let peer = view.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer)).ok_or("not a member")?;
     let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+    stream.send(&Frame::new(model_header(view.model()), Bytes::new())).await.map_err(|error| error.to_string())?;
     let error = loop {
         let messages = queue.outbox().take();
         if messages.is_empty() {
@@ -86,21 +93,25 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
     Err(error)
 }
 
-/// Reads the streams that members open, until the swarm stops.
-pub(super) async fn accept(stages: &Stages, mut incoming: Incoming) {
+/// Reads the streams that members open, each for the stages that `find` gives for its model, until the swarm stops.
+pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Option<Stages> + Clone + Send + 'static) {
     let mut readers = JoinSet::new();
     while let Some((peer, stream)) = incoming.next().await {
         while readers.try_join_next().is_some() {}
-        // Without the sender in this node's log, the stream is dropped and the sender tries again.
-        let Some(node) = stages.0.node.view.state().node_of(&ids::peer_key(peer)) else { continue };
-        let stages = stages.clone();
-        readers.spawn(async move {
-            if let Err(error) = read(&stages, node, stream).await {
-                debug!(%node, error, "a stage stream ended");
-            }
-            stages.switchboard().replies_lost(node);
-        });
+        readers.spawn(serve(peer, stream, find.clone()));
     }
+}
+
+/// Without the sender or the model in this node's log, the stream is dropped and the sender tries again.
+async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
+    let first = timeout(NAME_WITHIN, stream.recv()).await.ok()?.ok()??;
+    let stages = find(model_of(&first)?)?;
+    let node = stages.0.node.view.state().node_of(&ids::peer_key(peer))?;
+    if let Err(error) = stages.0.stopped.run_until_cancelled(read(&stages, node, stream)).await? {
+        debug!(%node, error, "a stage stream ended");
+    }
+    stages.switchboard().replies_lost(node);
+    Some(())
 }
 
 async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<(), String> {

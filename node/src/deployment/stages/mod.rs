@@ -13,12 +13,13 @@ mod worker;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use coel_gossip::{Incoming, Protocol};
+use coel_gossip::Protocol;
 pub(crate) use coel_pipeline::{CHUNK_ROWS_MAX, Failure as StageFailure};
 use coel_pipeline::{MESSAGE_BYTES_MAX, Settings};
 use coel_transfer::uploads::Uploads;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
 
 use super::hosting::Loaded;
 use crate::base::metrics::Metrics;
@@ -26,10 +27,12 @@ use crate::mesh::admission::formats::STAGE_PROTOCOL;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer};
 pub(crate) use client::{StageClient, StageReply};
+pub(crate) use link::accept;
 use switchboard::Switchboard;
 pub(crate) use topology::{of_model as topology, route};
 
-/// A frame's payload is one or more messages. Nothing is sent back on a stream.
+/// A stream belongs to the model that the header of its first frame names. The payload of each later frame is one or more
+/// messages. Nothing is sent back.
 pub(crate) const PROTOCOL: Protocol = Protocol::new(STAGE_PROTOCOL, MESSAGE_BYTES_MAX as u32 + 64);
 /// How often timeouts are checked while there are requests or sessions.
 const TICK: Duration = Duration::from_millis(100);
@@ -46,7 +49,7 @@ pub(crate) struct StageHandles {
     pub keeps_standby: bool,
 }
 
-/// This node's part in the stage protocol. Cloning is cheap.
+/// This node's part in the stage protocol for one model. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Stages(Arc<Inner>);
 
@@ -56,30 +59,33 @@ struct Inner {
     /// Signalled when a request or session begins.
     busy: Notify,
     uploads: OnceLock<Uploads>,
+    /// Ends the streams that peers opened.
+    stopped: CancellationToken,
 }
 
 impl Stages {
-    /// Requests make no progress after a fault, and peers are not served, until [`run`](Self::run) is started.
+    /// Requests make no progress after a fault until [`run`](Self::run) is started.
     pub fn new(node: StageHandles) -> Self {
         let mut settings = Settings::default();
         settings.standby = node.keeps_standby;
         settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
-        Self(Arc::new(Inner { node, switchboard, busy: Notify::new(), uploads: OnceLock::new() }))
+        let (busy, uploads, stopped) = Default::default();
+        Self(Arc::new(Inner { node, switchboard, busy, uploads, stopped }))
     }
 
-    /// Serves peers, follows the mesh and keeps time until the swarm stops. Dropping the future ends all links and sessions.
-    pub async fn run(self, incoming: Incoming, uploads: Uploads) {
+    /// Follows the mesh and keeps time, through any number of loads. Dropping the future ends all links and sessions for good.
+    pub async fn run(&self, uploads: Uploads) {
         struct Stop<'a>(&'a Stages);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
                 self.0.switchboard().stop();
+                self.0.0.stopped.cancel();
             }
         }
-        let _stop = Stop(&self);
+        let _stop = Stop(self);
         self.0.uploads.get_or_init(|| uploads);
         tokio::select! {
-            () = link::accept(&self, incoming) => {}
             () = self.follow() => {}
             () = self.keep_time() => {}
         }
@@ -89,12 +95,15 @@ impl Stages {
         let StageHandles { view, loaded, .. } = &self.0.node;
         let (mut mesh, mut extensions, mut engines) = (view.changes(), view.log().extensions(), loaded.model_changes());
         loop {
+            let (is_busy, is_loaded) = (self.switchboard().is_busy(), view.resident().is_some());
             // A node that runs the whole model and has no guests needs no routes.
-            let is_needed = loaded.whole().is_none() || self.switchboard().is_busy();
-            if is_needed {
+            if is_busy || (is_loaded && loaded.whole().is_none()) {
                 self.refresh();
             } else {
                 self.switchboard().follow_engines();
+            }
+            if !is_loaded {
+                self.switchboard().close_idle_links();
             }
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,

@@ -41,8 +41,9 @@ pub(super) struct Switchboard {
     links: BTreeMap<NodeId, Link>,
     /// Messages from this node to itself.
     loopback: VecDeque<Message>,
-    /// This module's share of the `answers_waiting` gauge.
-    waiting: i64,
+    /// This model's shares of the node's gauges of sessions and waiting requests, and of its counters.
+    gauged: [i64; 2],
+    counted: [u64; 4],
     load_said_at: Option<Instant>,
     is_stopped: bool,
 }
@@ -57,7 +58,8 @@ impl Switchboard {
             hosts: BTreeMap::new(),
             links: BTreeMap::new(),
             loopback: VecDeque::new(),
-            waiting: 0,
+            gauged: [0; 2],
+            counted: [0; 4],
             load_said_at: None,
             is_stopped: false,
         }
@@ -167,12 +169,20 @@ impl Locked<'_> {
         self.board.entry.requests() > 0 || self.board.hosts.values().any(|hosted| hosted.host.sessions() > 0)
     }
 
+    /// Closes the outgoing links, unless a request or a session may need them. The next message opens a new one.
+    pub fn close_idle_links(&mut self) {
+        if !self.is_busy() {
+            self.board.links.clear();
+        }
+    }
+
     /// Ends all links, sessions and advances.
     pub fn stop(&mut self) {
         self.board.is_stopped = true;
         self.board.waiters.clear();
         self.board.hosts.clear();
         self.board.links.clear();
+        self.report_metrics();
     }
 
     /// Has the host of `device` serve what its engine runs now.
@@ -265,17 +275,16 @@ impl Locked<'_> {
     fn report_metrics(&mut self) {
         let (metrics, stats) = (&self.stages.0.node.metrics, self.board.entry.stats());
         let stage = &metrics.stage;
-        stage.sessions.set(self.board.hosts.values().map(|hosted| hosted.workers.len() as i64).sum());
-        for (counter, count) in [
-            (&stage.retries, stats.retries),
-            (&stage.failovers, stats.failovers),
-            (&stage.positions_replayed, stats.positions_replayed),
-            (&stage.positions_primed, stats.positions_primed),
-        ] {
-            counter.inc_by(count - counter.get());
+        let counters = [&stage.retries, &stage.failovers, &stage.positions_replayed, &stage.positions_primed];
+        let counts = [stats.retries, stats.failovers, stats.positions_replayed, stats.positions_primed];
+        for ((counter, count), before) in counters.into_iter().zip(counts).zip(&mut self.board.counted) {
+            counter.inc_by(count - std::mem::replace(before, count));
         }
-        let waiting = self.board.entry.waiting() as i64;
-        metrics.answers_waiting.inc_by(waiting - std::mem::replace(&mut self.board.waiting, waiting));
+        let sessions = self.board.hosts.values().map(|hosted| hosted.workers.len() as i64).sum();
+        let waiting = if self.board.is_stopped { 0 } else { self.board.entry.waiting() as i64 };
+        let [sessions_before, waiting_before] = std::mem::replace(&mut self.board.gauged, [sessions, waiting]);
+        stage.sessions.inc_by(sessions - sessions_before);
+        metrics.answers_waiting.inc_by(waiting - waiting_before);
     }
 
     /// Gossips the class, load and KV pool of each stage. Returns whether what was said last is current.
@@ -288,7 +297,7 @@ impl Locked<'_> {
                 device,
                 class: engine.class().to_string(),
                 sessions,
-                kv_tokens: engine.kv_tokens() as u64,
+                kv_tokens: node.loaded.kv_tokens_offered(&engine) as u64,
             })
         };
         let loads: Vec<_> = self.board.hosts.iter().filter_map(load).collect();

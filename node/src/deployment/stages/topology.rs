@@ -11,7 +11,8 @@ use coel_store::{ModelId, NodeId, Precision, Preference, Slot, State};
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
-use crate::mesh::{MeshView, advert};
+use crate::mesh::MeshView;
+use crate::mesh::advert::ModelAdvert;
 use crate::placement::{SpeedReport, model_to_serve};
 
 /// Assumed for a device that has not been measured.
@@ -61,7 +62,10 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     for stage in &mut stages {
         match stage.hop.slot.node {
             node if node == view.node() => describe_own(stage, loaded, &meta, deployment.is_staged()),
-            node => describe_peer(stage, peer(node), &meta, deployment.is_staged()),
+            node => {
+                let advert = view.advert_of(node, peer(node)).unwrap_or_default();
+                describe_peer(stage, peer(node), advert, &meta, deployment.is_staged());
+            }
         }
     }
     let mut topology = Topology::new(model_tag(model), layers, stages);
@@ -96,22 +100,29 @@ fn describe_own(stage: &mut Candidate, loaded: &Loaded, meta: &ModelMeta, is_sta
     };
     // A lone engine needs no report in the log, which may lack a quorum.
     stage.is_usable |= !is_staged;
-    (stage.kv_tokens, stage.trunk, stage.class) = (own.engine.kv_tokens(), own.trunk, own.engine.class().to_string());
-    stage.step = step(stage, meta, own.engine.speed().map(SpeedReport::from));
+    stage.kv_tokens = loaded.kv_tokens_offered(&own.engine);
+    (stage.trunk, stage.class) = (own.trunk, own.engine.class().to_string());
+    stage.step = step(stage, meta, loaded.speed_of(stage.hop.slot.device));
 }
 
-fn describe_peer(stage: &mut Candidate, peer: Option<&PeerView>, meta: &ModelMeta, is_staged: bool) {
+fn describe_peer(
+    stage: &mut Candidate,
+    peer: Option<&PeerView>,
+    advert: ModelAdvert,
+    meta: &ModelMeta,
+    is_staged: bool,
+) {
     let Some(peer) = peer.filter(|peer| peer.liveness != Liveness::Down) else {
         stage.is_usable = false;
         return;
     };
-    let (device, facts) = (stage.hop.slot.device, advert::decode(peer).unwrap_or_default());
-    let offered = facts.stage_offer.as_ref().and_then(|offer| offer.devices.get(usize::from(device)));
-    let idle_step = step(stage, meta, offered.and_then(|offer| offer.speed).or(facts.offer.speed));
+    let device = stage.hop.slot.device;
+    let offered = advert.stage_offer.as_ref().and_then(|offer| offer.devices.get(usize::from(device)));
+    let idle_step = step(stage, meta, offered.and_then(|offer| offer.speed).or(advert.offer.speed));
     // Other programs may be using the machine.
     let free = peer.status.map_or(1.0, |status| f64::from(status.compute.max(16)) / 255.0);
     stage.step = idle_step.div_f64(free) + if peer.liveness == Liveness::Up { Duration::ZERO } else { SUSPECT_DELAY };
-    if let Some(load) = facts.stage_loads.into_iter().find(|load| load.device == device) {
+    if let Some(load) = advert.stage_loads.into_iter().find(|load| load.device == device) {
         (stage.class, stage.sessions) = (load.class, load.sessions.into());
         // The log has the pools of stages, but not those of nodes that run all layers.
         if !is_staged {

@@ -21,7 +21,7 @@ use super::Stages;
 use super::topology::{layers_of, model_tag};
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::deployment::hosting::LoadedModel;
+use crate::deployment::hosting::{KvHold, LoadedModel};
 use crate::mesh::routing;
 
 /// Sampling from this few logits takes less than moving to another thread.
@@ -38,6 +38,8 @@ struct Work {
     device: u8,
     serving: Serving,
     session: Option<StageSession>,
+    /// Keeps the pool large enough for the session.
+    kv: Option<KvHold>,
 }
 
 /// What an engine runs, as the protocol describes it.
@@ -49,14 +51,14 @@ pub(super) fn serving(model: &LoadedModel) -> Serving {
 impl Worker {
     pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving) -> Self {
         let (jobs, mut queued) = mpsc::channel(1);
-        let mut work = Work { stages: stages.clone(), device, serving, session: None };
+        let mut work = Work { stages: stages.clone(), device, serving, session: None, kv: None };
         let task = tokio::spawn(async move {
             while let Some(job) = queued.recv().await {
                 // Heartbeats would keep a request waiting for ever if this task died without a result.
                 let job = AssertUnwindSafe(work.run(job)).catch_unwind();
                 let result = job.await.unwrap_or_else(|_| Err(Fault::Internal("it panicked; see its log".into())));
                 if matches!(result, Err(Fault::NotServing | Fault::Internal(_) | Fault::TooLong { .. })) {
-                    work.session = None;
+                    (work.session, work.kv) = (None, None);
                 }
                 work.stages.switchboard().finished(device, key, result);
             }
@@ -102,7 +104,10 @@ impl Work {
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
         let engine = &model.engine;
         job.stages.into_iter().for_each(|stages| engine.set_pipeline_depth(stages));
+        let kv = self.stages.0.node.loaded.hold_kv();
         let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
+        kv.set(capacity);
+        self.kv = Some(kv);
         // A standby's capacity grows from one attempt to the next.
         let session = match self.session.take().filter(|session| session.capacity() >= capacity) {
             Some(session) => session,

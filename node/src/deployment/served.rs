@@ -1,0 +1,94 @@
+//! Connects the deployments to the rest of the mesh: peers' calls reach the model that they name, and the leader plans each model.
+
+use std::sync::Arc;
+
+use coel_gossip::{Access, Multiaddr};
+use coel_store::ModelId;
+use coel_transfer::uploads::Uploads;
+
+use super::experts::host::{self, Hosts};
+use super::experts::wire::{self, model_tag};
+use super::hosting::LoadProgress;
+use super::{Deployment, Deployments, stages};
+use crate::base::metrics::Metrics;
+use crate::mesh::advert::{self, direct};
+use crate::mesh::calls::{BoxTask, Calls};
+use crate::mesh::{leader, reports, residency, routing};
+
+/// Passes the tasks that a node runs once to `spawn`, with their names. None of them ends while the node runs.
+pub(crate) fn start(
+    deployments: &Deployments,
+    calls: &Calls,
+    metrics: Arc<Metrics>,
+    uploads: Uploads,
+    announced: Vec<Multiaddr>,
+    mut spawn: impl FnMut(&'static str, BoxTask),
+) {
+    let (view, registered) = (deployments.view().clone(), deployments.changes());
+    let find = move |tag| {
+        let registered = registered.borrow();
+        registered.iter().find(|(id, _)| model_tag(**id) == tag).map(|(_, deployment)| deployment.loaded.clone())
+    };
+    let hosts = Hosts { find: Arc::new(find), metrics, uploads };
+    spawn("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve_models(calls, hosts)));
+    let all = deployments.clone();
+    let find = move |id| all.get(id).map(|deployment| deployment.stages);
+    spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
+    let all = deployments.clone();
+    // The leader may know a model before this node does, and needs the round trips all the same.
+    let find = move |id: Option<ModelId>| {
+        let known = id.map_or_else(|| Some(all.default()), |id| all.get(id));
+        known.as_ref().unwrap_or(all.placeholder()).measurements()
+    };
+    spawn("reports", calls.serve(reports::PROTOCOL, Access::Members, |calls| reports::serve_models(calls, find)));
+    let all = deployments.clone();
+    let find = move |id| all.get(id).map(|deployment| deployment.traffic);
+    spawn("routing", calls.serve(routing::PROTOCOL, Access::Members, |calls| routing::receive(calls, find)));
+    spawn("voters", Box::pin(leader::run_membership(view.clone())));
+    spawn("residency", Box::pin(residency::run(view.clone())));
+    let (gossip, offer, log) = (view.gossip().clone(), view.offer().clone(), view.log().clone());
+    spawn("offer", Box::pin(advert::publish(gossip, offer, log, announced)));
+    spawn("adverts", calls.serve(direct::PROTOCOL, Access::Members, |calls| direct::run(calls, view)));
+}
+
+/// Runs a registered model's part, most of which sleeps while the model is not loaded. Dropping it closes the model's streams.
+pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
+    let (view, own) = (&deployment.view, deployment.measurements());
+    let stages = async {
+        // A copy of the node must not call peers either.
+        if view.gossip().confirmed().await.is_ok() {
+            deployment.stages.run(uploads).await;
+        }
+    };
+    let plan = async {
+        loop {
+            let load = view.until_loaded().await;
+            tokio::select! {
+                biased;
+                () = view.until_unloaded(load) => {}
+                () = reports::follow(own.clone()) => return,
+                () = routing::follow(&own) => return,
+                () = leader::run_model(view, &deployment.readiness.leader_report) => return,
+            }
+            deployment.readiness.leader_report.send_replace(Default::default());
+        }
+    };
+    tokio::select! {
+        () = stages => {}
+        () = plan => {}
+        () = tell_progress(&deployment) => {}
+    }
+    // The log or the network has stopped, and the node's own tasks report that.
+    std::future::pending().await
+}
+
+async fn tell_progress(deployment: &Deployment) {
+    let mut changes = deployment.loaded.progress_changes();
+    loop {
+        let LoadProgress { bytes_assigned, bytes_held, problem } = changes.borrow_and_update().clone();
+        deployment.offer.set_progress(bytes_assigned, bytes_held, problem.as_deref());
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}

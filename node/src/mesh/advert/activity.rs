@@ -1,0 +1,141 @@
+//! What a node is doing with one model, and how soon a change of that is worth an advert. Pure.
+
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use crate::placement::models::Demand;
+
+/// How long a model is idle before that is said, which ends its turn. Its client may be about to send the next request.
+const IDLE_AFTER: Duration = Duration::from_millis(100);
+/// The least time between adverts that only tell the progress of a download.
+const PROGRESS_GAP: Duration = Duration::from_secs(1);
+/// The same for request counts.
+const COUNTS_GAP: Duration = Duration::from_secs(5);
+/// The time constant of the request count, which makes it a rate per minute.
+const RATE_WINDOW: Duration = Duration::from_secs(60);
+
+/// How far a node is with the weights that it was assigned.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Progress {
+    pub bytes_assigned: u64,
+    pub bytes_held: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// What this node's [`Demand`] for a model follows from. It changes with events only, never with time.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Activity {
+    pub progress: Progress,
+    /// The training runs that hold the model.
+    pub keepers: u32,
+    pub scratch_bytes: u64,
+    waiting: u32,
+    running: u32,
+    is_ready: bool,
+    waiting_since: Option<Instant>,
+    /// When the number of running requests last changed, and the requests per minute then.
+    used: Option<(Instant, f64)>,
+}
+
+impl Activity {
+    /// Records the present counts, and returns whether they changed.
+    pub fn set_requests(&mut self, waiting: u32, running: u32, is_ready: bool, now: Instant) -> bool {
+        let is_news = (self.waiting, self.running, self.is_ready) != (waiting, running, is_ready);
+        if running != self.running {
+            self.used = Some((now, self.per_minute(now) + f64::from(running.saturating_sub(self.running))));
+        }
+        self.waiting_since = (waiting > 0).then(|| self.waiting_since.unwrap_or(now));
+        (self.waiting, self.running, self.is_ready) = (waiting, running, is_ready);
+        is_news
+    }
+
+    fn per_minute(&self, now: Instant) -> f64 {
+        self.used.map_or(0.0, |(at, rate)| rate / now.saturating_duration_since(at).div_duration_f64(RATE_WINDOW).exp())
+    }
+
+    /// The demand at `now`, on a node that hosts this `load` of the model.
+    pub fn demand(&self, load: Option<u64>, now: Instant) -> Demand {
+        let ms_since = |at: Instant| now.saturating_duration_since(at).as_millis() as u64;
+        let mut demand = Demand::default();
+        (demand.waiting, demand.waited_ms) = (self.waiting, self.waiting_since.map_or(0, ms_since));
+        (demand.running, demand.per_minute) = (self.running, self.per_minute(now).round() as u32);
+        demand.idle_ms = self.used.map(|(at, _)| if self.running > 0 { 0 } else { ms_since(at) });
+        demand.ready = load.filter(|_| self.is_ready);
+        (demand.kept, demand.scratch_bytes) = (self.keepers > 0, self.scratch_bytes);
+        demand
+    }
+
+    /// Without what changes with every request. Nothing is decided by that in a mesh with one model.
+    pub fn without_requests(self) -> Self {
+        Self { running: 0, used: None, ..self }
+    }
+
+    /// Whether a load or an eviction may be waiting for the difference from what was `said`.
+    pub fn is_urgent_after(&self, said: &Self) -> bool {
+        let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes);
+        key(self) != key(said)
+    }
+
+    /// When the next advert is due, after the one that `said` something else at `said_at`. `None` if there is no news.
+    pub fn due(&self, said: &Self, said_at: Instant) -> Option<Instant> {
+        let at_once = self.is_urgent_after(said) || (self.running > 0 && said.running == 0);
+        let idle_since = self.used.filter(|_| self.running == 0 && self.used != said.used);
+        let each = [
+            at_once.then_some(said_at),
+            idle_since.map(|(since, _)| since + IDLE_AFTER),
+            (self.progress != said.progress).then(|| said_at + PROGRESS_GAP),
+            (self != said).then(|| said_at + COUNTS_GAP),
+        ];
+        each.into_iter().flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn waiters_are_told_at_once_and_counts_slowly() {
+        let (mut activity, mut now) = (Activity::default(), Instant::now());
+        let mut due = |waiting, running| {
+            let (said, said_at) = (activity.clone(), now);
+            now += SECOND;
+            activity.set_requests(waiting, running, false, now);
+            let after = |activity: Activity, said: Activity| activity.due(&said, said_at).map(|due| due - said_at);
+            (after(activity.clone(), said.clone()), after(activity.clone().without_requests(), said.without_requests()))
+        };
+        assert_eq!(due(0, 0), (None, None));
+        assert_eq!(due(1, 0), (Some(Duration::ZERO), Some(Duration::ZERO)));
+        assert_eq!(due(2, 0).0, Some(COUNTS_GAP));
+        assert_eq!(due(0, 2), (Some(Duration::ZERO), Some(Duration::ZERO)));
+        assert_eq!(due(0, 3), (Some(COUNTS_GAP), None), "a mesh with one model says nothing of requests");
+        assert_eq!(due(0, 0), (Some(SECOND + IDLE_AFTER), None));
+        assert_eq!(due(0, 1), (Some(Duration::ZERO), None));
+    }
+
+    #[test]
+    fn a_request_between_two_adverts_is_news() {
+        let (mut activity, now) = (Activity::default(), Instant::now());
+        activity.set_requests(0, 1, false, now);
+        activity.set_requests(0, 0, false, now + SECOND);
+        assert_eq!(activity.due(&Activity::default(), now), Some(now + SECOND + IDLE_AFTER));
+    }
+
+    #[test]
+    fn the_demand_has_the_rate_the_idle_time_and_the_longest_wait() {
+        let (mut activity, start) = (Activity::default(), Instant::now());
+        assert_eq!(activity.demand(Some(4), start), Demand::default());
+        activity.set_requests(0, 30, true, start);
+        let busy = activity.demand(Some(4), start + SECOND / 10);
+        assert_eq!((busy.per_minute, busy.idle_ms, busy.ready), (30, Some(0), Some(4)));
+        activity.set_requests(1, 0, false, start + SECOND);
+        activity.set_requests(2, 0, false, start + 9 * SECOND);
+        let later = activity.demand(Some(4), start + 60 * SECOND);
+        assert_eq!((later.per_minute, later.idle_ms, later.waited_ms, later.ready), (11, Some(59_000), 59_000, None));
+    }
+}

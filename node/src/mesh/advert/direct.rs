@@ -1,0 +1,65 @@
+//! Sends news of models straight to the nodes that wait for it.
+//!
+//! A load takes three adverts in a row: the demand, the hosts' offers, and their readiness. Gossip delays each by up to a third
+//! of a second. It still carries them all, so a direct advert that is lost is not sent again.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coel_gossip::{FACTS_BYTES_MAX, Frame, Incoming, Protocol};
+use coel_store::cbor;
+use tokio::task::JoinSet;
+
+use super::models::ModelAdverts;
+use crate::base::ids;
+use crate::mesh::{MeshView, questions};
+
+/// The request is a node's adverts for all models in CBOR, and the reply is empty.
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/advert/1", FACTS_BYTES_MAX as u32 + 64);
+/// By then gossip has delivered it.
+const DEADLINE: Duration = Duration::from_secs(2);
+/// In a mesh of at most this many nodes, offers go to all of them, since each routes requests by them.
+const ALL_NODES_MAX: usize = 16;
+const IN_FLIGHT_MAX: usize = 64;
+
+/// Sends and receives direct adverts until the swarm stops.
+pub(crate) async fn run(incoming: Incoming, view: MeshView) {
+    let receiver = view.clone();
+    let receive = move |peer, frame: Frame| {
+        let node = receiver.state().node_of(&ids::peer_key(peer));
+        if let Some((node, adverts)) = node.zip(cbor::from_slice(&frame.payload, FACTS_BYTES_MAX).ok()) {
+            receiver.heard().receive(node, adverts);
+        }
+        ready(Vec::new())
+    };
+    tokio::select! {
+        () = questions::serve_frames(incoming, receive) => {}
+        () = send(&view) => {}
+    }
+}
+
+async fn send(view: &MeshView) {
+    let (mut said, mut before, mut sends) =
+        (view.offer().said().subscribe(), Arc::<ModelAdverts>::default(), JoinSet::new());
+    while said.changed().await.is_ok() {
+        let adverts = said.borrow_and_update().clone();
+        let changes_offers = adverts.offers_other_than(&before);
+        before = adverts.clone();
+        while sends.try_join_next().is_some() {}
+        if !view.loads_on_demand() || sends.len() >= IN_FLIGHT_MAX {
+            continue;
+        }
+        let (state, leader, down) = (view.state(), view.leader(), view.down());
+        let to_all = changes_offers && state.members.len() <= ALL_NODES_MAX;
+        let payload = Bytes::from(cbor::to_vec(&*adverts).expect("adverts are plain data"));
+        for (&node, member) in &state.members {
+            let is_wanted = node != view.node() && !down.contains(&node) && (to_all || Some(node) == leader);
+            if let Some(peer) = ids::peer_id(&member.peer).filter(|_| is_wanted) {
+                let (gossip, frame) = (view.gossip().clone(), Frame::new(Bytes::new(), payload.clone()));
+                sends.spawn(async move { gossip.request(peer, PROTOCOL, frame, DEADLINE).await.is_ok() });
+            }
+        }
+    }
+}

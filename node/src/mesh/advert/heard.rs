@@ -1,0 +1,132 @@
+//! The latest advert of each member, decoded once however many models read it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coel_gossip::PeerView;
+use coel_store::{ModelId, NodeId};
+use tokio::sync::watch;
+
+use super::models::{ModelAdvert, ModelAdverts};
+use super::{Facts, decode};
+use crate::placement::models::NodeBudget;
+
+/// What the other members have said. Cloning is cheap.
+#[derive(Clone, Default)]
+pub(in crate::mesh) struct Heard(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    members: Mutex<BTreeMap<NodeId, Member>>,
+    /// Notified of every direct advert, and of those that change an offer.
+    any: watch::Sender<()>,
+    offers: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Member {
+    /// The bytes from gossip, and what they decode to.
+    encoded: Option<Bytes>,
+    gossiped: Option<Facts>,
+    /// The latest [direct](super::direct) advert, and when it came.
+    direct: Option<(ModelAdverts, Instant)>,
+}
+
+impl Member {
+    /// The later of what came by gossip, `gossip_age` ago, and what came directly. Gossip decides which run of the node counts.
+    fn advert(&self, model: Option<ModelId>, gossip_age: Duration) -> Option<ModelAdvert> {
+        let facts = self.gossiped.as_ref()?;
+        let direct = self.direct.as_ref().filter(|(direct, _)| direct.is_newer_than(&facts.models));
+        let (adverts, age) = direct.map_or((&facts.models, gossip_age), |(direct, at)| (direct, at.elapsed()));
+        Some(match model.and_then(|id| adverts.each.get(&id)) {
+            Some(advert) => advert.clone().aged(age),
+            None => facts.whole().aged(gossip_age),
+        })
+    }
+}
+
+impl Heard {
+    fn members(&self) -> MutexGuard<'_, BTreeMap<NodeId, Member>> {
+        self.0.members.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn read<T>(&self, node: NodeId, view: &PeerView, read: impl FnOnce(&Member) -> T) -> T {
+        let mut members = self.members();
+        let member = members.entry(node).or_default();
+        let place = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| bytes.as_ptr_range());
+        if place(&member.encoded) != place(&view.facts) {
+            (member.encoded, member.gossiped) = (view.facts.clone(), decode(view));
+        }
+        read(member)
+    }
+
+    /// What `node` says of `model`, as of now. Without a model or a part for it, that is its whole offer.
+    pub fn advert(&self, node: NodeId, view: &PeerView, model: Option<ModelId>) -> Option<ModelAdvert> {
+        self.read(node, view, |member| member.advert(model, view.facts_said.map(|at| at.elapsed()).unwrap_or_default()))
+    }
+
+    pub fn budget(&self, node: NodeId, view: &PeerView) -> Option<NodeBudget> {
+        self.read(node, view, |member| member.gossiped.as_ref()?.budget)
+    }
+
+    /// Takes a direct advert, unless a later one has overtaken it.
+    pub(super) fn receive(&self, node: NodeId, adverts: ModelAdverts) {
+        let mut members = self.members();
+        let direct = &mut members.entry(node).or_default().direct;
+        if direct.as_ref().is_some_and(|(known, _)| known.is_newer_than(&adverts)) {
+            return;
+        }
+        let changes_offers = direct.as_ref().is_none_or(|(known, _)| adverts.offers_other_than(known));
+        *direct = Some((adverts, Instant::now()));
+        self.0.offers.send_if_modified(|()| changes_offers);
+        self.0.any.send_replace(());
+    }
+
+    /// Forgets former members.
+    pub fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
+        self.members().retain(|node, _| is_member(node));
+    }
+
+    /// Tells when a direct advert arrives.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.0.any.subscribe()
+    }
+
+    /// Tells when a direct advert changes an offer.
+    pub fn offer_changes(&self) -> watch::Receiver<()> {
+        self.0.offers.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MODEL: ModelId = ModelId([1; 32]);
+
+    fn adverts(run: u32, serial: u64) -> ModelAdverts {
+        let mut advert = ModelAdvert::default();
+        Arc::make_mut(&mut advert.offer).memory_bytes = serial;
+        ModelAdverts { run, serial, each: [(MODEL, advert)].into() }
+    }
+
+    #[test]
+    fn the_latest_advert_of_the_run_that_gossip_knows_counts() {
+        let (heard, node) = (Heard::default(), NodeId(2));
+        let gossip =
+            |models| heard.members().entry(node).or_default().gossiped = Some(Facts { models, ..Facts::default() });
+        let memory = |model| heard.members()[&node].advert(Some(model), Duration::ZERO).unwrap().offer.memory_bytes;
+        gossip(adverts(7, 1));
+        heard.receive(node, adverts(7, 3));
+        heard.receive(node, adverts(7, 2));
+        assert_eq!((memory(MODEL), memory(ModelId([2; 32]))), (3, 0));
+        gossip(adverts(7, 4));
+        assert_eq!(memory(MODEL), 4);
+        gossip(adverts(8, 1));
+        assert_eq!(memory(MODEL), 1, "the node has restarted");
+        heard.receive(node, adverts(8, 2));
+        assert_eq!(memory(MODEL), 2);
+    }
+}

@@ -1,0 +1,121 @@
+//! The part of an advert that describes each registered model. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_store::{Bounds, ModelId};
+use serde::{Deserialize, Serialize};
+
+use super::StageLoad;
+use super::activity::Progress;
+use crate::budget::{Offer, StageOffer};
+use crate::placement::Allowance;
+use crate::placement::models::Demand;
+
+/// The load of a model, and the node's share in it, for which an offer was made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Basis {
+    pub load: u64,
+    /// `None` is the whole budget.
+    pub share_bytes: Option<u64>,
+}
+
+/// What a member offers one model, and what it does with it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ModelAdvert {
+    #[serde(with = "shared")]
+    pub offer: Arc<Offer>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub basis: Option<Basis>,
+    pub allowance: Allowance,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trunk_accepts: Option<Bounds>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stage_offer: Option<StageOffer>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stage_loads: Vec<StageLoad>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vram_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub speed_age_s: Option<u64>,
+    pub progress: Progress,
+    pub demand: Demand,
+}
+
+mod shared {
+    use super::{Arc, Deserialize, Offer, Serialize};
+
+    pub fn serialize<S: serde::Serializer>(offer: &Arc<Offer>, to: S) -> Result<S::Ok, S::Error> {
+        Offer::serialize(offer, to)
+    }
+
+    pub fn deserialize<'a, D: serde::Deserializer<'a>>(from: D) -> Result<Arc<Offer>, D::Error> {
+        Offer::deserialize(from).map(Arc::new)
+    }
+}
+
+impl ModelAdvert {
+    /// The same advert when it is `age` old.
+    pub(super) fn aged(self, age: Duration) -> Self {
+        let speed_age_s = self.speed_age_s.map(|said| said.saturating_add(age.as_secs()));
+        Self { demand: self.demand.aged(age), speed_age_s, ..self }
+    }
+
+    /// Whether it was made for `wanted`. One that names no basis is for the whole budget.
+    pub fn is_for(&self, wanted: Basis) -> bool {
+        self.offer.store_only || self.basis.map_or(wanted.share_bytes.is_none(), |basis| basis == wanted)
+    }
+
+    /// Whether plans and routes would be made differently from the two.
+    fn offers_other_than(&self, other: &Self) -> bool {
+        (&self.offer, self.basis, &self.stage_offer) != (&other.offer, other.basis, &other.stage_offer)
+    }
+}
+
+/// A member's adverts for all models. They arrive by gossip and directly, so they are numbered.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ModelAdverts {
+    /// Random for each run of the node.
+    pub run: u32,
+    /// Counts the changes within a run.
+    pub serial: u64,
+    pub each: BTreeMap<ModelId, ModelAdvert>,
+}
+
+impl ModelAdverts {
+    /// Whether any model's [offer differs](ModelAdvert::offers_other_than).
+    pub(super) fn offers_other_than(&self, other: &Self) -> bool {
+        self.each.iter().any(|(id, advert)| other.each.get(id).is_none_or(|other| advert.offers_other_than(other)))
+    }
+
+    pub(super) fn is_newer_than(&self, other: &Self) -> bool {
+        self.run == other.run && self.serial > other.serial
+    }
+
+    /// Leaves out one list of holdings, the least useful first, and returns whether there was one. A model without that list
+    /// is asked for at every member.
+    pub(super) fn shrink(&mut self) -> bool {
+        let listed = self.each.iter_mut().filter(|(_, advert)| advert.offer.holds.is_some());
+        let least = listed.min_by_key(|(id, advert)| (!advert.offer.has_all_of(**id), advert.basis.is_some()));
+        least.map(|(_, advert)| Arc::make_mut(&mut advert.offer).holds = None).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_offer_counts_only_for_its_load_and_share() {
+        let basis = |load, share_bytes| Basis { load, share_bytes };
+        let mut advert = ModelAdvert::default();
+        assert!(advert.is_for(basis(3, None)) && !advert.is_for(basis(3, Some(0))));
+        advert.basis = Some(basis(3, Some(10)));
+        assert!(advert.is_for(basis(3, Some(10))));
+        assert!([basis(4, Some(10)), basis(3, Some(11)), basis(3, None)].iter().all(|other| !advert.is_for(*other)));
+        Arc::make_mut(&mut advert.offer).store_only = true;
+        assert!(advert.is_for(basis(4, Some(0))));
+    }
+}

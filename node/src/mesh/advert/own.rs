@@ -1,0 +1,466 @@
+//! What this node offers, as a whole and to each model. Hosting and import set what changes; gossip and the planner read it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Instant;
+
+use coel_base::text::abridged;
+use coel_store::{Bounds, ModelId, Precision};
+use tokio::sync::watch;
+
+use super::activity::{Activity, Progress};
+use super::models::{Basis, ModelAdvert, ModelAdverts};
+use super::{About, StageLoad};
+use crate::budget::{Holdings, Offer, StageOffer};
+use crate::config::Limits;
+use crate::mesh::api_address::ApiAddress;
+use crate::placement::models::NodeBudget;
+use crate::placement::{Allowance, SpeedReport};
+
+pub(super) const PROBLEM_CHARS_MAX: usize = 400;
+
+/// What this node offers. Cloning is cheap; all clones are the same offer.
+#[derive(Debug, Clone)]
+pub struct OwnOffer {
+    node: Arc<Node>,
+    /// The node's whole offer, or that of one model.
+    part: Arc<Part>,
+}
+
+#[derive(Debug)]
+struct Node {
+    whole: Arc<Part>,
+    models: Mutex<Models>,
+    limits: Limits,
+    devices: OnceLock<usize>,
+    api: OnceLock<ApiAddress>,
+    /// Notified when any part's offer changes.
+    offers: watch::Sender<()>,
+    /// Notified when any part's activity changes.
+    activity: watch::Sender<()>,
+    /// The latest adverts that said anything new of a model.
+    said: watch::Sender<Arc<ModelAdverts>>,
+}
+
+/// Marks a model as held by a training run, until it is dropped.
+pub(crate) struct Kept(OwnOffer);
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        self.0.change_activity(|activity| activity.keepers -= 1);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Models {
+    parts: BTreeMap<ModelId, Arc<Part>>,
+    /// An import takes inventory before its model has a part.
+    holds: BTreeMap<ModelId, Holdings>,
+}
+
+#[derive(Debug, Default)]
+struct Part {
+    offer: watch::Sender<Arc<Offer>>,
+    allowance: watch::Sender<Allowance>,
+    is_trunk_fixed: AtomicBool,
+    rest: Mutex<Rest>,
+}
+
+/// What nobody subscribes to by itself.
+#[derive(Debug, Default)]
+struct Rest {
+    vram_bytes: Option<u64>,
+    /// When the speed was measured.
+    measured: Option<Instant>,
+    stage_offer: Option<Arc<StageOffer>>,
+    stage_loads: Vec<StageLoad>,
+    basis: Option<Basis>,
+    activity: Activity,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Part {
+    fn new(offer: Offer, vram_bytes: Option<u64>, allowance: Allowance) -> Arc<Self> {
+        Arc::new(Self {
+            offer: watch::Sender::new(Arc::new(offer)),
+            allowance: watch::Sender::new(allowance),
+            is_trunk_fixed: AtomicBool::new(false),
+            rest: Mutex::new(Rest { vram_bytes, ..Rest::default() }),
+        })
+    }
+}
+
+impl OwnOffer {
+    /// The offer of a node that knows no model yet.
+    pub fn new(limits: &Limits) -> Self {
+        let offer = Offer {
+            memory_bytes: limits.memory_bytes,
+            disk_bytes: limits.disk_bytes,
+            kv_tokens: limits.kv_tokens as u64,
+            kv: Some(limits.kv),
+            accepts: limits.experts,
+            ..Offer::default()
+        };
+        let part = Part::new(offer, limits.vram_bytes, Allowance::default());
+        let (models, devices, api, offers, activity, said) = Default::default();
+        let node = Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said };
+        Self { node: Arc::new(node), part }
+    }
+
+    /// The offer to one model, which begins as a copy of the node's whole offer.
+    pub(crate) fn for_model(&self, id: ModelId) -> Self {
+        let (mut models, whole) = (lock(&self.node.models), &self.node.whole);
+        let Models { parts, holds } = &mut *models;
+        let part = parts.entry(id).or_insert_with(|| {
+            let mut offer = Offer { holds: holds.get(&id).cloned(), ..Offer::clone(&whole.offer.borrow()) };
+            offer.complete_models.retain(|complete| *complete == id);
+            self.node.offers.send_replace(());
+            Part::new(offer, lock(&whole.rest).vram_bytes, *whole.allowance.borrow())
+        });
+        self.with(part.clone())
+    }
+
+    /// The offer to a model, if it has one of its own.
+    pub(in crate::mesh) fn of_model(&self, id: ModelId) -> Option<Self> {
+        lock(&self.node.models).parts.get(&id).map(|part| self.with(part.clone()))
+    }
+
+    /// The node's whole offer.
+    pub(crate) fn whole(&self) -> Self {
+        self.with(self.node.whole.clone())
+    }
+
+    fn with(&self, part: Arc<Part>) -> Self {
+        Self { node: self.node.clone(), part }
+    }
+
+    fn rest(&self) -> MutexGuard<'_, Rest> {
+        lock(&self.part.rest)
+    }
+
+    /// What this node says for people.
+    pub fn about(&self) -> About {
+        let rest = self.rest();
+        let speed_age_s = rest.measured.map(|at| at.elapsed().as_secs());
+        About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: rest.vram_bytes, speed_age_s }
+    }
+
+    /// The offer now.
+    pub fn get(&self) -> Arc<Offer> {
+        self.part.offer.borrow().clone()
+    }
+
+    /// Tells when the offer changes.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Offer>> {
+        self.part.offer.subscribe()
+    }
+
+    /// Tells when the offer, allowance or stage load of any model changes.
+    pub(super) fn any_changes(&self) -> watch::Receiver<()> {
+        self.node.offers.subscribe()
+    }
+
+    /// Tells when the requests or the progress of any model change.
+    pub(super) fn activity_changes(&self) -> watch::Receiver<()> {
+        self.node.activity.subscribe()
+    }
+
+    /// The latest adverts that said anything new of a model.
+    pub(in crate::mesh) fn said(&self) -> &watch::Sender<Arc<ModelAdverts>> {
+        &self.node.said
+    }
+
+    /// Sets the number of devices that share the node's memory. Call it before [`publish`](super::publish).
+    pub(crate) fn set_devices(&self, count: usize) {
+        self.node.devices.get_or_init(|| count);
+    }
+
+    /// The memory that the node's models share.
+    pub(in crate::mesh) fn budget(&self) -> NodeBudget {
+        if self.node.whole.offer.borrow().store_only {
+            return NodeBudget::default();
+        }
+        NodeBudget::new(&self.node.limits, self.node.devices.get().copied().unwrap_or(1))
+    }
+
+    /// What outside load leaves of the offer, now and as it changes.
+    pub fn allowance(&self) -> watch::Receiver<Allowance> {
+        self.part.allowance.subscribe()
+    }
+
+    /// Publishes the allowance, and returns whether it changed.
+    pub(crate) fn set_allowance(&self, allowance: Allowance) -> bool {
+        self.tell(self.part.allowance.send_if_modified(|current| std::mem::replace(current, allowance) != allowance))
+    }
+
+    /// The precisions that this node's trunk may change to; `None` if it keeps the one that it has.
+    pub fn trunk_accepts(&self) -> Option<Bounds> {
+        (!self.part.is_trunk_fixed.load(Ordering::Acquire)).then_some(self.node.limits.trunk)
+    }
+
+    /// What this node offers for stages.
+    pub(crate) fn stage_offer(&self) -> Option<Arc<StageOffer>> {
+        self.rest().stage_offer.clone()
+    }
+
+    /// Publishes what this node offers for stages.
+    pub(crate) fn set_stage_offer(&self, offer: StageOffer) {
+        if self.stage_offer().as_deref() != Some(&offer) {
+            self.rest().stage_offer = Some(Arc::new(offer));
+            self.change_and_notify(|_| ());
+        }
+    }
+
+    /// The load of this node's stages, as last published.
+    pub(crate) fn stage_loads(&self) -> Vec<StageLoad> {
+        self.rest().stage_loads.clone()
+    }
+
+    pub(crate) fn set_stage_loads(&self, loads: Vec<StageLoad>) {
+        self.rest().stage_loads = loads;
+        self.tell(true);
+    }
+
+    /// What the offer was made for.
+    pub(crate) fn basis(&self) -> Option<Basis> {
+        self.rest().basis
+    }
+
+    /// Says that the offer and the stage offer are now those for this load of the model and this share of the node's memory.
+    pub(crate) fn set_basis(&self, load: u64, share_bytes: Option<u64>) {
+        let basis = Some(Basis { load, share_bytes });
+        if std::mem::replace(&mut self.rest().basis, basis) != basis {
+            self.change_and_notify(|_| ());
+        }
+    }
+
+    /// Takes back what was offered for a load that has ended. The speed and the inventory remain.
+    pub(crate) fn withdraw(&self) {
+        let whole = self.whole().get();
+        self.change_and_notify(|offer| {
+            (offer.trunk, offer.memory_bytes, offer.kv_tokens) = (None, whole.memory_bytes, whole.kv_tokens);
+            self.part.is_trunk_fixed.store(false, Ordering::Release);
+            let mut rest = self.rest();
+            (rest.stage_offer, rest.stage_loads, rest.basis) = (None, Vec::new(), None);
+        });
+    }
+
+    /// Sets this node's requests for the model, and whether it would serve one now.
+    pub(crate) fn set_activity(&self, waiting: u32, running: u32, is_ready: bool) {
+        let is_news = self.rest().activity.set_requests(waiting, running, is_ready, Instant::now());
+        self.node.activity.send_if_modified(|()| is_news);
+    }
+
+    /// Sets how far this node is with the weights that it was assigned.
+    pub(crate) fn set_progress(&self, bytes_assigned: u64, bytes_held: u64, problem: Option<&str>) {
+        let problem = problem.map(|problem| abridged(problem, PROBLEM_CHARS_MAX).into_owned());
+        self.change_activity(|activity| activity.progress = Progress { bytes_assigned, bytes_held, problem });
+    }
+
+    /// Sets the memory that each device needs for the model beyond its ledger.
+    pub(crate) fn set_overhead(&self, bytes: u64) {
+        self.change_activity(|activity| activity.scratch_bytes = bytes);
+    }
+
+    /// Tells the planner that a training run holds the model.
+    pub(crate) fn keep(&self) -> Kept {
+        self.change_activity(|activity| activity.keepers += 1);
+        Kept(self.clone())
+    }
+
+    fn change_activity(&self, change: impl FnOnce(&mut Activity)) {
+        change(&mut self.rest().activity);
+        self.node.activity.send_replace(());
+    }
+
+    pub(super) fn activity(&self) -> Activity {
+        self.rest().activity.clone()
+    }
+
+    /// All of it, as peers would read it now.
+    pub(in crate::mesh) fn advert(&self) -> ModelAdvert {
+        self.advert_with(self.activity())
+    }
+
+    pub(super) fn advert_with(&self, activity: Activity) -> ModelAdvert {
+        // In the reverse of the order in which hosting sets them, so that none is older than the basis or the stage offer says.
+        let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
+        ModelAdvert {
+            offer,
+            basis,
+            allowance: *self.part.allowance.borrow(),
+            trunk_accepts: self.trunk_accepts(),
+            stage_offer: stage_offer.as_deref().cloned(),
+            stage_loads: self.stage_loads(),
+            vram_bytes: about.vram_bytes,
+            speed_age_s: about.speed_age_s,
+            demand: activity.demand(basis.map(|basis| basis.load), Instant::now()),
+            progress: activity.progress,
+        }
+    }
+
+    /// Sets where the API listens. Call it before [`publish`](super::publish).
+    pub(crate) fn set_api(&self, api: ApiAddress) {
+        self.node.api.get_or_init(|| api);
+    }
+
+    pub(super) fn api(&self) -> Option<ApiAddress> {
+        self.node.api.get().copied()
+    }
+
+    /// At which precision this node holds the trunk, once it has decided.
+    pub fn trunk(&self) -> Option<Precision> {
+        self.part.offer.borrow().trunk
+    }
+
+    /// Sets how fast the device computes experts.
+    pub fn set_speed(&self, speed: SpeedReport) {
+        self.rest().measured.get_or_insert_with(Instant::now);
+        self.change(|offer| offer.speed = Some(speed));
+    }
+
+    /// Sets that precision.
+    pub fn set_trunk(&self, trunk: Precision) {
+        self.change(|offer| offer.trunk = Some(trunk));
+    }
+
+    /// Says that the whole trunk does not fit this node.
+    pub(crate) fn clear_trunk(&self) {
+        self.change(|offer| offer.trunk = None);
+    }
+
+    /// Sets that precision until the offer is [withdrawn](Self::withdraw).
+    pub(crate) fn fix_trunk(&self, trunk: Precision) {
+        self.change_and_notify(|offer| {
+            offer.trunk = Some(trunk);
+            self.part.is_trunk_fixed.store(true, Ordering::Release);
+        });
+    }
+
+    /// Says that this node computes nothing.
+    pub fn set_store_only(&self) {
+        self.change(|offer| offer.store_only = true);
+    }
+
+    /// Sets what the ledger may reach, in bytes.
+    pub fn set_memory(&self, memory_bytes: u64) {
+        self.change(|offer| offer.memory_bytes = memory_bytes);
+    }
+
+    /// Sets the bytes of the disk quota that the model may use.
+    pub(crate) fn set_disk(&self, disk_bytes: Option<u64>) {
+        self.change(|offer| offer.disk_bytes = disk_bytes);
+    }
+
+    /// Sets the budgets that the node has settled on for its device. `memory_bytes` is what the ledger may reach.
+    pub(crate) fn set_limits(&self, limits: &Limits, memory_bytes: u64) {
+        self.rest().vram_bytes = limits.vram_bytes;
+        self.change_and_notify(|offer| (offer.memory_bytes, offer.kv_tokens) = (memory_bytes, limits.kv_tokens as u64));
+    }
+
+    /// Sets what of a model lies here, and whether that is all of it.
+    pub fn set_inventory(&self, model: ModelId, complete: bool, holds: Option<Holdings>) {
+        // Locked throughout, so that a part that is being created cannot miss it.
+        let mut models = lock(&self.node.models);
+        match &holds {
+            Some(holds) => models.holds.insert(model, holds.clone()),
+            None => models.holds.remove(&model),
+        };
+        for part in [&self.node.whole].into_iter().chain(models.parts.get(&model)) {
+            self.with(part.clone()).change(|offer| {
+                offer.holds.clone_from(&holds);
+                if offer.has_all_of(model) != complete {
+                    offer.complete_models.retain(|id| *id != model);
+                    offer.complete_models.extend(complete.then_some(model));
+                }
+            });
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Offer)) {
+        self.tell(self.part.offer.send_if_modified(|offer| {
+            let mut changed = Offer::clone(offer);
+            change(&mut changed);
+            let news = changed != **offer;
+            *offer = Arc::new(changed);
+            news
+        }));
+    }
+
+    /// Notifies subscribers even if the [`Offer`] stays the same, because something that is published with it has changed.
+    fn change_and_notify(&self, change: impl FnOnce(&mut Offer)) {
+        self.part.offer.send_modify(|offer| change(Arc::make_mut(offer)));
+        self.tell(true);
+    }
+
+    fn tell(&self, is_news: bool) -> bool {
+        self.node.offers.send_if_modified(|()| is_news)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use coel_model::kernels::kv::KvPrecision;
+
+    use super::*;
+
+    pub const LIMITS: Limits = Limits {
+        memory_bytes: 100,
+        vram_bytes: None,
+        offload_bytes: None,
+        disk_bytes: Some(50),
+        kv_tokens: 16,
+        kv: KvPrecision::F16,
+        experts: Bounds::AUTO,
+        trunk: Bounds::AUTO,
+    };
+
+    #[test]
+    fn only_a_change_of_the_offer_is_told() {
+        let own = OwnOffer::new(&LIMITS);
+        let mut changes = own.subscribe();
+        own.set_memory(100);
+        own.set_inventory(ModelId([3; 32]), false, None);
+        assert!(!changes.has_changed().unwrap());
+        own.set_inventory(ModelId([3; 32]), true, None);
+        own.set_trunk(Precision::Q8);
+        assert!(changes.has_changed().unwrap());
+        let offer = changes.borrow_and_update().clone();
+        assert!(offer.has_all_of(ModelId([3; 32])) && offer.trunk == Some(Precision::Q8), "{offer:?}");
+        assert_eq!((offer.memory_bytes, offer.disk_bytes, offer.kv_tokens), (100, Some(50), 16));
+        assert_eq!(offer.kv, Some(KvPrecision::F16));
+
+        assert_eq!(own.trunk_accepts(), Some(Bounds::AUTO));
+        own.fix_trunk(Precision::Q8);
+        assert!(changes.has_changed().unwrap() && own.trunk_accepts().is_none());
+
+        let (allowances, mut busy) = (own.allowance(), Allowance::default());
+        assert!(!own.set_allowance(busy) && !allowances.has_changed().unwrap());
+        busy.busy = true;
+        assert!(own.set_allowance(busy) && allowances.has_changed().unwrap());
+    }
+
+    #[test]
+    fn each_model_has_its_own_offer_and_keeps_its_inventory_when_unloaded() {
+        let (whole, first, second) = (OwnOffer::new(&LIMITS), ModelId([1; 32]), ModelId([2; 32]));
+        whole.set_inventory(first, true, None);
+        let (one, other, any) = (whole.for_model(first), whole.for_model(second), whole.any_changes());
+        assert!(one.get().has_all_of(first) && other.get().complete_models.is_empty());
+        one.set_inventory(second, true, None);
+        assert_eq!((&one.get().complete_models, &other.get().complete_models), (&vec![first], &vec![second]));
+
+        let (idle, untouched) = (one.advert(), other.subscribe());
+        one.set_memory(40);
+        one.fix_trunk(Precision::Q4);
+        one.set_stage_offer(StageOffer::default());
+        one.set_basis(1, Some(40));
+        assert_eq!((other.for_model(first).get().memory_bytes, whole.get().memory_bytes), (40, 100));
+        assert!(any.has_changed().unwrap() && !untouched.has_changed().unwrap());
+        one.withdraw();
+        assert_eq!(one.advert(), idle);
+    }
+}

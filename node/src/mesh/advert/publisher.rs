@@ -1,0 +1,248 @@
+//! Tells gossip what this node says, whenever that has changed enough.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coel_gossip::membership::overlay::FULL_MAX;
+use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
+use coel_store::{Log, ModelId};
+use tokio::time::sleep_until;
+use tracing::warn;
+
+use super::activity::Activity;
+use super::models::ModelAdverts;
+use super::{Facts, OwnOffer, encode};
+use crate::budget::Offer;
+use crate::mesh::admission::formats;
+use crate::mesh::members::own_addresses;
+use crate::placement::Allowance;
+
+/// How long adverts are urgent after a change that the leader waits for. Gossip keeps only the latest advert and its urgency, so
+/// one that follows at once must not delay the change.
+const URGENT_FOR: Duration = Duration::from_secs(2);
+
+/// Whether the others need to hear at once how far this node's log has got. By that they notice a disk that was put back, which does harm where the
+/// node votes. In a large mesh few do, and everybody hears of everybody: there the others say it along with their next offer.
+fn tells_progress(log: &Log) -> bool {
+    log.voters().borrow().contains(&log.node_id()) || log.state().borrow().members.len() <= FULL_MAX
+}
+
+/// This node's addresses, where the log cannot be relied on to spread them: it does not have them, or this node leads it. Who does not find the
+/// leader neither hears of an entry nor can propose one.
+fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
+    let own = log.node_id();
+    let is_logged = log.state().borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
+    if is_logged && *log.leader().borrow() != Some(own) { Vec::new() } else { addresses }
+}
+
+/// What was last said of the models.
+struct Said {
+    adverts: ModelAdverts,
+    activities: BTreeMap<ModelId, Activity>,
+    allowances: Vec<Allowance>,
+    at: Instant,
+    urgent_until: Instant,
+}
+
+fn registered(log: &Log) -> Vec<ModelId> {
+    log.state().borrow().models.keys().copied().collect()
+}
+
+/// The offer and the activity of each of `models` that has an offer of its own.
+fn parts(own: &OwnOffer, models: &[ModelId]) -> Vec<(ModelId, OwnOffer, Activity)> {
+    let part = |&id: &ModelId| {
+        let offer = own.of_model(id)?;
+        let activity = if models.len() > 1 { offer.activity() } else { offer.activity().without_requests() };
+        Some((id, offer, activity))
+    };
+    models.iter().filter_map(part).collect()
+}
+
+impl Said {
+    fn new() -> Self {
+        let (adverts, now) = (ModelAdverts { run: rand::random(), ..ModelAdverts::default() }, Instant::now());
+        let allowances = vec![Allowance::default()];
+        Self { adverts, activities: BTreeMap::new(), allowances, at: now, urgent_until: now }
+    }
+
+    /// Takes the present state of `models`. Returns whether it says anything new, apart from ages and stage loads.
+    fn update(&mut self, own: &OwnOffer, models: &[ModelId]) -> bool {
+        let parts = parts(own, models);
+        let each = parts.iter().map(|(id, offer, activity)| (*id, offer.advert_with(activity.clone()))).collect();
+        let mut adverts = ModelAdverts { each, ..self.adverts };
+        adverts.serial += u64::from(adverts.each != self.adverts.each);
+        let activities: BTreeMap<_, _> = parts.into_iter().map(|(id, _, activity)| (id, activity)).collect();
+        let mut allowances: Vec<_> = adverts.each.values().map(|advert| advert.allowance).collect();
+        allowances.push(*own.allowance().borrow());
+        allowances.dedup();
+        let is_urgent = |(id, activity): (&ModelId, &Activity)| {
+            self.activities.get(id).is_some_and(|said| activity.is_urgent_after(said))
+        };
+        self.at = Instant::now();
+        if allowances != self.allowances || (models.len() > 1 && activities.iter().any(is_urgent)) {
+            self.urgent_until = self.at + URGENT_FOR;
+        }
+        let is_news = activities != self.activities || adverts.offers_other_than(&self.adverts);
+        (self.adverts, self.activities, self.allowances) = (adverts, activities, allowances);
+        is_news
+    }
+
+    /// Resolves when a change of activity is due to be said.
+    async fn until_due(&self, own: &OwnOffer, models: &[ModelId]) {
+        let mut changes = own.activity_changes();
+        loop {
+            let due =
+                |(id, _, activity): (ModelId, OwnOffer, Activity)| activity.due(self.activities.get(&id)?, self.at);
+            let due = parts(own, models).into_iter().filter_map(due).min();
+            tokio::select! {
+                () = sleep_until(due.unwrap_or(self.at).into()), if due.is_some() => return,
+                _ = changes.changed() => {}
+            }
+        }
+    }
+}
+
+/// Encodes `facts`, without as many lists of holdings as it takes to fit.
+fn encode_within_limit(facts: &mut Facts) -> Bytes {
+    loop {
+        let encoded = encode(facts);
+        if encoded.len() <= FACTS_BYTES_MAX || !facts.models.shrink() {
+            return encoded;
+        }
+    }
+}
+
+/// The node's whole offer and its models, without what comes from the log.
+fn facts(own: &OwnOffer, models: ModelAdverts) -> Facts {
+    let mut offer = Offer::clone(&own.get());
+    // What remains is of an import whose model is about to be registered.
+    offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
+    offer.complete_models.retain(|id| !models.each.contains_key(id));
+    Facts {
+        offer,
+        speaks: Some(formats::spoken()),
+        about: own.about(),
+        allowance: Some(*own.allowance().borrow()).filter(|allowance| *allowance != Allowance::default()),
+        trunk_accepts: own.trunk_accepts(),
+        stage_offer: own.stage_offer().as_deref().cloned(),
+        stage_loads: own.stage_loads(),
+        api: own.api(),
+        budget: Some(own.budget()),
+        models,
+        ..Facts::default()
+    }
+}
+
+/// Tells gossip this node's offers whenever they change, its demand for each model, and how far its log has got.
+pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) {
+    let (own, log) = (own.whole(), log.unscoped());
+    let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
+    let (mut changes, mut standing) = (own.any_changes(), log.standing());
+    let (mut state, mut voters) = (log.state(), log.voters());
+    let (mut said, mut models) = (Said::new(), Vec::new());
+    loop {
+        state.mark_unchanged();
+        voters.mark_unchanged();
+        listening.mark_unchanged();
+        leader.mark_unchanged();
+        for id in std::mem::replace(&mut models, registered(&log)) {
+            if !models.contains(&id) {
+                // Its blobs are being deleted, and it may be registered again.
+                own.set_inventory(id, false, None);
+                own.for_model(id).set_activity(0, 0, false);
+            }
+        }
+        changes.mark_unchanged();
+        let is_news = said.update(&own, &models);
+        let mut facts = Facts {
+            log: Some((log.mesh_id(), log.node_id(), log.progress())),
+            has_lost_log: standing.borrow_and_update().is_lost(),
+            addresses: unlogged(&log, own_addresses(&gossip, &announced)),
+            ..facts(&own, said.adverts.clone())
+        };
+        // Rollbacks are noticed by the last progress that the others have heard of a voter.
+        let is_urgent =
+            voters.borrow().contains(&log.node_id()) || !facts.addresses.is_empty() || said.at < said.urgent_until;
+        if let Err(error) = gossip.set_facts(encode_within_limit(&mut facts), is_urgent) {
+            warn!(%error, "this node's advertisement is too large to gossip");
+        }
+        if is_news {
+            own.said().send_replace(Arc::new(facts.models));
+        }
+        let changed = loop {
+            let changed = tokio::select! {
+                changed = changes.changed() => break changed,
+                () = said.until_due(&own, &models) => break Ok(()),
+                changed = standing.changed() => break changed,
+                changed = listening.changed() => break changed,
+                changed = leader.changed() => changed,
+                changed = state.changed() => changed,
+                changed = voters.changed() => changed,
+            };
+            if changed.is_err() || tells_progress(&log) || registered(&log) != models {
+                break changed;
+            }
+        };
+        if changed.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Holdings, Precision, cbor};
+    use serde::Serialize;
+
+    use super::super::own::tests::LIMITS;
+    use super::*;
+
+    fn models(count: u8) -> Vec<ModelId> {
+        (0..count).map(|index| ModelId([index; 32])).collect()
+    }
+
+    /// The longest list that a node makes.
+    fn holdings(model: ModelId) -> Holdings {
+        #[derive(Serialize)]
+        struct Listed {
+            model: ModelId,
+            bits: serde_bytes::ByteBuf,
+        }
+        cbor::from_slice(&cbor::to_vec(&Listed { model, bits: vec![0xff; 8 << 10].into() }).unwrap(), 1 << 20).unwrap()
+    }
+
+    #[tokio::test]
+    async fn eight_of_the_largest_models_fit_into_an_advert_and_loaded_ones_keep_their_holdings() {
+        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(8), Said::new());
+        for &id in &models {
+            own.for_model(id).set_progress(u64::MAX, u64::MAX, Some(&"\u{1f600}".repeat(100_000)));
+            own.set_inventory(id, id == models[7], Some(holdings(id)));
+        }
+        own.for_model(models[0]).set_basis(1, Some(10));
+        said.update(&own, &models);
+        let encoded = encode_within_limit(&mut facts(&own, said.adverts));
+        let read = cbor::from_slice::<Facts>(&encoded, FACTS_BYTES_MAX).unwrap().models.each;
+        let listed: Vec<_> = read.values().map(|advert| advert.offer.holds.is_some()).collect();
+        assert!(listed[0] && !listed[7] && listed.iter().filter(|listed| **listed).count() >= 5, "{listed:?}");
+        assert!(read[&models[7]].offer.has_all_of(models[7]));
+    }
+
+    #[tokio::test]
+    async fn requests_are_news_only_with_several_models() {
+        for count in [1, 2] {
+            let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(count), Said::new());
+            let offer = own.for_model(models[0]);
+            assert!(said.update(&own, &models) && !said.update(&own, &models));
+            let idle = said.adverts.clone();
+            offer.set_activity(0, 1, false);
+            assert_eq!((said.update(&own, &models), said.adverts.is_newer_than(&idle)), (count > 1, count > 1));
+            offer.set_activity(1, 1, false);
+            said.until_due(&own, &models).await;
+            assert!(said.update(&own, &models) && said.adverts.each[&models[0]].demand.waiting == 1);
+            offer.set_trunk(Precision::Q8);
+            assert!(said.update(&own, &models));
+        }
+    }
+}

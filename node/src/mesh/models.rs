@@ -1,0 +1,173 @@
+//! Views of single models, and what the members say of each model.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coel_gossip::PeerView;
+use coel_store::{ModelId, NodeId, Replicated, Resident};
+
+use super::advert::{Basis, ModelAdvert};
+use super::view::liveness;
+use super::{MeshView, OwnOffer};
+use crate::base::ids;
+use crate::placement::models::{Facts, NodeBudget, NodeFacts, Unloadable};
+use crate::placement::{Liveness, MeshContext, MeshFacts, model_to_serve};
+
+/// What each member has said of one model, if anything, and whether it is reachable.
+pub(super) type Adverts = BTreeMap<NodeId, (Liveness, Option<ModelAdvert>)>;
+
+/// One member's state of one model.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ModelMember {
+    /// Whether it would serve a request now.
+    pub is_ready: bool,
+    /// Its requests that wait for the model to be loaded.
+    pub requests_waiting: u32,
+    /// Peers report these only in a mesh with several models.
+    pub requests_running: u32,
+    /// The weights that it was assigned, and how many of those bytes it has.
+    pub bytes_assigned: u64,
+    pub bytes_held: u64,
+    /// Why it cannot load them.
+    pub problem: Option<String>,
+}
+
+impl MeshView {
+    /// The model that this view is scoped to.
+    pub(crate) fn model(&self) -> Option<ModelId> {
+        self.log().model()
+    }
+
+    /// How the model of a scoped view is loaded; `None` if it is not.
+    pub(crate) fn resident(&self) -> Option<Resident> {
+        let Replicated { state, extensions, .. } = self.log().replicated().borrow().clone();
+        extensions.resident(&state, self.model()?)
+    }
+
+    /// Resolves once the model of a scoped view is loaded, with the number of that load.
+    pub(crate) async fn until_loaded(&self) -> u64 {
+        self.until(|resident| resident.map(|resident| resident.load)).await
+    }
+
+    /// Resolves once this `load` of the model has ended.
+    pub(crate) async fn until_unloaded(&self, load: u64) {
+        self.until(|resident| resident.is_none_or(|resident| resident.load != load).then_some(())).await;
+    }
+
+    async fn until<T>(&self, look: impl Fn(Option<Resident>) -> Option<T>) -> T {
+        let mut changes = self.log().replicated();
+        loop {
+            if let Some(found) = look(self.resident()) {
+                return found;
+            }
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Whether a request may have to wait for a load: the mesh has had a second model, or an operator has unloaded the first.
+    pub(crate) fn loads_on_demand(&self) -> bool {
+        self.log().unscoped().extensions().borrow().revision > 0
+    }
+
+    /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`].
+    fn each_member<T>(&self, mut read: impl FnMut(NodeId, Option<&PeerView>) -> Option<T>) -> BTreeMap<NodeId, T> {
+        let (state, peers) = (self.state(), self.peers());
+        let each = state.members.iter().filter_map(|(&node, member)| {
+            let peer = if node == self.node() { None } else { Some(peers.get(&ids::peer_id(&member.peer)?)?) };
+            Some((node, read(node, peer)?))
+        });
+        each.collect()
+    }
+
+    /// The model whose offers this view reads: its own, or else the default one.
+    pub(super) fn subject(&self) -> Option<ModelId> {
+        self.model().or_else(|| model_to_serve(&self.state()).map(|(id, _)| id))
+    }
+
+    /// What a member says of this view's model.
+    pub(crate) fn advert_of(&self, node: NodeId, peer: Option<&PeerView>) -> Option<ModelAdvert> {
+        self.advert_for(self.subject(), node, peer)
+    }
+
+    fn advert_for(&self, model: Option<ModelId>, node: NodeId, peer: Option<&PeerView>) -> Option<ModelAdvert> {
+        if node == self.node() {
+            Some(self.own_offer_to(model).advert())
+        } else {
+            self.heard().advert(node, peer?, model)
+        }
+    }
+
+    pub(super) fn own_offer_to(&self, model: Option<ModelId>) -> OwnOffer {
+        model.and_then(|id| self.offer().of_model(id)).unwrap_or_else(|| self.offer().whole())
+    }
+
+    pub(super) fn adverts(&self, model: Option<ModelId>) -> Adverts {
+        self.each_member(|node, peer| Some((peer.map_or(Liveness::Up, liveness), self.advert_for(model, node, peer))))
+    }
+
+    fn node_budget(&self, node: NodeId, peer: Option<&PeerView>) -> Option<NodeBudget> {
+        if node == self.node() { Some(self.offer().budget()) } else { self.heard().budget(node, peer?) }
+    }
+
+    /// The memory that a member's models share.
+    pub(crate) fn budget_of(&self, node: NodeId) -> Option<u64> {
+        let (peer, peers) = (ids::peer_id(&self.state().members.get(&node)?.peer)?, self.peers());
+        self.node_budget(node, peers.get(&peer)).map(|budget| budget.memory_bytes)
+    }
+
+    /// The state of `model` on each member that is not down.
+    pub(crate) fn members_of(&self, model: ModelId) -> BTreeMap<NodeId, ModelMember> {
+        self.each_member(|node, peer| {
+            let is_live = peer.is_none_or(|peer| liveness(peer) != Liveness::Down);
+            let ModelAdvert { demand, progress, .. } = self.advert_for(Some(model), node, peer).filter(|_| is_live)?;
+            Some(ModelMember {
+                is_ready: demand.ready.is_some(),
+                requests_waiting: demand.waiting,
+                requests_running: demand.running,
+                bytes_assigned: progress.bytes_assigned,
+                bytes_held: progress.bytes_held,
+                problem: progress.problem.as_deref().map(super::advert::printable_problem),
+            })
+        })
+    }
+
+    /// What this node knows for deciding which models are loaded.
+    pub(crate) fn model_inputs(&self) -> Facts {
+        let Replicated { state, extensions, .. } = self.log().unscoped().replicated().borrow().clone();
+        let mut facts = Facts::new(self.node(), self.leader(), state.clone(), extensions);
+        facts.sizes = state.models.keys().filter_map(|&id| Some((id, self.model_meta(id)?.sizes.clone()))).collect();
+        facts.nodes = self.each_member(|node, peer| {
+            let mut facts = NodeFacts::new(peer.map_or(Liveness::Up, liveness), self.node_budget(node, peer));
+            for &id in state.models.keys() {
+                if let Some(advert) = self.advert_for(Some(id), node, peer) {
+                    facts.demand.insert(id, advert.demand);
+                    facts.complete.extend(advert.offer.has_all_of(id).then_some(id));
+                }
+            }
+            Some(facts)
+        });
+        facts
+    }
+
+    /// Why a registered model cannot be loaded beside the pinned ones. `None` also while that is not known.
+    pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
+        let why = self.model_inputs().can_load(id).err()?;
+        matches!(why, Unloadable::Short(_)).then(|| why.to_string())
+    }
+
+    /// The inputs of a model's planner, in which a live member whose offer is for another load or share has made none yet.
+    pub(super) fn planning_inputs(&self) -> (MeshFacts, MeshContext) {
+        let (mut adverts, resident) = (self.adverts(self.subject()), self.resident());
+        for (&node, (liveness, advert)) in &mut adverts {
+            let Some((advert, resident)) = advert.as_mut().zip(resident.as_ref()) else { continue };
+            let wanted = Basis { load: resident.load, share_bytes: resident.share(node) };
+            if *liveness != Liveness::Down && !advert.is_for(wanted) {
+                (Arc::make_mut(&mut advert.offer).trunk, advert.stage_offer) = (None, None);
+            }
+        }
+        let inputs = (self.facts_from(&adverts), self.context_from(adverts));
+        if self.resident() == resident { inputs } else { self.planning_inputs() }
+    }
+}
