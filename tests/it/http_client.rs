@@ -27,45 +27,52 @@ async fn run(command: &mut Command) -> Result<String, String> {
     if output.status.success() { Ok(said) } else { Err(format!("{command:?}: {}\n{said}", output.status)) }
 }
 
-/// The path of a Python interpreter that has the clients installed.
-async fn client() -> Result<PathBuf, String> {
-    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("openai-client");
+/// The interpreter of the virtual environment `name`, with these requirements installed.
+async fn install(name: &str, requirements: &[&str]) -> Result<PathBuf, String> {
+    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let python = venv.join("bin/python");
+    let modules: Vec<_> = requirements.iter().filter_map(|requirement| requirement.split("==").next()).collect();
     let has_client = |python: &Path| {
         let mut command = Command::new(python);
-        command.args(["-c", "import openai, anthropic; print(openai.__version__, anthropic.__version__)"]);
+        command.args(["-c", &format!("import {}", modules.join(", "))]);
         command
     };
     if run(&mut has_client(&python)).await.is_ok() {
         return Ok(python);
     }
     run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv)).await?;
-    let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "openai", "anthropic"];
-    run(Command::new(&python).args(pip)).await?;
+    let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
+    run(Command::new(&python).args(pip).args(requirements)).await?;
     run(&mut has_client(&python)).await?;
     Ok(python)
 }
 
+/// Like [`install`]. `None` if that fails and the test may be skipped.
+pub async fn python_with(name: &str, requirements: &[&str]) -> Option<PathBuf> {
+    let installed = install(name, requirements).await;
+    if let Err(reason) = &installed {
+        eprintln!("THE CLIENTS WERE NOT TESTED: they could not be installed\n{reason}");
+        let known = std::env::var("COEL_SKIP_PYTHON").is_ok_and(|value| value == "1");
+        assert!(known, "install python3 with venv and allow PyPI, or set COEL_SKIP_PYTHON=1\n{reason}");
+    }
+    installed.ok()
+}
+
+/// Runs a script of `tests/python` and returns its output.
+pub async fn run_script(python: &Path, script: &str, args: &[&str]) -> Result<String, String> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python").join(script);
+    // The node is on this machine, so no proxy applies, even if PyPI is reached through one.
+    run(Command::new(python).arg(script).args(args).env("NO_PROXY", "127.0.0.1").env("no_proxy", "127.0.0.1")).await
+}
+
 #[tokio::test]
 async fn the_unmodified_clients_work() {
-    let python = match client().await {
-        Ok(python) => python,
-        Err(reason) => {
-            eprintln!("THE CLIENTS WERE NOT TESTED: they could not be installed\n{reason}");
-            let known = std::env::var("COEL_SKIP_PYTHON").is_ok_and(|value| value == "1");
-            assert!(known, "install python3 with venv and allow PyPI, or set COEL_SKIP_PYTHON=1\n{reason}");
-            return;
-        }
-    };
+    let Some(python) = python_with("openai-client", &["openai", "anthropic"]).await else { return };
     let _turn = turn().await;
     let (mesh, _, _) = mesh(1, 100).await;
     let api = mesh.nodes()[0].api().unwrap();
     for script in ["openai_client.py", "anthropic_client.py"] {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python").join(script);
-        let mut client = Command::new(&python);
-        // The node is on this machine, so no proxy applies, even if PyPI is reached through one.
-        client.arg(script).args([&api, MODEL, "Paris"]).env("NO_PROXY", "127.0.0.1").env("no_proxy", "127.0.0.1");
-        match run(&mut client).await {
+        match run_script(&python, script, &[&api, MODEL, "Paris"]).await {
             Ok(transcript) => println!("{transcript}"),
             Err(reason) => panic!("{reason}\n{}", mesh.nodes()[0].tail()),
         }

@@ -1,4 +1,4 @@
-//! The HTTP API of a node: OpenAI's and Anthropic's endpoints, health, metrics and the dashboard page.
+//! The HTTP API of a node: OpenAI's, Anthropic's and Ollama's endpoints, health, metrics and the dashboard page.
 //!
 //! [`http`] serves any implementation of [`service::Service`]. The crate knows nothing of the mesh: no log, members, gossip or
 //! placement. Its tests use a scripted service.

@@ -135,6 +135,18 @@ impl Found {
                 self.request(&format!("{route} (stream)"), post().json(&body)).await;
             }
         }
+        for path in ["/api/version", "/api/tags", "/api/ps"] {
+            self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
+        }
+        let options = json!({"temperature": 0, "num_predict": 3});
+        let body = json!({"model": MODEL, "options": options, "stream": false});
+        for (path, field, prompt) in
+            [("chat", "messages", messages), ("generate", "prompt", json!(QUESTION)), ("show", "verbose", json!(false))]
+        {
+            let mut body = body.clone();
+            body[field] = prompt;
+            self.request(&format!("POST /api/{path}"), client.post(format!("{api}/api/{path}")).json(&body)).await;
+        }
     }
 
     async fn request(&mut self, route: &str, request: reqwest::RequestBuilder) {

@@ -1,21 +1,29 @@
 //! From a request that was read to its reply: finds the model, asks the service, and hands its events to the reply of the
 //! request's dialect.
 //!
-//! The invariant: a fault before the first token has a status of its own, and names the field of the dialect.
+//! The invariant: a fault before the first token has a status of its own, and names the field of the dialect. The exception is
+//! a stream whose model takes a while to load: it has begun, to send keep-alives, so it ends with an error chunk.
 
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use axum::response::Response;
+use futures::FutureExt;
+use tokio::time::{Instant, timeout};
 
 use super::body::Turn;
 use super::error::ApiError;
 use super::models::Catalog;
 use super::openai::{Asked, tools};
-use super::reply::{self, Callable, Completion, Reply, Shape, Spell, Wishes};
+use super::reply::{self, Accepted, Callable, Completion, Reply, Shape, Spell, Wishes};
 use super::routes::{App, unix_seconds};
-use super::stream::{self, Events};
-use crate::service::{GenerateRequest, Prompt, PromptUsage, ServiceError};
+use super::stream::{self, Events, Framing, Source};
+use crate::service::{GenerateRequest, ModelState, Prompt, Readiness, ServiceError};
 
+/// How long a stream waits for its model before it begins with keep-alives.
+const LOAD_SILENCE: Duration = Duration::from_secs(2);
+/// How often a request that is not accepted yet checks whether it waits for its model.
+const STATE_CHECK: Duration = Duration::from_millis(100);
 /// Tool calls in a chat's history, and likewise tool results. With 8 tokens each, they fill a context of 128K.
 pub(super) const CALLS_MAX: usize = 16_384;
 /// Unknown fields are logged once each, up to this many: clients could make up names for ever.
@@ -41,6 +49,51 @@ impl Dialect {
     }
 }
 
+/// The model that a request selects.
+#[derive(Debug, Clone)]
+pub(super) struct Target {
+    /// As replies name it.
+    pub name: String,
+    /// The id of the base model.
+    pub id: String,
+    /// With the adapter's version, if there is an adapter.
+    pinned_id: String,
+    is_default: bool,
+    /// The request's field that holds the prompt.
+    prompt_field: &'static str,
+}
+
+impl Target {
+    /// # Errors
+    /// 404.
+    pub fn find(app: &App, asked: Option<&str>, prompt_field: &'static str) -> Result<Self, ApiError> {
+        let catalog = Catalog::of(app);
+        let found = catalog.find(asked).map_err(|error| refusal(&error, prompt_field, || app.service.readiness()))?;
+        Ok(Self {
+            name: asked.map_or_else(|| found.public_id(&catalog.models), str::to_owned),
+            id: found.model.id.clone(),
+            pinned_id: found.pinned_id(),
+            is_default: catalog.default_model().is_none_or(|default| default == found.model),
+            prompt_field,
+        })
+    }
+
+    /// An error of the service about this model.
+    pub fn refusal(&self, app: &App, error: &ServiceError) -> ApiError {
+        refusal(error, self.prompt_field, || {
+            // The node's progress is that of the default model, so it is left out for the others.
+            let readiness = app.service.readiness();
+            Readiness { ready: readiness.ready || !self.is_default, ..readiness }
+        })
+    }
+
+    /// Gives the bytes of its tokens.
+    pub fn spell(&self, app: &App) -> Spell {
+        let (service, model) = (app.service.clone(), self.id.clone());
+        Arc::new(move |token| service.token_bytes(&model, token))
+    }
+}
+
 /// Answers a request.
 ///
 /// # Errors
@@ -50,24 +103,72 @@ pub(super) async fn answer(
     dialect: Dialect,
     (mut asked, turn): (Asked, Turn),
 ) -> Result<Response, ApiError> {
-    check_ignored(app, &asked.ignored)?;
-    check_history(dialect, &asked)?;
-    asked.ignored.extend(tools::unenforced(asked.form.as_ref()).await);
-    let catalog = Catalog::of(app);
-    let found = catalog.find(asked.model.as_deref()).map_err(|error| refusal(app, dialect, &error))?;
-    let name = &asked.model.clone().unwrap_or_else(|| found.public_id(&catalog.models));
-    tracing::debug!(model = name, ?dialect, stream = asked.stream, "asked");
-    let tools = match asked.prompts.first() {
-        Some(Prompt::Chat(conversation)) => conversation.tools.clone(),
-        _ => Vec::new(),
-    };
-    let callable = Callable { tools, once: asked.one_call };
-    let (prompts, echoed) = (asked.prompts.len(), if asked.echo { asked.prompts.clone() } else { Vec::new() });
+    let target = check(app, dialect.prompt_field(), &mut asked).await?;
+    tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "asked");
+    let reply = reply(app, dialect, &target, &asked);
+    respond(app, &target, (asked, turn), reply, Framing::ServerSent).await
+}
 
-    let mut receivers = Vec::new();
+/// Checks what can be checked without the service, and finds the model.
+///
+/// # Errors
+/// 400 or 404.
+pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Asked) -> Result<Target, ApiError> {
+    check_ignored(app, &asked.ignored)?;
+    check_history(prompt_field, asked)?;
+    asked.ignored.extend(tools::unenforced(asked.form.as_ref()).await);
+    Target::find(app, asked.model.as_deref(), prompt_field)
+}
+
+/// Submits a request, and sends its events through `reply`.
+///
+/// # Errors
+/// Everything that can be said before the first token.
+pub(super) async fn respond(
+    app: &App,
+    target: &Target,
+    (asked, mut turn): (Asked, Turn),
+    mut reply: Box<dyn Reply>,
+    framing: Framing,
+) -> Result<Response, ApiError> {
+    let refused = |error: ServiceError| target.refusal(app, &error);
+    let (is_streamed, silent_until) = (asked.stream, Instant::now() + LOAD_SILENCE.min(app.keepalive));
+    let mut submission = submit(app.clone(), target.clone(), asked).boxed();
+    let source = loop {
+        if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
+            let (events, accepted) = submitted.map_err(refused)?;
+            reply.accept(accepted);
+            // What was large is tokens now.
+            drop(turn);
+            if !is_streamed {
+                return stream::whole(reply, events).await.map_err(refused);
+            }
+            break Source::Running(events);
+        }
+        // A long prompt takes seconds too, but its refusal must keep its status.
+        if app.service.model_state(&target.id) != ModelState::Loaded {
+            if let Some(turn) = &mut turn {
+                turn.park();
+            }
+            if is_streamed && Instant::now() >= silent_until {
+                break Source::Waiting(submission.inspect(move |_| drop(turn)).boxed());
+            }
+        }
+    };
+    let fault = {
+        let (app, target) = (app.clone(), target.clone());
+        move |error: &ServiceError| target.refusal(&app, error)
+    };
+    stream::streamed(reply, source, (framing, app.keepalive), fault).await.map_err(refused)
+}
+
+/// Resolves once the service has accepted all prompts, which includes loading the model.
+async fn submit(app: App, target: Target, mut asked: Asked) -> Result<(Events, Accepted), ServiceError> {
+    let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
+    let (mut events, mut first) = (Events::new(app.closing.clone()), None);
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = GenerateRequest {
-            model: found.pinned_id(),
+            model: target.pinned_id.clone(),
             prompt,
             answers: asked.answers,
             params: asked.params.clone(),
@@ -75,25 +176,33 @@ pub(super) async fn answer(
             sampling: asked.sampling,
             form: asked.form.clone(),
         };
-        let submitted = app.service.submit_traced(request).await;
-        receivers.extend(submitted.map_err(|error| refusal(app, dialect, &error))?);
+        let answers = events.read_during(until_closing(&app, app.service.submit_traced(request))).await?;
+        first = first.or_else(|| answers.first().map(|answer| answer.prompt.clone()));
+        events.add(answers);
     }
-    // Prompts are repeated once for each answer, so they are accepted first.
-    let prompt = receivers.first().map(|answer| answer.prompt.clone()).unwrap_or_default();
-    let reply = reply(app, dialect, (name, &found.model.id), &asked, (prompts, &echoed), callable, prompt);
-    // What was large is tokens now.
-    drop(turn);
-    let events = Events::new(receivers, app.closing.clone());
-    let reply = if asked.stream {
-        let fault = {
-            let app = app.clone();
-            move |error: &ServiceError| refusal(&app, dialect, error)
-        };
-        stream::server_sent(reply, events, app.keepalive, fault).await
-    } else {
-        stream::whole(reply, events).await
+    let spell = target.spell(&app);
+    let prefix = |prompt: Prompt| match prompt {
+        Prompt::Text(text) => text,
+        Prompt::Tokens(tokens) => {
+            let bytes: Vec<u8> = tokens.iter().flat_map(|token| spell(*token)).collect();
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+        Prompt::Chat(_) => String::new(),
     };
-    reply.map_err(|error| refusal(app, dialect, &error))
+    let accepted = Accepted {
+        prompt: first.unwrap_or_default(),
+        prefixes: echoed.into_iter().flat_map(|prompt| vec![prefix(prompt); asked.answers]).collect(),
+        source_type: app.service.source_type(&target.id),
+    };
+    Ok((events, accepted))
+}
+
+/// Ends a wait for the service when the server closes.
+pub(super) async fn until_closing<T>(
+    app: &App,
+    waiting: impl Future<Output = Result<T, ServiceError>>,
+) -> Result<T, ServiceError> {
+    app.closing.run_until_cancelled(waiting).await.unwrap_or_else(|| Err(stream::shutting_down()))
 }
 
 /// The tokens of a request's prompts.
@@ -101,28 +210,28 @@ pub(super) async fn answer(
 /// # Errors
 /// As for an answer.
 pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, Turn)) -> Result<usize, ApiError> {
-    check_history(dialect, &asked)?;
-    let catalog = Catalog::of(app);
-    let found = catalog.find(asked.model.as_deref()).map_err(|error| refusal(app, dialect, &error))?;
+    check_history(dialect.prompt_field(), &asked)?;
+    let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field())?;
     let mut tokens = 0;
     for prompt in asked.prompts {
-        let counted = app.service.count(&found.model.id, prompt).await;
-        tokens += counted.map_err(|error| refusal(app, dialect, &error))?;
+        let counted = app.service.count(&target.id, prompt).await;
+        tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
     Ok(tokens)
 }
 
-fn reply(
-    app: &App,
-    dialect: Dialect,
-    (name, model): (&str, &str),
-    asked: &Asked,
-    (prompts, echoed): (usize, &[Prompt]),
-    callable: Callable,
-    prompt: Arc<PromptUsage>,
-) -> Box<dyn Reply> {
+/// What the answers to a request may call.
+pub(super) fn callable(asked: &Asked) -> Callable {
+    let tools = match asked.prompts.first() {
+        Some(Prompt::Chat(conversation)) => conversation.tools.clone(),
+        _ => Vec::new(),
+    };
+    Callable { tools, once: asked.one_call }
+}
+
+fn reply(app: &App, dialect: Dialect, target: &Target, asked: &Asked) -> Box<dyn Reply> {
     let (entropy, created) = (rand::random(), unix_seconds());
-    let ignored = asked.ignored.clone();
+    let (name, callable, ignored) = (target.name.as_str(), callable(asked), asked.ignored.clone());
     let shape = match dialect {
         Dialect::Chat => Shape::Chat,
         Dialect::Completion => Shape::Text,
@@ -130,38 +239,21 @@ fn reply(
             let repeated = asked.repeated.clone();
             return Box::new(reply::Response::new(name, (entropy, created), callable, repeated, ignored));
         }
-        Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored).with_prompt(prompt)),
+        Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
-    let spell = spell(app, model);
-    let prefix = |prompt: &Prompt| match prompt {
-        Prompt::Text(text) => text.clone(),
-        Prompt::Tokens(tokens) => {
-            let bytes: Vec<u8> = tokens.iter().flat_map(|token| spell(*token)).collect();
-            String::from_utf8_lossy(&bytes).into_owned()
-        }
-        Prompt::Chat(_) => String::new(),
-    };
-    let prefixes = echoed.iter().map(prefix);
-    let wishes = Wishes {
-        logprobs: asked.params.logprobs.is_some(),
-        include_usage: asked.include_usage,
-        prefixes: prefixes.flat_map(|prefix| vec![prefix; asked.answers]).collect(),
-        ignored,
-        callable,
-        source_type: app.service.source_type(model),
-    };
-    let answers = (prompts, asked.answers);
-    Box::new(Completion::new((shape, name), (entropy, created), spell.clone(), answers, wishes))
+    let logprobs = asked.params.logprobs.is_some();
+    let wishes = Wishes { logprobs, include_usage: asked.include_usage, ignored, callable };
+    let answers = (asked.prompts.len(), asked.answers);
+    Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, wishes))
 }
 
 /// Refuses a history that would take many seconds to render, only to exceed the context.
-fn check_history(dialect: Dialect, asked: &Asked) -> Result<(), ApiError> {
+fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
     let Some(Prompt::Chat(chat)) = asked.prompts.first() else { return Ok(()) };
     let calls = chat.messages.iter().map(|message| message.calls.len()).sum();
     let results = chat.messages.iter().filter(|message| message.role == "tool").count();
     for (count, what) in [(calls, "tool calls"), (results, "tool results")] {
         if count > CALLS_MAX {
-            let field = dialect.prompt_field();
             let message = format!("`{field}` has {count} {what}, but may have {CALLS_MAX}: leave out the oldest ones");
             return Err(ApiError::field(field, message).code("context_length_exceeded"));
         }
@@ -185,14 +277,8 @@ fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn spell(app: &App, model: &str) -> Spell {
-    let service = app.service.clone();
-    let model = model.to_owned();
-    Arc::new(move |token| service.token_bytes(&model, token))
-}
-
-fn refusal(app: &App, dialect: Dialect, error: &ServiceError) -> ApiError {
-    let refused = ApiError::from_service(error, dialect.prompt_field(), || app.service.readiness());
+fn refusal(error: &ServiceError, prompt_field: &str, readiness: impl FnOnce() -> Readiness) -> ApiError {
+    let refused = ApiError::from_service(error, prompt_field, readiness);
     tracing::info!(status = refused.status.as_u16(), message = refused.message, "refused");
     refused
 }

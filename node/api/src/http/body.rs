@@ -35,6 +35,8 @@ const ANNOUNCED_BYTES_DISCARDED: usize = 1 << 30;
 const SMALL_BYTES: usize = 64 << 10;
 /// Large bodies that arrive at the same time.
 const ARRIVING_MAX: usize = 16;
+/// Bytes of the large bodies that wait for a model to load without holding up others.
+const PARKED_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
 /// What a large body must bring in each [`PACE`] while another one waits for a place.
 const PACE_BYTES: usize = 64 << 10;
 const PACE: Duration = Duration::from_secs(1);
@@ -49,12 +51,15 @@ pub(super) struct Turns {
     waiting: Arc<AtomicUsize>,
     /// A body of many tiny parts takes thirty times its memory once it is parsed: one at a time.
     parsed: Arc<Semaphore>,
+    /// One permit for each of [`PARKED_BYTES_MAX`].
+    parked: Arc<Semaphore>,
 }
 
 impl Default for Turns {
     fn default() -> Self {
         let arriving = Arc::new(Semaphore::new(ARRIVING_MAX));
-        Self { arriving, waiting: Arc::default(), parsed: Arc::new(Semaphore::new(1)) }
+        let parked = Arc::new(Semaphore::new(PARKED_BYTES_MAX));
+        Self { arriving, waiting: Arc::default(), parsed: Arc::new(Semaphore::new(1)), parked }
     }
 }
 
@@ -89,11 +94,25 @@ pub(super) type Turn = Option<Parsed>;
 
 /// Gives back what a large body took: the allocator would keep it for the thread that parsed it.
 #[derive(Debug)]
-pub(super) struct Parsed(Option<OwnedSemaphorePermit>);
+pub(super) struct Parsed {
+    permit: Option<OwnedSemaphorePermit>,
+    /// Where it can be parked, and its length. Absent once it is parked.
+    parking: Option<(Arc<Semaphore>, usize)>,
+}
+
+impl Parsed {
+    /// Lets the next large body be parsed while this one waits for its model, unless too many bytes wait already.
+    pub fn park(&mut self) {
+        let Some((parked, bytes)) = &self.parking else { return };
+        if let Ok(permit) = parked.clone().try_acquire_many_owned(*bytes as u32) {
+            (self.permit, self.parking) = (Some(permit), None);
+        }
+    }
+}
 
 impl Drop for Parsed {
     fn drop(&mut self) {
-        let turn = self.0.take();
+        let turn = self.permit.take();
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(move || {
                 trim_heap();
@@ -137,13 +156,16 @@ pub(super) async fn read<T: Send + 'static>(
     if arrived.is_none() && matches!(packing, Packing::Plain) {
         return Ok((parse(&json.transcode(body)?)?, None));
     }
-    let turn = Some(Parsed(turn(&turns.parsed).await));
+    let mut turn = Parsed { permit: turn(&turns.parsed).await, parking: None };
     // It may take a while, which must not hold up other connections.
     let parsed = run_blocking(move || {
         let _arrived = arrived;
-        parse(&json.transcode(packing.unpack(body)?)?)
+        let body = json.transcode(packing.unpack(body)?)?;
+        parse(&body).map(|parsed| (parsed, body.len()))
     });
-    Ok((parsed.await?, turn))
+    let (parsed, bytes) = parsed.await?;
+    turn.parking = Some((turns.parked.clone(), bytes));
+    Ok((parsed, Some(turn)))
 }
 
 async fn turn(turns: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {

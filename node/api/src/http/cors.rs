@@ -34,6 +34,11 @@ impl Cors {
         Ok(Self { origins: origins.iter().map(origin).collect::<Result<_, _>>()? })
     }
 
+    /// Whether scripts of this origin may ask.
+    pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
+        self.origins.iter().any(|allowed| allowed == "*" || allowed == origin)
+    }
+
     /// Answers browsers that ask what they may do, and marks the replies that they may read.
     pub(super) fn layer(&self) -> Option<CorsLayer> {
         let origin = match &self.origins[..] {

@@ -2,12 +2,13 @@
 //!
 //! Owns the shape `{"error": {"message", "type", "param", "code"}}` and the choice of HTTP status, code and
 //! `Retry-After` for each fault. The invariant: no reply with a status of 400 or above leaves this API in any other
-//! shape (but Anthropic's, at its endpoint), so that a client needs only one error path; and every message says what was wrong and what to do about it.
+//! shape (but Anthropic's and Ollama's, at their endpoints), so that a client needs only one error path; and every message says what was wrong and what to do about it.
 //!
 //! The module does not know how a fault arose. Statuses are chosen by how clients react to them: clients retry 429 and
 //! 503 after the requested pause, and report 400, 401 and 404 to their user.
 
 use axum::Json;
+use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -150,6 +151,23 @@ impl ApiError {
     /// The whole reply in Anthropic's shape.
     pub fn into_anthropic(self) -> Response {
         let body = Json(self.anthropic()).into_response().into_body();
+        self.with_body(body)
+    }
+
+    /// The reply's body in Ollama's shape.
+    pub(super) fn ollama(&self) -> serde_json::Value {
+        // Apps look for these words.
+        let prefix = if self.code == Some("model_not_found") { "model not found: " } else { "" };
+        json!({ "error": format!("{prefix}{}", self.message) })
+    }
+
+    /// The whole reply in Ollama's shape.
+    pub(super) fn into_ollama(self) -> Response {
+        let body = Json(self.ollama()).into_response().into_body();
+        self.with_body(body)
+    }
+
+    fn with_body(self, body: Body) -> Response {
         let (mut parts, _) = self.into_response().into_parts();
         parts.headers.remove(CONTENT_LENGTH);
         Response::from_parts(parts, body)

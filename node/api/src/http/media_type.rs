@@ -1,10 +1,13 @@
 //! The `Content-Type` of a request: whether it is JSON, and which character set it names.
 //!
 //! Only JSON types are accepted. A web page can post a form, plain text or an untyped body to any address without the
-//! browser asking first, so accepting those would let any site use a node that has no key.
+//! browser asking first, so accepting those would let any site use a node that has no key. Ollama's routes take any
+//! type, but only from a client that is not such a page ([`assume_json`]).
 
-use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, ORIGIN, REFERER};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 
+use super::cors::Cors;
 use super::error::ApiError;
 use super::fields::shorten;
 
@@ -59,6 +62,21 @@ impl JsonType {
         let extras: Vec<_> = WESTERN_EXTRAS.chars().collect();
         let character = |byte: u8| extras.get(usize::from(byte.wrapping_sub(0x80))).copied().unwrap_or(byte.into());
         Ok(body.into_iter().map(character).collect::<String>().into_bytes())
+    }
+}
+
+/// Labels a body of any other type as JSON, unless a web page sent it whose origin is not allowed.
+///
+/// Browsers add `Origin` to every POST, and scripts cannot remove it. Old ones left it out of forms, so the other headers that
+/// mark a browser count too.
+pub(super) fn assume_json(headers: &mut HeaderMap, cors: &Cors) {
+    let is_trusted = match headers.get(ORIGIN) {
+        Some(origin) => cors.allows(origin),
+        None => !headers.contains_key(REFERER) && !headers.contains_key("sec-fetch-site"),
+    };
+    let given = headers.get(CONTENT_TYPE).and_then(|given| given.to_str().ok());
+    if is_trusted && JsonType::parse(given.unwrap_or_default()).is_err() {
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
 }
 

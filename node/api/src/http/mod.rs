@@ -1,4 +1,4 @@
-//! The node over HTTP: OpenAI's API and Anthropic's, health and metrics, and a page for people.
+//! The node over HTTP: OpenAI's API, Anthropic's and Ollama's, health and metrics, and a page for people.
 //!
 //! Owns the translation between these APIs and [`Service`], and nothing else: the module keeps no state of a
 //! generation that outlives its connection, and sees a node only through that trait. The invariants: every fault is
@@ -6,8 +6,9 @@
 //! reply's body; and a request body is limited in size and in time before it is parsed.
 //!
 //! - [`openai`], [`responses`], [`anthropic`]: requests of each dialect, read into one form and checked, pure.
+//! - `ollama`: Ollama's routes and requests. `models`: the model that a request selects.
 //! - `reply`: replies and stream chunks of each dialect, built from tokens, pure. `answer`: from the one to the other.
-//! - `stream`: the events of the answers to a request as one reply or as server-sent events.
+//! - `stream`: the events of the answers to a request as one reply or as a stream.
 //! - `connections`: who is connected, and for how long. `routes`: the table of routes. `body`: the reading of bodies.
 //! - `error`: every fault in OpenAI's shape. `fields`: a JSON object read field by field.
 //! - `media_type`, `json`: from a body's bytes to JSON. `tool_result`: the parts of a tool result as text.
@@ -27,6 +28,7 @@ mod fields;
 mod json;
 mod media_type;
 mod models;
+mod ollama;
 pub mod openai;
 mod page;
 mod reply;

@@ -1,5 +1,7 @@
 //! `/v1/models`: the models and their adapters, and the one that a request names.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
@@ -9,30 +11,83 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::routes::App;
-use crate::service::{AdapterInfo, AdapterUsage, ModelInfo, Selected, ServiceError};
+use crate::service::{ALIASES, AdapterInfo, AdapterUsage, ModelInfo, Selected, ServiceError};
 
 /// An unknown model's name is quoted up to this length, in the reply and in the log.
 const MODEL_QUOTED_CHARS_MAX: usize = 256;
 
+/// The tag that Ollama's clients add to a name without one.
+pub(super) const LATEST: &str = ":latest";
+
 /// What a request can name, at one moment.
 pub(super) struct Catalog {
+    /// The default first.
     pub models: Vec<ModelInfo>,
+    /// The id of the default.
+    default: Option<String>,
+    /// Each with the id of its model.
+    pub aliases: BTreeMap<String, String>,
     adapters: Vec<AdapterInfo>,
 }
 
 impl Catalog {
     pub fn of(app: &App) -> Self {
-        Self { models: app.service.models(), adapters: app.service.adapters() }
+        let (mut models, default) = (app.service.models(), app.service.default_model());
+        models.sort_by_key(|model| Some(&model.id) != default.as_ref());
+        Self { models, default, aliases: app.service.aliases(), adapters: app.service.adapters() }
     }
 
+    /// The model that serves requests without a name.
+    pub fn default_model(&self) -> Option<&ModelInfo> {
+        self.default.as_deref().and_then(|id| self.with_id(id)).or_else(|| ModelInfo::find(&self.models, None))
+    }
+
+    fn with_id(&self, id: &str) -> Option<&ModelInfo> {
+        self.models.iter().find(|model| model.id == id)
+    }
+
+    /// A model by its id or name, else by an alias, else by a similar name or a word for the default.
+    fn model(&self, asked: &str) -> Option<&ModelInfo> {
+        let exact = self.models.iter().find(|model| model.id == asked || model.name == asked);
+        let similar_alias = || self.aliases.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(asked));
+        exact
+            .or_else(|| self.with_id(self.aliases.get(asked)?))
+            .or_else(|| ModelInfo::find(&self.models, Some(asked)))
+            .or_else(|| self.with_id(similar_alias()?.1))
+            .or_else(|| self.default_model().filter(|_| ALIASES.contains(&asked)))
+    }
+
+    /// A model, or `[MODEL:]ADAPTER[@VERSION]`. Without `MODEL`, the default model's adapter comes first.
+    fn select(&self, asked: &str) -> Option<Selected<'_>> {
+        if let Some(model) = self.model(asked) {
+            return Some(Selected { model, adapter: None });
+        }
+        let find = |asked: &str| Selected::find(&self.models, &self.adapters, Some(asked));
+        let adapter_of = |model: &ModelInfo, adapter: &str| find(&format!("{}:{adapter}", model.id));
+        match asked.rsplit_once(':') {
+            Some((model, adapter)) => adapter_of(self.model(model)?, adapter),
+            None => self.default_model().and_then(|model| adapter_of(model, asked)).or_else(|| find(asked)),
+        }
+    }
+
+    /// What the `model` of a request selects. `NAME` and `NAME:latest` are the same, unless both exist.
     pub fn find(&self, asked: Option<&str>) -> Result<Selected<'_>, ServiceError> {
-        Selected::find(&self.models, &self.adapters, asked).ok_or_else(|| ServiceError::UnknownModel {
+        let base = |model| Selected { model, adapter: None };
+        let found = match asked {
+            None => self.default_model().map(base),
+            Some(asked) => self.select(asked).or_else(|| match asked.strip_suffix(LATEST) {
+                Some(untagged) => self.select(untagged),
+                None => self.model(&format!("{asked}{LATEST}")).map(base),
+            }),
+        };
+        found.ok_or_else(|| ServiceError::UnknownModel {
             asked: asked.unwrap_or("default").chars().take(MODEL_QUOTED_CHARS_MAX).collect(),
             known: self.all().map(|one| one.public_id(&self.models)).collect(),
         })
     }
 
-    fn all(&self) -> impl Iterator<Item = Selected<'_>> {
+    /// Every model, then the current version of every adapter.
+    pub fn all(&self) -> impl Iterator<Item = Selected<'_>> {
         Selected::all(&self.models, &self.adapters)
     }
 
@@ -47,6 +102,12 @@ impl Catalog {
             "max_model_len": app.service.max_model_len(&one.model.id),
             "coel": { "id": one.model.id, "name": one.model.name },
         });
+        if let Some(default) = &self.default {
+            let aliases = self.aliases.iter().filter(|(_, id)| one.adapter.is_none() && **id == one.model.id);
+            model["coel"]["aliases"] = aliases.map(|(alias, _)| alias.as_str()).collect();
+            model["coel"]["default"] = (one.adapter.is_none() && *default == one.model.id).into();
+            model["coel"]["state"] = json!(app.service.model_state(&one.model.id));
+        }
         if let Some(source_type) = app.service.source_type(&one.model.id) {
             model["coel"]["source_type"] = source_type.into();
         }
@@ -93,7 +154,7 @@ fn is_anthropic(headers: &HeaderMap) -> bool {
 }
 
 /// Unix seconds as a date and time in UTC, up to the end of the year 9999.
-fn rfc3339(seconds: u64) -> String {
+pub(super) fn rfc3339(seconds: u64) -> String {
     let seconds = seconds.min(253_402_300_799);
     let (mut day, mut year, mut month) = (seconds / 86_400, 1970u64, 1);
     loop {

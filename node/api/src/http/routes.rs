@@ -27,7 +27,7 @@ use super::answer::{Dialect, answer, count};
 use super::auth::{Auth, is_addressed_locally};
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
-use super::{Options, anthropic, models, openai, page, responses};
+use super::{Cors, Options, anthropic, models, ollama, openai, page, responses};
 use crate::service::{Audience, Service};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -37,12 +37,14 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 pub(super) struct App {
     pub service: Arc<dyn Service>,
     auth: Auth,
+    /// The web pages that may ask.
+    pub cors: Cors,
     /// Whether fields that this API does not know are refused.
     pub strict: bool,
     /// Those that were logged.
     pub ignored: Arc<Mutex<BTreeSet<String>>>,
     /// What large bodies wait for.
-    turns: Turns,
+    pub turns: Turns,
     /// How long a stream may be silent.
     pub keepalive: Duration,
     /// Cancelled when the server begins to stop.
@@ -63,6 +65,7 @@ pub(super) fn router(
     let app = App {
         service,
         auth,
+        cors: cors.clone(),
         strict,
         ignored: Arc::default(),
         turns: Turns::default(),
@@ -85,6 +88,7 @@ pub(super) fn router(
         .route("/v1/messages", post(message))
         .route("/v1/messages/count_tokens", post(message_tokens))
         .route("/v1/coel/nodes", get(other_nodes))
+        .merge(ollama::routes())
         .merge(page::routes())
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_route)
@@ -107,6 +111,7 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
     };
     async move {
         let response = match allowed {
+            Ok(_) if ollama::is_probe(&request) => ollama::probe(),
             Ok(audience) => {
                 request.extensions_mut().insert(audience);
                 // Otherwise the connection would close without a reply, and clients would blame the network.
@@ -125,10 +130,17 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
 
 /// Sends errors in the format of the API that `path` belongs to.
 fn refuser(path: &str) -> fn(ApiError) -> Response {
-    if path.starts_with("/v1/messages") { ApiError::into_anthropic } else { ApiError::into_response }
+    match path {
+        _ if path.starts_with("/v1/messages") => ApiError::into_anthropic,
+        _ if path.starts_with(ollama::PREFIX) => ApiError::into_ollama,
+        _ => ApiError::into_response,
+    }
 }
 
 async fn unknown_route(request: Request) -> Response {
+    if request.uri().path().starts_with(ollama::PREFIX) {
+        return ollama::unknown_route(request.uri().path()).into_ollama();
+    }
     let message = format!(
         "there is no {}: this API serves /v1/chat/completions, /v1/completions, /v1/responses, /v1/messages, /v1/models, /healthz, \
          /readyz and /metrics",

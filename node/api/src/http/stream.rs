@@ -1,4 +1,4 @@
-//! The events of the answers to one request, as one reply or as server-sent events.
+//! The events of the answers to one request, as one reply or as a stream: server-sent events, or lines of JSON.
 //!
 //! The invariants: the receivers live in the reply's future or body, so that a closed connection drops them and cancels the
 //! generations; and a stream ends in exactly one of two ways: as its dialect ends one, or with an error and nothing after it. A service that falls silent (its channel closes without a last event) is an error, never an
@@ -11,18 +11,20 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse, Response};
 use coel_model::text::sequence::FinishReason;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::error::ApiError;
-use super::reply::{Chunk, Reply};
+use super::reply::{Accepted, Chunk, Reply};
 use crate::service::{Event, RouteUsage, ServiceError, TracedAnswer, Usage};
 
 /// How long a stream's headers wait for the first event, so that a fault before the first token has a status of its
@@ -32,18 +34,40 @@ const FIRST_EVENT: Duration = Duration::from_secs(1);
 /// Tells nginx to pass each event on as it comes.
 pub(super) const UNBUFFERED: (HeaderName, &str) = (HeaderName::from_static("x-accel-buffering"), "no");
 
+/// How the chunks of a stream are delimited.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Framing {
+    ServerSent,
+    Lines,
+}
+
+/// Where the events of a stream come from.
+pub(super) enum Source {
+    /// The request waits for its model to load. Dropping the future cancels it.
+    Waiting(BoxFuture<'static, Result<(Events, Accepted), ServiceError>>),
+    Running(Events),
+}
+
 /// The events of several answers, each with the index of its answer.
 pub(super) struct Events {
     answers: SelectAll<BoxStream<'static, (usize, Event)>>,
+    /// Events that were read ahead.
+    read: VecDeque<(usize, Event)>,
     routes: Vec<Arc<OnceLock<RouteUsage>>>,
     closing: CancellationToken,
 }
 
 impl Events {
-    /// `closing` cuts the answers short.
-    pub fn new(answers: Vec<TracedAnswer>, closing: CancellationToken) -> Self {
-        let routes = answers.iter().map(|answer| answer.route.clone()).collect();
-        let events = |(index, answer): (usize, TracedAnswer)| {
+    /// No answers yet. `closing` cuts them short.
+    pub fn new(closing: CancellationToken) -> Self {
+        Self { answers: SelectAll::new(), read: VecDeque::new(), routes: Vec::new(), closing }
+    }
+
+    /// Adds answers after the others.
+    pub fn add(&mut self, answers: Vec<TracedAnswer>) {
+        for answer in answers {
+            let index = self.routes.len();
+            self.routes.push(answer.route);
             let events = stream::unfold(Some(answer.events), async |receiver| {
                 let mut receiver = receiver?;
                 let event = receiver.recv().await.unwrap_or_else(|| {
@@ -54,9 +78,20 @@ impl Events {
                 let goes_on = matches!(event, Event::Prompt(_) | Event::Token(_));
                 Some((event, goes_on.then_some(receiver)))
             });
-            events.map(move |event| (index, event)).boxed()
-        };
-        Self { answers: stream::select_all(answers.into_iter().enumerate().map(events)), routes, closing }
+            self.answers.push(events.map(move |event| (index, event)).boxed());
+        }
+    }
+
+    /// Reads ahead until `other` resolves. It may wait for a model to unload, which in turn waits for these answers to end.
+    pub async fn read_during<T>(&mut self, other: impl Future<Output = T>) -> T {
+        let mut other = std::pin::pin!(other);
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut other => return output,
+                Some(event) = self.answers.next() => self.read.push_back(event),
+            }
+        }
     }
 
     /// Ends an answer of `reply`. Returns whether it was the last.
@@ -69,14 +104,21 @@ impl Events {
 
     /// The next event. A generation that is cut short ends with a failure event, like any other failure.
     async fn next(&mut self) -> (usize, Event) {
-        let closed =
-            || (0, Event::Failed(ServiceError::NotReady("this node is shutting down; ask another one".into())));
+        if let Some(event) = self.read.pop_front() {
+            return event;
+        }
+        let closed = || (0, Event::Failed(shutting_down()));
         tokio::select! {
             biased;
             event = self.answers.next() => event.unwrap_or_else(closed),
             () = self.closing.cancelled() => closed(),
         }
     }
+}
+
+/// Ends the requests that outlast the server.
+pub(super) fn shutting_down() -> ServiceError {
+    ServiceError::NotReady("this node is shutting down; ask another one".into())
 }
 
 /// One reply with everything, once all answers have ended.
@@ -102,32 +144,41 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
 ///
 /// # Errors
 /// A failure before the first token.
-pub(super) async fn server_sent(
+pub(super) async fn streamed(
     mut reply: Box<dyn Reply>,
-    mut events: Events,
-    keepalive: Duration,
+    mut source: Source,
+    (framing, keepalive): (Framing, Duration),
     fault: impl Fn(&ServiceError) -> ApiError + Send + 'static,
 ) -> Result<Response, ServiceError> {
-    let first = match timeout(FIRST_EVENT, events.next()).await {
-        Ok((_, Event::Failed(error))) => return Err(error),
-        Ok(event) => Some(event),
-        Err(_) => None,
-    };
-    let ready = reply.opening().into();
-    let state = State { reply: Some(reply), events, keepalive, first, ready, fault };
-    let parts = stream::unfold(state, async |mut state| {
-        state.next().await.map(|chunk| (Ok::<_, Infallible>(event(chunk)), state))
-    });
-    Ok(([UNBUFFERED], Sse::new(parts)).into_response())
+    if let Source::Running(events) = &mut source {
+        match timeout(FIRST_EVENT, events.next()).await {
+            Ok((_, Event::Failed(error))) => return Err(error),
+            Ok(event) => events.read.push_front(event),
+            Err(_) => {}
+        }
+    }
+    let mut ready = VecDeque::from(reply.opening());
+    if ready.is_empty() && matches!(source, Source::Waiting(_)) {
+        ready.push_back(reply.waiting());
+    }
+    let state = State { reply: Some(reply), source, keepalive, ready, fault };
+    let chunks = stream::unfold(state, async |mut state| state.next().await.map(|chunk| (chunk, state)));
+    Ok(match framing {
+        Framing::ServerSent => {
+            ([UNBUFFERED], Sse::new(chunks.map(|chunk| Ok::<_, Infallible>(event(chunk))))).into_response()
+        }
+        Framing::Lines => {
+            let lines = Body::from_stream(chunks.map(|chunk| Ok::<_, Infallible>(chunk.data + "\n")));
+            ([UNBUFFERED, (CONTENT_TYPE, "application/x-ndjson")], lines).into_response()
+        }
+    })
 }
 
 struct State<F> {
     /// Absent once the last event is ready.
     reply: Option<Box<dyn Reply>>,
-    events: Events,
+    source: Source,
     keepalive: Duration,
-    /// The event that was read while the headers waited.
-    first: Option<(usize, Event)>,
     ready: VecDeque<Chunk>,
     fault: F,
 }
@@ -140,13 +191,21 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
                 return Some(chunk);
             }
             let reply = self.reply.as_mut()?;
-            let event = match self.first.take() {
-                Some(event) => event,
-                None => match timeout_at(silent_until, self.events.next()).await {
-                    Ok(event) => event,
-                    Err(_) => return Some(reply.heartbeat()),
-                },
+            let events = match &mut self.source {
+                Source::Running(events) => events,
+                Source::Waiting(submission) => {
+                    match timeout_at(silent_until, submission).await {
+                        Ok(Ok((events, accepted))) => {
+                            reply.accept(accepted);
+                            self.source = Source::Running(events);
+                        }
+                        Ok(Err(error)) => self.fail(&error),
+                        Err(_) => return Some(reply.waiting()),
+                    }
+                    continue;
+                }
             };
+            let Ok(event) = timeout_at(silent_until, events.next()).await else { return Some(reply.heartbeat()) };
             match event {
                 (answer, Event::Prompt(tokens)) => {
                     reply.prompt(answer, &tokens);
@@ -157,19 +216,20 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
                     self.ready.extend(reply.next(answer));
                 }
                 (answer, Event::Finished { reason, usage }) => {
-                    let last = self.events.finish(&mut **reply, answer, reason, usage);
+                    let last = events.finish(&mut **reply, answer, reason, usage);
                     self.ready.extend(reply.next(answer));
                     if last {
                         self.ready.extend(reply.closing());
                         self.reply = None;
                     }
                 }
-                (_, Event::Failed(error)) => {
-                    self.ready.push_back(reply.fault(&(self.fault)(&error)));
-                    self.reply = None;
-                }
+                (_, Event::Failed(error)) => self.fail(&error),
             }
         }
+    }
+
+    fn fail(&mut self, error: &ServiceError) {
+        self.ready.extend(self.reply.take().map(|reply| reply.fault(&(self.fault)(error))));
     }
 }
 

@@ -6,12 +6,13 @@
 //! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`], and nothing after it.
 
 mod adapters;
+mod details;
 mod overview;
 mod prefill;
 mod prompt_usage;
 mod route;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 pub use adapters::{AdapterInfo, AdapterUsage, Selected};
+pub use details::{ModelDetails, ModelState};
 pub use overview::{Audience, Overview};
 pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub use prompt_usage::PromptUsage;
@@ -191,8 +193,8 @@ pub struct Readiness {
     pub bytes_held: u64,
 }
 
-/// Names for the one model that a mesh serves, for clients that want one.
-const ALIASES: [&str; 2] = ["default", "coel"];
+/// Names for the default model, for clients that need one.
+pub(crate) const ALIASES: [&str; 2] = ["default", "coel"];
 
 impl ModelInfo {
     /// The model that a client means: by id or name, by the last part of its name (`Qwen3-30B-A3B`) in any case, or, without
@@ -225,6 +227,45 @@ pub trait Service: Send + Sync + 'static {
     /// Models that can be named in a request.
     fn models(&self) -> Vec<ModelInfo>;
 
+    /// The id of the model that serves requests without a `model`. Without one, that is the only model, if there is just one.
+    fn default_model(&self) -> Option<String> {
+        None
+    }
+
+    /// Other names of models, each with the id that it stands for.
+    fn aliases(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    /// The state of the model with this id. [`Self::submit`] may wait for a load in any state but [`ModelState::Loaded`].
+    fn model_state(&self, _model: &str) -> ModelState {
+        ModelState::Loaded
+    }
+
+    /// The details of the model with this id, once it is known here, whether or not it is loaded.
+    fn model_details(&self, _model: &str) -> Option<ModelDetails> {
+        None
+    }
+
+    /// Loads the model with this id as a request would, and resolves once it serves. By default all models are always loaded.
+    ///
+    /// # Errors
+    /// The model cannot be loaded, or the node does not serve.
+    fn load(&self, _model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        let readiness = self.readiness();
+        let loaded = if readiness.ready { Ok(()) } else { Err(ServiceError::NotReady(readiness.to_string())) };
+        std::future::ready(loaded).boxed()
+    }
+
+    /// Unloads the model with this id once its running requests have ended, and resolves then.
+    ///
+    /// # Errors
+    /// The model is pinned, or the service does not unload models, which is the default.
+    fn unload(&self, _model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        let message = "this node does not unload models".into();
+        std::future::ready(Err(ServiceError::Invalid { param: Some("model"), message })).boxed()
+    }
+
     /// Adapters that can be named in a request. By default there are none.
     fn adapters(&self) -> Vec<AdapterInfo> {
         Vec::new()
@@ -244,6 +285,8 @@ pub trait Service: Send + Sync + 'static {
     fn readiness(&self) -> Readiness;
 
     /// Starts the answers to a prompt, each with a receiver of its own. Dropping the receiver cancels the answer.
+    ///
+    /// The future may wait for the model to load, for any length of time. Dropping it cancels the request.
     ///
     /// # Errors
     /// Everything that can be said before the first token: an invalid request, an unknown model, a node that is busy or
@@ -278,4 +321,9 @@ pub trait Service: Send + Sync + 'static {
 
     /// The mesh at a glance, for as long as the receiver lives. The first overview may be empty.
     fn overview(&self) -> watch::Receiver<Arc<Overview>>;
+
+    /// Like [`Self::overview`], about the model with this id instead of the default one.
+    fn overview_of(&self, _model: &str) -> watch::Receiver<Arc<Overview>> {
+        self.overview()
+    }
 }

@@ -115,7 +115,7 @@ pub(in crate::http) fn text(content: Value, path: &str) -> Result<String, ApiErr
 }
 
 /// The tools that an assistant's message called, by the newer name of the field or the older one.
-fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiError> {
+pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiError> {
     let path = fields.path("tool_calls");
     let mut calls = match fields.take("tool_calls") {
         None => Vec::new(),

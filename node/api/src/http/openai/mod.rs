@@ -77,7 +77,7 @@ const NOT_DONE_BUT_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"];
 /// A request, whatever its dialect.
 #[derive(Debug, Clone)]
 pub struct Asked {
-    /// Id, name or alias of a model; the one model there is where it is absent.
+    /// Id, name or alias of a model; the default model where it is absent.
     pub model: Option<String>,
     /// What to continue; each prompt has answers of its own.
     pub prompts: Vec<Prompt>,

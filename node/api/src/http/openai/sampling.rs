@@ -15,7 +15,7 @@ pub(in crate::http) const MAX_TOKENS_MAX: i64 = u32::MAX as i64;
 pub(in crate::http) const BIASES_MAX: usize = 4096;
 
 /// Reads all fields but those of log-probabilities, whose names mean different things at different endpoints.
-pub(super) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateParams, SamplingPreferences), ApiError> {
+pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateParams, SamplingPreferences), ApiError> {
     let unit = |value| (0.0..=1.0).contains(&value);
     let penalty = |value| value > f64::from(f32::MIN_POSITIVE) && value <= 10.0;
     let signed = |value| (-2.0..=2.0).contains(&value);

@@ -1,14 +1,14 @@
 //! Anthropic's messages: one answer, as blocks of content.
 //!
 //! `message_start` reports the input tokens, so it waits for the first token: only then are the cache hits known. If a heartbeat is
-//! due earlier, it is sent instead, and counts the whole prompt as uncached.
+//! due earlier, it is sent instead, and counts the whole prompt as uncached. While the model loads, only `ping` is sent.
 
 use std::sync::Arc;
 
 use coel_model::text::sequence::{Emitted, FinishReason};
 use serde_json::{Value, json};
 
-use super::{Added, Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
+use super::{Accepted, Added, Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
 use crate::http::error::ApiError;
 use crate::service::{AdapterUsage, PromptUsage, RouteUsage, Usage};
 
@@ -52,11 +52,6 @@ impl Message {
             Some(FinishReason::Length) => Some("max_tokens"),
             None => None,
         }
-    }
-
-    /// Makes the reply report the size of its prompt from the start.
-    pub fn with_prompt(self, prompt: Arc<PromptUsage>) -> Self {
-        Self { prompt, ..self }
     }
 
     /// The first event of a stream, unless it has been sent.
@@ -138,6 +133,10 @@ fn delta(added: &Added) -> (Value, Value) {
 }
 
 impl Reply for Message {
+    fn accept(&mut self, accepted: Accepted) {
+        self.prompt = accepted.prompt;
+    }
+
     fn push(&mut self, _: usize, emitted: &Emitted) {
         self.answer.push(&emitted.text);
         self.stop_sequence.clone_from(&emitted.stopped_by);
@@ -206,7 +205,11 @@ impl Reply for Message {
     }
 
     fn heartbeat(&mut self) -> Chunk {
-        self.start().unwrap_or_else(|| event("ping", json!({})))
+        self.start().unwrap_or_else(|| self.waiting())
+    }
+
+    fn waiting(&mut self) -> Chunk {
+        event("ping", json!({}))
     }
 }
 
@@ -216,7 +219,8 @@ mod tests {
 
     fn opened() -> (Message, Arc<PromptUsage>) {
         let prompt = Arc::new(PromptUsage::new(100));
-        let mut reply = Message::new("tiny", 1, Callable::default(), Vec::new()).with_prompt(prompt.clone());
+        let mut reply = Message::new("tiny", 1, Callable::default(), Vec::new());
+        reply.accept(Accepted { prompt: prompt.clone(), ..Accepted::default() });
         assert_eq!(reply.opening(), []);
         (reply, prompt)
     }

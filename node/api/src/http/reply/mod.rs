@@ -4,16 +4,19 @@
 //! same usage. Every dialect makes both from the same [`Answer`]s, and nothing here depends on the timing of the events. Only a call that
 //! breaks off in its arguments is text in a whole reply, and a call in a stream, which has told its beginning.
 //!
-//! - `openai`: chats and completions. `responses`: OpenAI's newer form. `anthropic`: messages.
-//! - `logprobs`: log-probabilities, which only the first has. `reasoning`: the count of reasoning tokens.
+//! - `openai`: chats and completions. `responses`: OpenAI's newer form. `anthropic`: messages. `ollama`: Ollama's.
+//! - `logprobs`: log-probabilities, for OpenAI's chats and completions and for Ollama. `reasoning`: the count of reasoning tokens.
 //!
 //! The module is pure, and does not know how a reply is sent.
 
 mod anthropic;
 mod logprobs;
+mod ollama;
 mod openai;
 mod reasoning;
 mod responses;
+
+use std::sync::Arc;
 
 use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sequence::{Emitted, FinishReason};
@@ -21,14 +24,15 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use crate::service::{AdapterUsage, RouteUsage, ScoredToken, Usage};
+use crate::service::{AdapterUsage, PromptUsage, RouteUsage, ScoredToken, Usage};
 use reasoning::ReasoningCount;
 
 pub(super) use anthropic::Message;
+pub(super) use ollama::{Clock, Ollama, OllamaShape};
 pub(super) use openai::{Completion, Shape, Spell, Wishes};
 pub(super) use responses::Response;
 
-/// One server-sent event.
+/// One server-sent event, or one line of a stream of JSON lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chunk {
     /// Its type, where the dialect names it.
@@ -43,8 +47,22 @@ impl Chunk {
     }
 }
 
+/// What is known of a request only once the service has accepted it.
+#[derive(Debug, Default)]
+pub(super) struct Accepted {
+    /// The size of the first prompt.
+    pub prompt: Arc<PromptUsage>,
+    /// What each answer begins with: its prompt, where that was asked for.
+    pub prefixes: Vec<String>,
+    /// The type of the model's source, if that is quantized.
+    pub source_type: Option<String>,
+}
+
 /// A reply in one dialect. Events of its answers go in; the whole comes out, or chunks do.
 pub(super) trait Reply: Send {
+    /// Called before the first event. A stream that waits for its model to load has had its opening by then.
+    fn accept(&mut self, _accepted: Accepted) {}
+
     /// Adds tokens of an answer's prompt, where the dialect lists them.
     fn prompt(&mut self, _answer: usize, _tokens: &[ScoredToken]) {}
 
@@ -80,6 +98,11 @@ pub(super) trait Reply: Send {
     /// Says nothing, on a connection on which nothing has come for a while. Comments would do, but there are clients that
     /// read every line as data.
     fn heartbeat(&mut self) -> Chunk;
+
+    /// A heartbeat before the request is accepted.
+    fn waiting(&mut self) -> Chunk {
+        self.heartbeat()
+    }
 }
 
 /// A usage record that also names the adapter, if there is one.

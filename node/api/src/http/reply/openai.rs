@@ -9,7 +9,7 @@ use coel_model::text::sequence::{Emitted, FinishReason};
 use serde_json::Value;
 
 use super::logprobs::{ChatToken, Listed, TextTokens, characters, chat_token};
-use super::{Answer, Block, Callable, Chunk, Reply};
+use super::{Accepted, Answer, Block, Callable, Chunk, Reply};
 use crate::http::error::ApiError;
 use crate::service::{RouteUsage, ScoredToken, Usage};
 use wire::{Choice, Delta, Envelope, Head, Message, Remarks, Said, ToolCall, UsageCounts, UsageField, chunk_object};
@@ -61,14 +61,10 @@ pub struct Wishes {
     pub logprobs: bool,
     /// Whether a stream ends with the usage.
     pub include_usage: bool,
-    /// What each answer begins with: its prompt, where that was asked for.
-    pub prefixes: Vec<String>,
     /// Fields of the request that were not read.
     pub ignored: Vec<String>,
     /// What a chat's answers may call.
     pub callable: Callable,
-    /// The type of the model's source, if that is quantized.
-    pub source_type: Option<String>,
 }
 
 /// The answers to one request on their way into a reply.
@@ -76,6 +72,8 @@ pub struct Completion {
     head: Head,
     spell: Spell,
     wishes: Wishes,
+    accepted: Accepted,
+    is_streamed: bool,
     answers: Vec<(Answer, Tokens)>,
     answers_per_prompt: usize,
     usage: Usage,
@@ -91,24 +89,25 @@ impl Completion {
         (prompts, answers_per_prompt): (usize, usize),
         wishes: Wishes,
     ) -> Self {
-        let answer = |index: usize| {
-            let callable = (shape == Shape::Chat).then(|| wishes.callable.clone());
-            let mut answer = Answer::new(callable, (entropy as u64).wrapping_add(index as u64));
-            if let Some(prefix) = wishes.prefixes.get(index).filter(|_| shape == Shape::Text) {
-                answer.push(prefix);
-            }
-            (answer, Tokens::default())
-        };
-        let answers = (0..prompts * answers_per_prompt).map(answer).collect();
-        let head = Head::new(shape, model, entropy, created);
-        Self { head, spell, wishes, answers, answers_per_prompt, usage: Usage::default(), route: None }
+        let answer = |index: usize| (Answer::new(None, (entropy as u64).wrapping_add(index as u64)), Tokens::default());
+        Self {
+            head: Head::new(shape, model, entropy, created),
+            spell,
+            wishes,
+            accepted: Accepted::default(),
+            is_streamed: false,
+            answers: (0..prompts * answers_per_prompt).map(answer).collect(),
+            answers_per_prompt,
+            usage: Usage::default(),
+            route: None,
+        }
     }
 
     fn usage(&self) -> UsageField {
         let reasoning = self.answers.iter().map(|(answer, _)| answer.reasoning_tokens()).sum();
         let reasoning = (self.head.shape == Shape::Chat).then_some(reasoning);
         let mut counts = UsageCounts::new(self.usage.clone(), reasoning, self.route.clone());
-        counts.coel.source_type.clone_from(&self.wishes.source_type);
+        counts.coel.source_type.clone_from(&self.accepted.source_type);
         UsageField::Counts(counts.into())
     }
 
@@ -155,6 +154,20 @@ fn message(answer: &Answer) -> Message {
 }
 
 impl Reply for Completion {
+    fn accept(&mut self, accepted: Accepted) {
+        // Tools and prompts are copied for each answer, so not before they are known to fit the context.
+        for (index, (answer, _)) in self.answers.iter_mut().enumerate() {
+            match self.head.shape {
+                Shape::Chat => *answer = Answer::new(Some(self.wishes.callable.clone()), answer.entropy),
+                Shape::Text => answer.push(accepted.prefixes.get(index).map_or("", String::as_str)),
+            }
+            if self.is_streamed {
+                answer.stream();
+            }
+        }
+        self.accepted = accepted;
+    }
+
     fn prompt(&mut self, answer: usize, tokens: &[ScoredToken]) {
         for (token, logprobs) in tokens {
             self.answers[answer].1.list(*token, logprobs.as_ref(), &*self.spell);
@@ -209,7 +222,7 @@ impl Reply for Completion {
                 Some(self.chunk(index, Said::Delta(delta), None, None))
             }
             Shape::Text => {
-                let prefix = self.wishes.prefixes.get(index)?;
+                let prefix = self.accepted.prefixes.get(index)?;
                 Some(self.chunk(index, Said::Text(prefix.clone()), None, None))
             }
         };
@@ -221,6 +234,7 @@ impl Reply for Completion {
         if let Some(first) = chunks.first_mut() {
             first.coel = remarks;
         }
+        self.is_streamed = true;
         for (answer, _) in &mut self.answers {
             answer.added.clear();
             answer.stream();

@@ -26,7 +26,7 @@ async fn connect(server: &Server, more: Value) -> TcpStream {
 }
 
 /// Reads until `words` have arrived.
-async fn read_until(connection: &mut TcpStream, words: &str) -> String {
+pub(super) async fn read_until(connection: &mut TcpStream, words: &str) -> String {
     let mut seen = Vec::new();
     let mut buffer = [0; 4096];
     while !String::from_utf8_lossy(&seen).contains(words) {

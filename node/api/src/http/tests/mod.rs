@@ -13,12 +13,15 @@ mod lifetime;
 mod limits;
 mod manners;
 mod messages;
+mod models;
+mod ollama;
 mod page;
 mod requests;
 mod responses;
 mod routes;
 mod schemas;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -38,8 +41,8 @@ use tokio::task::JoinHandle;
 use super::connections::Limits;
 use super::{Auth, Options, Patience, serve_with};
 use crate::service::{
-    Event, GenerateRequest, ModelInfo, NodeApi, Overview, Prompt, Readiness, RouteUsage, Service, ServiceError,
-    TracedAnswer, Usage,
+    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Readiness,
+    RouteUsage, Service, ServiceError, TracedAnswer, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -63,6 +66,13 @@ struct Script {
     route: Option<RouteUsage>,
     source_type: Option<String>,
     nodes: Vec<NodeApi>,
+    default: Option<String>,
+    aliases: BTreeMap<String, String>,
+    adapters: Vec<AdapterInfo>,
+    details: Option<ModelDetails>,
+    max_model_len: Option<usize>,
+    /// The ids of the models that are not loaded. Requests for them wait, each with a receiver.
+    unloaded: watch::Sender<Vec<String>>,
 }
 
 impl Default for Script {
@@ -86,6 +96,12 @@ impl Default for Script {
             route: None,
             source_type: None,
             nodes: Vec::new(),
+            default: None,
+            aliases: BTreeMap::new(),
+            adapters: Vec::new(),
+            details: None,
+            max_model_len: None,
+            unloaded: watch::Sender::default(),
         }
     }
 }
@@ -105,6 +121,40 @@ impl Service for Script {
         self.models.clone()
     }
 
+    fn default_model(&self) -> Option<String> {
+        self.default.clone()
+    }
+
+    fn aliases(&self) -> BTreeMap<String, String> {
+        self.aliases.clone()
+    }
+
+    fn adapters(&self) -> Vec<AdapterInfo> {
+        self.adapters.clone()
+    }
+
+    fn model_state(&self, model: &str) -> ModelState {
+        if self.unloaded.borrow().iter().any(|id| id == model) { ModelState::Unloaded } else { ModelState::Loaded }
+    }
+
+    fn model_details(&self, _model: &str) -> Option<ModelDetails> {
+        self.details.clone()
+    }
+
+    fn max_model_len(&self, _model: &str) -> Option<usize> {
+        self.max_model_len
+    }
+
+    fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        self.unloaded.send_modify(|unloaded| unloaded.retain(|id| id != model));
+        async { self.refusal.clone().map_or(Ok(()), Err) }.boxed()
+    }
+
+    fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        self.unloaded.send_modify(|unloaded| unloaded.push(model.into()));
+        async { Ok(()) }.boxed()
+    }
+
     fn source_type(&self, _model: &str) -> Option<String> {
         self.source_type.clone()
     }
@@ -117,7 +167,9 @@ impl Service for Script {
         let known = self.models.iter().any(|model| model.id == request.model || model.name == request.model);
         let (asked, answers) = (request.model.clone(), request.answers);
         self.asked.lock().unwrap().push(request);
+        let mut unloaded = self.unloaded.subscribe();
         async move {
+            unloaded.wait_for(|unloaded| !unloaded.contains(&asked)).await.map(drop).unwrap();
             if let Some(error) = &self.refusal {
                 return Err(error.clone());
             }

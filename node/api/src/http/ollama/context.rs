@@ -1,0 +1,43 @@
+//! The `context` of `/api/generate`: a conversation as an array of integers, which clients send back unchanged.
+//!
+//! It holds the messages as JSON, three bytes to an integer. Unlike token ids, they can go through the chat template again,
+//! be truncated by turns, and be continued by another model.
+
+use coel_model::text::chat::Message;
+use serde_json::Value;
+
+use crate::http::error::ApiError;
+use crate::http::fields::whole;
+
+/// Every integer fits 32 bits with a sign.
+const BYTES: usize = 3;
+
+pub(in crate::http) fn pack(messages: &[Message]) -> Vec<u32> {
+    let turns: Vec<_> = messages.iter().map(|message| (&message.role, &message.content)).collect();
+    let mut bytes = serde_json::to_vec(&turns).expect("strings are valid JSON");
+    bytes.resize(bytes.len().next_multiple_of(BYTES), b' ');
+    bytes.chunks(BYTES).map(|bytes| bytes.iter().fold(0, |packed, byte| packed << 8 | u32::from(*byte))).collect()
+}
+
+/// # Errors
+/// 400 for anything that [`pack`] did not make, apart from an empty array.
+pub(super) fn unpack(context: &Value) -> Result<Vec<Message>, ApiError> {
+    let read = || {
+        let mut bytes = Vec::new();
+        for packed in context.as_array()? {
+            let [0, rest @ ..] = u32::try_from(whole(packed)?).ok()?.to_be_bytes() else { return None };
+            bytes.extend(rest);
+        }
+        let turns: Vec<(String, String)> =
+            if bytes.is_empty() { Vec::new() } else { serde_json::from_slice(&bytes).ok()? };
+        let message = |(role, content): (String, String)| {
+            matches!(role.as_str(), "system" | "user" | "assistant").then(|| Message::new(role, content))
+        };
+        turns.into_iter().map(message).collect()
+    };
+    read().ok_or_else(|| {
+        let message = "`context` is not one that coel returned: send the array of the previous reply unchanged, or \
+                       leave it out to start a new conversation";
+        ApiError::field("context", message)
+    })
+}

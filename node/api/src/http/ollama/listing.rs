@@ -1,0 +1,140 @@
+//! `/api/tags`, `/api/ps` and `/api/show`: models as Ollama describes them.
+
+use serde_json::{Map, Value, json};
+
+use crate::http::models::{Catalog, LATEST, rfc3339};
+use crate::http::routes::App;
+use crate::service::{ModelDetails, ModelState, Selected};
+
+/// Models stay loaded until their memory is needed. Ollama's clients show a date this far ahead as "forever".
+const NEVER: &str = "2262-01-01T00:00:00Z";
+
+/// Every model, the default first, then adapters and aliases.
+pub(super) fn tags(app: &App) -> Value {
+    let catalog = Catalog::of(app);
+    let named = catalog.all().map(|one| (one.public_id(&catalog.models), one));
+    let aliases = catalog.aliases.keys().filter_map(|alias| Some((alias.clone(), catalog.find(Some(alias)).ok()?)));
+    let entry = |(name, one): (String, Selected<'_>)| {
+        let details = details_of(app, one);
+        let mut entry = entry(&catalog, &name, one, &details);
+        entry["modified_at"] = modified_at(app, one).into();
+        entry["size"] = details.size_bytes.into();
+        entry["capabilities"] = capabilities(&details).into();
+        entry
+    };
+    json!({ "models": named.chain(aliases).map(entry).collect::<Vec<_>>() })
+}
+
+/// The models that are in memory.
+pub(super) fn running(app: &App) -> Value {
+    let catalog = Catalog::of(app);
+    let is_loaded = |one: &Selected<'_>| {
+        let state = app.service.model_state(&one.model.id);
+        one.adapter.is_none() && matches!(state, ModelState::Loaded | ModelState::Unloading)
+    };
+    let entry = |one: Selected<'_>| {
+        let details = details_of(app, one);
+        let mut entry = entry(&catalog, &one.public_id(&catalog.models), one, &details);
+        entry["size"] = details.memory_bytes.into();
+        entry["size_vram"] = details.gpu_memory_bytes.into();
+        entry["expires_at"] = NEVER.into();
+        entry["context_length"] = details.context_tokens.into();
+        entry
+    };
+    json!({ "models": catalog.all().filter(is_loaded).map(entry).collect::<Vec<_>>() })
+}
+
+/// One model. It has no Modelfile, and its template is not in Ollama's language, so those fields are empty.
+pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
+    let details = details_of(app, one);
+    let ModelDetails { family, sampling, .. } = &details;
+    let mut info = Map::from_iter([
+        ("general.architecture".to_owned(), json!(family)),
+        ("general.basename".to_owned(), json!(one.model.name)),
+        ("general.parameter_count".to_owned(), json!(details.parameters)),
+    ]);
+    let shape = [
+        ("context_length", details.context_tokens),
+        ("block_count", details.layers),
+        ("embedding_length", details.hidden_size),
+        ("expert_count", details.experts),
+        ("expert_used_count", details.experts_per_token),
+    ];
+    let shape = shape.into_iter().filter(|(_, figure)| *figure > 0);
+    info.extend(shape.map(|(name, figure)| (format!("{family}.{name}"), figure.into())));
+    let defaults = [
+        ("num_ctx", (details.context_tokens > 0).then(|| details.context_tokens.to_string())),
+        ("temperature", sampling.temperature.map(|value| value.to_string())),
+        ("top_k", sampling.top_k.map(|value| value.to_string())),
+        ("top_p", sampling.top_p.map(|value| value.to_string())),
+        ("min_p", sampling.min_p.map(|value| value.to_string())),
+        ("repeat_penalty", sampling.repetition_penalty.map(|value| value.to_string())),
+    ];
+    let defaults = defaults.into_iter().filter_map(|(name, value)| Some(format!("{name:<30} {}", value?)));
+    json!({
+        "license": "",
+        "modelfile": "",
+        "parameters": defaults.collect::<Vec<_>>().join("\n"),
+        "template": "",
+        "details": summary(catalog, one, &details),
+        "model_info": info,
+        "capabilities": capabilities(&details),
+        "modified_at": modified_at(app, one),
+    })
+}
+
+/// With the context that a request can really use. Empty while the model's files have not reached this node.
+fn details_of(app: &App, one: Selected<'_>) -> ModelDetails {
+    let mut details = app.service.model_details(&one.model.id).unwrap_or_default();
+    details.context_tokens = app.service.max_model_len(&one.model.id).unwrap_or(details.context_tokens);
+    details
+}
+
+/// The fields that both lists have.
+fn entry(catalog: &Catalog, name: &str, one: Selected<'_>, details: &ModelDetails) -> Value {
+    let name = tagged(catalog, name, one);
+    let digest = one.adapter.map_or_else(|| one.model.id.clone(), |(_, version)| version.manifest.to_string());
+    json!({ "name": name, "model": name, "digest": digest, "details": summary(catalog, one, details) })
+}
+
+/// Ollama's names always have a tag. `:latest` is added unless that would name something else.
+fn tagged(catalog: &Catalog, name: &str, one: Selected<'_>) -> String {
+    let tagged = format!("{name}{LATEST}");
+    if !name.contains(':') && catalog.find(Some(&tagged)) == Ok(one) { tagged } else { name.to_owned() }
+}
+
+fn summary(catalog: &Catalog, one: Selected<'_>, details: &ModelDetails) -> Value {
+    let base = Selected { adapter: None, ..one };
+    let parent = one.adapter.map(|_| tagged(catalog, &base.public_id(&catalog.models), base));
+    json!({
+        "parent_model": parent.unwrap_or_default(),
+        "format": if details.is_gguf { "gguf" } else { "safetensors" },
+        "family": details.family,
+        "families": [details.family],
+        "parameter_size": parameter_size(details.parameters),
+        "quantization_level": details.weight_type,
+        "context_length": details.context_tokens,
+        "embedding_length": details.hidden_size,
+    })
+}
+
+fn capabilities(details: &ModelDetails) -> Vec<&'static str> {
+    // Tools work with every chat template: coel describes them to a model whose template does not.
+    let all = [
+        ("completion", true),
+        ("tools", details.chats),
+        ("insert", details.infill.is_some()),
+        ("thinking", details.reasons),
+    ];
+    all.into_iter().filter_map(|(name, has)| has.then_some(name)).collect()
+}
+
+fn modified_at(app: &App, one: Selected<'_>) -> String {
+    rfc3339(one.adapter.map_or(app.started, |(_, version)| version.published_ms / 1000))
+}
+
+fn parameter_size(parameters: u64) -> String {
+    let units = [(1e9, 'B'), (1e6, 'M'), (1e3, 'K')];
+    let unit = units.into_iter().find(|(size, _)| parameters as f64 >= *size);
+    unit.map_or_else(|| parameters.to_string(), |(size, unit)| format!("{:.1}{unit}", parameters as f64 / size))
+}

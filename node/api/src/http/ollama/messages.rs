@@ -1,0 +1,88 @@
+//! The messages of `/api/chat`.
+
+use std::collections::VecDeque;
+
+use coel_model::text::chat::{Message, ToolCall};
+use serde_json::Value;
+
+use crate::http::error::ApiError;
+use crate::http::fields::{Fields, missing, mistyped, outside};
+use crate::http::openai::messages::{calls, text};
+
+/// Reads `messages`, which may be absent or empty.
+pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
+    let items = match fields.take("messages") {
+        None => Vec::new(),
+        Some(Value::Array(items)) => items,
+        Some(other) => return Err(mistyped("messages", &other, "an array of messages")),
+    };
+    let read = |(index, item)| message(Fields::nested(item, &format!("messages[{index}]"))?);
+    let mut messages = items.into_iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
+    pair_results(&mut messages);
+    Ok(messages)
+}
+
+fn message(mut fields: Fields) -> Result<Message, ApiError> {
+    const ROLES: &str = "one of system, user, assistant, tool";
+    let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?.to_lowercase();
+    let role = match role.as_str() {
+        "developer" => "system",
+        role @ ("system" | "user" | "assistant" | "tool") => role,
+        other => return Err(outside(&fields.path("role"), format_args!("\"{other}\""), ROLES)),
+    };
+    let path = fields.path("content");
+    // The Python client leaves out empty content.
+    let mut content = fields.take("content").map_or(Ok(String::new()), |content| text(content, &path))?;
+    match refuse_images(&mut fields) {
+        // As in the other APIs, an agent's session can go on.
+        Err(_) if role == "tool" => {
+            content.push_str(if content.is_empty() { "[image omitted]" } else { "\n[image omitted]" })
+        }
+        checked => checked?,
+    }
+    let given = |text: &String| !text.is_empty();
+    Ok(Message {
+        name: fields.string("tool_name")?.filter(given).or(fields.string("name")?.filter(given)),
+        reasoning: fields.string("thinking")?.filter(given),
+        calls: calls(&mut fields)?,
+        call_id: fields.string("tool_call_id")?.filter(given),
+        ..Message::new(role, content)
+    })
+}
+
+/// Refuses `images`, unless it is empty.
+pub(super) fn refuse_images(fields: &mut Fields) -> Result<(), ApiError> {
+    if fields.take("images").is_none_or(|images| images.as_array().is_some_and(Vec::is_empty)) {
+        return Ok(());
+    }
+    let path = fields.path("images");
+    let message = format!("`{path}` is not supported: models here read text only, so leave the images out");
+    Err(ApiError::unsupported(path, message))
+}
+
+/// Gives calls and results the ids that some chat templates need, and that Ollama's clients mostly leave out. A result belongs
+/// to the first open call of its tool, or without a name to the first open call.
+fn pair_results(messages: &mut [Message]) {
+    /// Bounds the search for each result.
+    const OPEN_MAX: usize = 256;
+    let (mut open, mut count) = (VecDeque::new(), 0);
+    for message in messages {
+        if message.role == "assistant" {
+            for call in message.calls.iter_mut().filter(|call| call.id.is_empty()) {
+                // Nine letters and digits, which every template accepts.
+                call.id = format!("call{count:05}");
+                count += 1;
+            }
+            open = message.calls.iter().map(|ToolCall { id, name, .. }| (id.clone(), name.clone())).collect();
+        } else if message.role == "tool" {
+            let is_answered = |(id, name): &(String, String)| match (&message.call_id, &message.name) {
+                (Some(given), _) => given == id,
+                (None, given) => given.as_ref().is_none_or(|given| given == name),
+            };
+            let at = open.iter().take(OPEN_MAX).position(is_answered);
+            if let Some((id, name)) = at.and_then(|at| open.remove(at)) {
+                (message.call_id, message.name) = (Some(id), Some(name));
+            }
+        }
+    }
+}

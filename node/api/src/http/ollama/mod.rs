@@ -1,0 +1,221 @@
+//! Ollama's API: the routes under `/api/`, and its probe at `/`.
+//!
+//! - `request`, `messages`: bodies, read into the form that all dialects share. `context`: the memory of `/api/generate`.
+//! - `truncation`: chats that outgrow the context. `listing`: the descriptions of models.
+
+pub(super) mod context;
+mod listing;
+mod messages;
+mod request;
+mod truncation;
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::{ACCEPT, USER_AGENT, VARY};
+use axum::http::{HeaderName, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use coel_model::text::chat::Message;
+use futures::StreamExt;
+use serde_json::json;
+
+use super::answer::{self, Target, until_closing};
+use super::body::{self, Turn};
+use super::error::ApiError;
+use super::fields::{Fields, shorten};
+use super::media_type::assume_json;
+use super::models::Catalog;
+use super::reply::{Clock, Ollama, OllamaShape};
+use super::routes::App;
+use super::stream::Framing;
+use crate::service::{Prompt, Service, ServiceError};
+use request::Read;
+
+/// What the paths of this API begin with.
+pub(super) const PREFIX: &str = "/api/";
+/// Apps enable features by Ollama's version. This release added the newest feature that is served here, `logprobs`.
+const VERSION: &str = "0.12.11";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Endpoint {
+    Chat,
+    Generate,
+}
+
+pub(super) fn routes() -> Router<App> {
+    let generation = |endpoint: Endpoint| {
+        post(move |State(app): State<App>, request: Request| async move {
+            generate(&app, endpoint, request).await.unwrap_or_else(ApiError::into_ollama)
+        })
+    };
+    let show = async |State(app): State<App>, request: Request| {
+        show(&app, request).await.unwrap_or_else(ApiError::into_ollama)
+    };
+    Router::new()
+        .route("/api/version", get(async || Json(json!({ "version": VERSION, "coel": env!("CARGO_PKG_VERSION") }))))
+        .route("/api/tags", get(async |State(app): State<App>| Json(listing::tags(&app))))
+        .route("/api/ps", get(async |State(app): State<App>| Json(listing::running(&app))))
+        .route("/api/show", post(show))
+        .route("/api/chat", generation(Endpoint::Chat))
+        .route("/api/generate", generation(Endpoint::Generate))
+}
+
+/// Whether a request for `/` comes from an app that looks for Ollama, and not from someone who wants the dashboard.
+pub(super) fn is_probe(request: &Request) -> bool {
+    let header =
+        |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let accepts = |kind| header(ACCEPT).contains(kind);
+    request.uri().path() == "/"
+        && [Method::GET, Method::HEAD].contains(request.method())
+        && !accepts("text/html")
+        && (accepts("application/json") || accepts("text/plain") || header(USER_AGENT).starts_with("ollama"))
+}
+
+/// The text that such apps compare.
+pub(super) fn probe() -> Response {
+    ([(VARY, "accept, user-agent")], "Ollama is running").into_response()
+}
+
+/// 501 for the routes of Ollama that coel does not have, and 404 for any other path.
+pub(super) fn unknown_route(path: &str) -> ApiError {
+    let remedy = match path.trim_start_matches(PREFIX).split('/').next().unwrap_or_default() {
+        "pull" => "download a model with `coel model pull`",
+        "create" | "blobs" => "add a model with `coel model import`",
+        "copy" => "give a model another name with `coel model alias`",
+        "delete" => "remove a model with `coel model rm`",
+        "push" => "it does not upload models to a registry",
+        "embed" | "embeddings" => "it does not compute embeddings, so use another server for them",
+        _ => {
+            let message = format!(
+                "there is no {}: of Ollama's API, coel serves /api/chat, /api/generate, /api/tags, /api/show, /api/ps \
+                 and /api/version",
+                shorten(path)
+            );
+            return ApiError::refused(StatusCode::NOT_FOUND, message);
+        }
+    };
+    ApiError::refused(StatusCode::NOT_IMPLEMENTED, format!("coel does not support {}: {remedy}", shorten(path)))
+}
+
+/// Ollama's own examples send JSON without saying so.
+async fn read<T: Send + 'static>(
+    app: &App,
+    mut request: Request,
+    parse: impl FnOnce(&[u8]) -> Result<T, ApiError> + Send + 'static,
+) -> Result<(T, Turn), ApiError> {
+    assume_json(request.headers_mut(), &app.cors);
+    body::read(request, &app.turns, parse).await
+}
+
+async fn show(app: &App, request: Request) -> Result<Response, ApiError> {
+    let name = |body: &[u8]| {
+        let mut fields = Fields::parse(body)?;
+        // `name` is the older spelling.
+        Ok([fields.string("model")?, fields.string("name")?].into_iter().flatten().find(|name| !name.is_empty()))
+    };
+    let (name, _) = read(app, request, name).await?;
+    let catalog = Catalog::of(app);
+    let found = catalog.find(name.as_deref());
+    let found = found.map_err(|error| ApiError::from_service(&error, "model", || app.service.readiness()))?;
+    Ok(Json(listing::show(app, &catalog, found)).into_response())
+}
+
+async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Response, ApiError> {
+    let (parse, prompt_field): (fn(&[u8], u64) -> _, _) = match endpoint {
+        Endpoint::Chat => (request::chat, "messages"),
+        Endpoint::Generate => (request::generate, "prompt"),
+    };
+    let (read, turn) = read(app, request, move |body| parse(body, rand::random())).await?;
+    let Read { mut asked, suffix, unloads, truncates } = read;
+    let target = answer::check(app, prompt_field, &mut asked).await?;
+    tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "asked in Ollama's dialect");
+
+    let mut history = None;
+    if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
+        if truncates {
+            let dropped = truncation::truncate(&*app.service, &target.id, chat, asked.params.max_tokens).await;
+            let remark = format!("the oldest {dropped} messages (they do not fit the context)");
+            asked.ignored.extend((dropped > 0).then_some(remark));
+        }
+        history = (endpoint == Endpoint::Generate).then(|| chat.messages.clone());
+    }
+    if let (Endpoint::Generate, Some(prompt)) = (endpoint, asked.prompts.first_mut()) {
+        adapt(app, &target, prompt, suffix)?;
+    }
+    let shape = if endpoint == Endpoint::Chat { OllamaShape::Chat } else { OllamaShape::Generate(history) };
+    let callable = matches!(asked.prompts[..], [Prompt::Chat(_)]).then(|| answer::callable(&asked));
+    let ignored = std::mem::take(&mut asked.ignored);
+    let reply = Ollama::new((shape, &target.name), (rand::random(), clock()), target.spell(app), callable, ignored);
+
+    if asked.prompts.is_empty() {
+        drop(turn);
+        let (change, reason) =
+            if unloads { (app.service.unload(&target.id), "unload") } else { (app.service.load(&target.id), "load") };
+        until_closing(app, change).await.map_err(|error| target.refusal(app, &error))?;
+        return Ok(Json(reply.without_answer(reason)).into_response());
+    }
+    let is_streamed = asked.stream;
+    let response = answer::respond(app, &target, (asked, turn), Box::new(reply), Framing::Lines).await?;
+    match unloads.then(|| Unload { service: app.service.clone(), model: target.id.clone() }) {
+        Some(unload) if is_streamed => {
+            let hold = move |_: &_| _ = &unload;
+            Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
+        }
+        _ => Ok(response),
+    }
+}
+
+/// Rewrites a prompt of `/api/generate` where it depends on the model: for a suffix, and without a chat template.
+fn adapt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>) -> Result<(), ApiError> {
+    let details = || app.service.model_details(&target.id);
+    match (&*prompt, suffix) {
+        (Prompt::Text(prefix), Some(suffix)) => {
+            let unknown = || ServiceError::NotReady("the model's tokenizer has not reached this node yet".into());
+            let Some([before, between, after]) = details().ok_or_else(|| target.refusal(app, &unknown()))?.infill
+            else {
+                let message = format!(
+                    "{} does not support insert: its tokenizer has no fill-in-the-middle tokens, so leave out `suffix`",
+                    target.name
+                );
+                return Err(ApiError::unsupported("suffix", message));
+            };
+            *prompt = Prompt::Text(format!("{before}{prefix}{between}{suffix}{after}"));
+        }
+        (Prompt::Chat(chat), _) if details().is_some_and(|details| !details.chats) => {
+            let text = |message: &Message| {
+                format!("{}{}", message.content, if message.role == "system" { "\n\n" } else { "" })
+            };
+            *prompt = Prompt::Text(chat.messages.iter().map(text).collect());
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn clock() -> Clock {
+    let (epoch, began) = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), Instant::now());
+    Box::new(move || epoch + began.elapsed())
+}
+
+/// Unloads a model when dropped, which is when the reply has ended or its client has left.
+struct Unload {
+    service: Arc<dyn Service>,
+    model: String,
+}
+
+impl Drop for Unload {
+    fn drop(&mut self) {
+        let (service, model) = (self.service.clone(), std::mem::take(&mut self.model));
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move {
+                if let Err(error) = service.unload(&model).await {
+                    tracing::info!(%error, model, "`keep_alive` is 0, but the model stays loaded");
+                }
+            });
+        }
+    }
+}

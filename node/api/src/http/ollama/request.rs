@@ -1,0 +1,196 @@
+//! Reads and checks the bodies of `/api/chat` and `/api/generate`. Pure.
+
+use coel_model::text::chat::{Conversation, Message};
+use coel_model::text::grammar::Form;
+use serde_json::{Map, Value, json};
+
+use super::context;
+use super::messages::{messages, refuse_images};
+use crate::http::error::ApiError;
+use crate::http::fields::{Fields, mistyped, outside, quote};
+use crate::http::openai::tools::{self, Tools};
+use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, sampling};
+use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
+
+/// Options that configure Ollama's runner, or tune a sampler that is off. A node has its own settings.
+const RUNNER_OPTIONS: &[&str] = &[
+    "draft_num_predict",
+    "embedding_only",
+    "f16_kv",
+    "logits_all",
+    "low_vram",
+    "main_gpu",
+    "mirostat_eta",
+    "mirostat_tau",
+    "num_batch",
+    "num_ctx",
+    "num_gpu",
+    "num_keep",
+    "num_thread",
+    "numa",
+    "penalize_newline",
+    "use_mlock",
+    "use_mmap",
+    "vocab_only",
+];
+
+/// Options with a value that means "not set".
+const UNSET_OPTIONS: [(&str, f64); 5] =
+    [("seed", -1.0), ("repeat_penalty", 0.0), ("mirostat", 0.0), ("tfs_z", 1.0), ("typical_p", 1.0)];
+
+/// A request in Ollama's dialect.
+#[derive(Debug)]
+pub(super) struct Read {
+    /// Without a prompt, the request only loads or unloads the model.
+    pub asked: Asked,
+    /// The text after the gap that the model fills. The prompt is the text before it.
+    pub suffix: Option<String>,
+    /// Whether `keep_alive` is 0.
+    pub unloads: bool,
+    /// Whether old turns are dropped from a chat that does not fit.
+    pub truncates: bool,
+}
+
+/// Reads the body of `POST /api/chat`.
+///
+/// # Errors
+/// 400, naming the field at fault.
+pub(super) fn chat(body: &[u8], seed: u64) -> Result<Read, ApiError> {
+    let mut fields = Fields::parse(body)?;
+    let messages = messages(&mut fields)?;
+    let mut tools = Tools::take(&mut fields, tools::function)?;
+    let mut variables = think(&mut fields)?;
+    let mut read = common(fields, seed)?;
+    read.asked.ignored.append(&mut tools.elsewhere);
+    if matches!(&messages[..], [_, .., last] if last.role == "assistant" && last.calls.is_empty()) {
+        variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
+    }
+    if !messages.is_empty() {
+        read.asked.prompts.push(Prompt::Chat(Conversation { messages, tools: tools.callable(), variables }));
+    }
+    Ok(read)
+}
+
+/// Reads the body of `POST /api/generate`.
+///
+/// # Errors
+/// 400, naming the field at fault.
+pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
+    let mut fields = Fields::parse(body)?;
+    refuse_images(&mut fields)?;
+    let mut text = |name: &str| Ok::<_, ApiError>(fields.string(name)?.filter(|text| !text.is_empty()));
+    let (prompt, system, suffix, template) = (text("prompt")?, text("system")?, text("suffix")?, text("template")?);
+    let mut messages = fields.take("context").map_or(Ok(Vec::new()), |context| context::unpack(&context))?;
+    let is_raw = fields.boolean("raw")?.unwrap_or(false);
+    if is_raw && (system.is_some() || !messages.is_empty()) {
+        return Err(ApiError::field("raw", "`raw` sends the prompt as it is: leave out `system` and `context`"));
+    }
+    // Editors send this template in place of `raw`.
+    if template.as_ref().is_some_and(|template| template.replace(' ', "") != "{{.Prompt}}") {
+        let message = "`template` is not supported: leave it out to use the model's chat template, or render the prompt \
+                       yourself and set `raw`";
+        return Err(ApiError::unsupported("template", message));
+    }
+    let variables = think(&mut fields)?;
+    let mut read = common(fields, seed)?;
+    if prompt.is_none() && suffix.is_none() {
+        return Ok(read);
+    }
+    let prompt = prompt.unwrap_or_default();
+    read.asked.prompts.push(if is_raw || template.is_some() || suffix.is_some() {
+        Prompt::Text(prompt)
+    } else {
+        if let Some(system) = system {
+            messages.retain(|message| message.role != "system");
+            messages.insert(0, Message::new("system", system));
+        }
+        messages.push(Message::user(prompt));
+        Prompt::Chat(Conversation { messages, tools: Vec::new(), variables })
+    });
+    // A raw prompt has its markers already.
+    Ok(Read { suffix: suffix.filter(|_| !is_raw), ..read })
+}
+
+/// Reads the fields of both endpoints, and lists the rest as ignored.
+fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
+    let mut options = Fields::nested(fields.take("options").unwrap_or_else(|| json!({})), "options")?;
+    for (name, unset) in UNSET_OPTIONS {
+        if options.peek(name).as_f64() == Some(unset) {
+            options.ignore(&[name]);
+        }
+    }
+    options.ignore(RUNNER_OPTIONS);
+    let (mut params, mut sampling) = sampling::read(&mut options, seed)?;
+    // -1 is no limit, and -2 the end of the context.
+    if let Some(limit) = options.integer("num_predict", -2, sampling::MAX_TOKENS_MAX)?.filter(|limit| *limit > 0) {
+        params.max_tokens = Some(limit as usize);
+    }
+    // Penalties have no window here, but an empty one turns them off.
+    if options.integer("repeat_last_n", -1, i64::MAX)? == Some(0) {
+        sampling.repetition_penalty = Some(1.0);
+        (params.sampling.frequency_penalty, params.sampling.presence_penalty) = (0.0, 0.0);
+    }
+    let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
+    params.logprobs = fields.boolean("logprobs")?.unwrap_or(false).then_some(top);
+    let unloads = fields.take("keep_alive").map_or(Ok(false), |duration| is_zero(&duration))?;
+    let truncates = fields.boolean("truncate")?.unwrap_or(true);
+    fields.ignore(&["shift"]);
+    let asked = Asked {
+        model: fields.string("model")?.filter(|name| !name.is_empty()),
+        prompts: Vec::new(),
+        answers: 1,
+        params,
+        sampling,
+        form: format(&mut fields)?,
+        one_call: false,
+        echo: false,
+        stream: fields.boolean("stream")?.unwrap_or(true),
+        include_usage: true,
+        repeated: Map::new(),
+        ignored: [fields.finish(), options.finish()].concat(),
+    };
+    Ok(Read { asked, suffix: None, unloads, truncates })
+}
+
+fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {
+    let format = match fields.take("format") {
+        None => return Ok(None),
+        Some(name) if name == "" => return Ok(None),
+        Some(name) if name == "json" => json!({ "type": "json_object" }),
+        Some(schema @ Value::Object(_)) => json!({ "type": "json_schema", "schema": schema }),
+        Some(other) => return Err(outside("format", quote(&other), "\"json\" or a JSON schema")),
+    };
+    tools::format(&format, "format")
+}
+
+/// The template variables for `think`.
+fn think(fields: &mut Fields) -> Result<Map<String, Value>, ApiError> {
+    let (is_on, effort) = match fields.take("think") {
+        None => return Ok(Map::new()),
+        Some(Value::Bool(is_on)) => (is_on, None),
+        Some(effort) if matches!(effort.as_str(), Some("low" | "medium" | "high" | "max")) => (true, Some(effort)),
+        Some(other) => return Err(outside("think", quote(&other), "true, false, low, medium, high or max")),
+    };
+    let switches = ["enable_thinking", "thinking"].map(|name| (name.to_owned(), is_on.into()));
+    Ok(switches.into_iter().chain(effort.map(|effort| ("reasoning_effort".to_owned(), effort))).collect())
+}
+
+/// Whether `keep_alive` is zero. It is a number of seconds, or a Go duration such as `1h30m`.
+fn is_zero(duration: &Value) -> Result<bool, ApiError> {
+    const ACCEPTED: &str = "a number of seconds or a duration such as \"5m\"";
+    const UNITS: [&str; 8] = ["ns", "us", "µs", "μs", "ms", "s", "m", "h"];
+    let text = match duration {
+        Value::Number(seconds) => return Ok(seconds.as_f64() == Some(0.0)),
+        Value::String(text) => text.strip_prefix(['-', '+']).unwrap_or(text),
+        other => return Err(mistyped("keep_alive", other, ACCEPTED)),
+    };
+    let is_digit = |character: char| character.is_ascii_digit() || character == '.';
+    let mut numbers = text.split(|character| !is_digit(character)).filter(|number| !number.is_empty());
+    let is_valid = text.starts_with(is_digit)
+        && numbers.clone().all(|number| number.parse::<f64>().is_ok())
+        && text.split(is_digit).all(|unit| unit.is_empty() || UNITS.contains(&unit));
+    if !is_valid {
+        return Err(outside("keep_alive", quote(duration), ACCEPTED));
+    }
+    Ok(numbers.all(|number| number.parse() == Ok(0.0)))
+}

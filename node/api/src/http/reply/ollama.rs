@@ -1,0 +1,280 @@
+//! Ollama's replies to `/api/chat` and `/api/generate`. Chunks and whole replies have the same shape, and the last has the counts.
+//!
+//! Tool calls are sent whole, because their arguments are an object.
+
+use std::time::Duration;
+
+use coel_model::text::chat::Message;
+use coel_model::text::sequence::{Emitted, FinishReason};
+use serde::Serialize;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
+
+use super::logprobs::{ChatToken, chat_token};
+use super::{Accepted, Answer, Block, Call, Callable, Chunk, Reply, Spell};
+use crate::http::error::ApiError;
+use crate::http::models::rfc3339;
+use crate::http::ollama::context;
+use crate::service::{RouteUsage, Usage};
+
+/// Gives the time since the Unix epoch, and never goes back.
+pub type Clock = Box<dyn Fn() -> Duration + Send>;
+
+/// Which endpoint replies.
+#[derive(Debug)]
+pub enum OllamaShape {
+    Chat,
+    /// With the conversation so far, if the reply returns a `context`.
+    Generate(Option<Vec<Message>>),
+}
+
+/// An answer on its way into a reply.
+pub struct Ollama {
+    shape: OllamaShape,
+    model: String,
+    answer: Answer,
+    spell: Spell,
+    /// Those that were not sent yet.
+    logprobs: Vec<ChatToken>,
+    usage: Usage,
+    /// Goes under `coel` in the last chunk.
+    remarks: Map<String, Value>,
+    clock: Clock,
+    began: Duration,
+    accepted: Duration,
+    first_token: Option<Duration>,
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    model: &'a str,
+    created_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<Said>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    response: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    thinking: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    logprobs: Vec<ChatToken>,
+    done: bool,
+    #[serde(flatten)]
+    end: Map<String, Value>,
+}
+
+#[derive(Serialize)]
+struct Said {
+    role: &'static str,
+    content: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    thinking: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tool_calls: Vec<ToolCall>,
+}
+
+#[derive(Serialize)]
+struct ToolCall {
+    id: String,
+    function: Function,
+}
+
+#[derive(Serialize)]
+struct Function {
+    index: usize,
+    name: String,
+    /// As the model wrote them, so that numbers keep their digits.
+    arguments: Box<RawValue>,
+}
+
+impl ToolCall {
+    fn new(index: usize, call: &Call) -> Self {
+        // In JSON, a line break can only be white space. It would end the chunk.
+        let written = RawValue::from_string(call.arguments.replace(['\n', '\r'], " ")).ok();
+        let object = written.filter(|written| written.get().starts_with('{'));
+        let arguments = object.unwrap_or_else(|| RawValue::from_string("{}".into()).expect("it is JSON"));
+        Self { id: call.id.clone(), function: Function { index, name: call.name.clone(), arguments } }
+    }
+}
+
+impl Ollama {
+    /// Without `callable`, the answer is plain text. The durations count from now.
+    pub fn new(
+        (shape, model): (OllamaShape, &str),
+        (entropy, clock): (u64, Clock),
+        spell: Spell,
+        callable: Option<Callable>,
+        ignored: Vec<String>,
+    ) -> Self {
+        let began = clock();
+        Self {
+            shape,
+            model: model.to_owned(),
+            answer: Answer::new(callable, entropy),
+            spell,
+            logprobs: Vec::new(),
+            usage: Usage::default(),
+            remarks: (!ignored.is_empty())
+                .then(|| ("coel".into(), json!({ "ignored": ignored })))
+                .into_iter()
+                .collect(),
+            clock,
+            began,
+            accepted: began,
+            first_token: None,
+        }
+    }
+
+    /// The reply to a request that only loaded or unloaded its model.
+    pub fn without_answer(mut self, reason: &str) -> Value {
+        let mut end = std::mem::take(&mut self.remarks);
+        end.insert("done_reason".into(), reason.into());
+        json!(self.line(Default::default(), end))
+    }
+
+    /// A chunk with text, reasoning and calls. It is the last one if `end` has any fields.
+    fn line(
+        &mut self,
+        (content, thinking, tool_calls): (String, String, Vec<ToolCall>),
+        end: Map<String, Value>,
+    ) -> Line<'_> {
+        let (message, response, thinking) = match self.shape {
+            OllamaShape::Chat => (Some(Said { role: "assistant", content, thinking, tool_calls }), None, String::new()),
+            OllamaShape::Generate(_) => (None, Some(content), thinking),
+        };
+        let now = (self.clock)();
+        let created_at = rfc3339(now.as_secs()).replace('Z', &format!(".{:06}Z", now.subsec_micros()));
+        let logprobs = std::mem::take(&mut self.logprobs);
+        Line { model: &self.model, created_at, message, response, thinking, logprobs, done: !end.is_empty(), end }
+    }
+
+    /// The fields of the last chunk.
+    fn end(&mut self) -> Map<String, Value> {
+        let now = (self.clock)();
+        let first_token = self.first_token.unwrap_or(now);
+        // Clients divide by them.
+        let nanoseconds = |from: Duration, to: Duration| (to.saturating_sub(from).as_nanos() as u64).max(1);
+        let mut end = Map::from_iter([("done_reason".into(), self.answer.finish.map(FinishReason::as_str).into())]);
+        if let OllamaShape::Generate(Some(history)) = &mut self.shape {
+            history.push(Message::new("assistant", self.answer.text()));
+            end.insert("context".into(), context::pack(history).into());
+        }
+        let figures = [
+            ("total_duration", nanoseconds(self.began, now)),
+            ("load_duration", nanoseconds(self.began, self.accepted)),
+            ("prompt_eval_count", self.usage.prompt_tokens as u64),
+            ("prompt_eval_duration", nanoseconds(self.accepted, first_token)),
+            ("eval_count", self.usage.completion_tokens as u64),
+            ("eval_duration", nanoseconds(first_token, now)),
+        ];
+        end.extend(figures.map(|(name, figure)| (name.to_owned(), figure.into())));
+        end.append(&mut self.remarks);
+        end
+    }
+
+    fn whole_line(&mut self) -> Line<'_> {
+        let calls = self.answer.calls().enumerate().map(|(index, call)| ToolCall::new(index, call)).collect();
+        let (said, end) = ((self.answer.text(), self.answer.thoughts(), calls), self.end());
+        self.line(said, end)
+    }
+}
+
+impl Reply for Ollama {
+    fn accept(&mut self, _: Accepted) {
+        self.accepted = (self.clock)();
+    }
+
+    fn push(&mut self, _: usize, emitted: &Emitted) {
+        self.first_token.get_or_insert_with(&self.clock);
+        self.answer.push(&emitted.text);
+        let logprobs = emitted.logprobs.as_ref();
+        self.logprobs.extend(logprobs.map(|logprobs| chat_token(emitted.token, logprobs, &*self.spell)));
+    }
+
+    fn add_route(&mut self, route: RouteUsage) {
+        if let Some(adapter) = route.adapter {
+            self.remarks.entry("coel").or_insert(Value::Null)["adapter"] = json!(adapter);
+        }
+    }
+
+    fn finish(&mut self, _: usize, reason: FinishReason, usage: Usage) -> bool {
+        self.usage = usage;
+        self.answer.finish(reason);
+        true
+    }
+
+    fn whole(&mut self) -> Value {
+        json!(self.whole_line())
+    }
+
+    fn whole_text(&mut self) -> String {
+        Chunk::new(None, &self.whole_line()).data
+    }
+
+    fn opening(&mut self) -> Vec<Chunk> {
+        Vec::new()
+    }
+
+    fn next(&mut self, _: usize) -> Vec<Chunk> {
+        let mut chunks = Vec::new();
+        for added in std::mem::take(&mut self.answer.added) {
+            let said = match (added.what, &self.answer.blocks[added.block]) {
+                (Block::Text(text), _) => (text, String::new(), Vec::new()),
+                (Block::Thought(text), _) => (String::new(), text, Vec::new()),
+                // The parser reports a call only once it is complete, so the block has all of its arguments.
+                (_, Block::Call(call)) if added.begins => {
+                    let index = self.answer.calls().take_while(|earlier| earlier.id != call.id).count();
+                    (String::new(), String::new(), vec![ToolCall::new(index, call)])
+                }
+                _ => continue,
+            };
+            chunks.push(Chunk::new(None, &self.line(said, Map::new())));
+        }
+        chunks
+    }
+
+    fn closing(&mut self) -> Vec<Chunk> {
+        let end = self.end();
+        vec![Chunk::new(None, &self.line(Default::default(), end))]
+    }
+
+    fn fault(&self, error: &ApiError) -> Chunk {
+        Chunk::new(None, &error.ollama())
+    }
+
+    fn heartbeat(&mut self) -> Chunk {
+        Chunk::new(None, &self.line(Default::default(), Map::new()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn durations_split_at_the_load_and_at_the_first_token() {
+        let millis = Arc::new(AtomicU64::new(1000));
+        let clock: Clock = Box::new({
+            let millis = millis.clone();
+            move || Duration::from_millis(millis.load(Ordering::Relaxed))
+        });
+        let pass = |time| millis.fetch_add(time, Ordering::Relaxed);
+        let token = Emitted { token: 0, text: "a".into(), logprobs: None, finish: None, stopped_by: None };
+        let mut reply =
+            Ollama::new((OllamaShape::Chat, "tiny"), (0, clock), Arc::new(|_| Vec::new()), None, Vec::new());
+        pass(400);
+        reply.accept(Accepted::default());
+        pass(30);
+        reply.push(0, &token);
+        pass(2);
+        reply.push(0, &token);
+        reply.finish(0, FinishReason::Length, Usage { prompt_tokens: 7, completion_tokens: 2, ..Usage::default() });
+        let expected = json!({"model": "tiny", "created_at": "1970-01-01T00:00:01.432000Z",
+            "message": {"role": "assistant", "content": "aa"}, "done": true, "done_reason": "length",
+            "total_duration": 432_000_000, "load_duration": 400_000_000, "prompt_eval_count": 7,
+            "prompt_eval_duration": 30_000_000, "eval_count": 2, "eval_duration": 2_000_000});
+        assert_eq!(reply.whole(), expected);
+    }
+}

@@ -1,0 +1,106 @@
+//! What clients can ask about a model besides its name: whether it is loaded, its shape, and what it can do.
+
+use coel_model::text::chat::{Conversation, Message};
+use coel_model::text::model::TextModel;
+use coel_model::text::sampling::SamplingPreferences;
+use coel_model::weights::config::ModelSpec;
+use coel_model::weights::layout::trunk_tensors;
+use serde::Serialize;
+
+/// The tokens before the prefix, the suffix and the middle: those of Qwen, of StarCoder and Granite, and of DeepSeek.
+const INFILL_MARKERS: [[&str; 3]; 3] = [
+    ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"],
+    ["<fim_prefix>", "<fim_suffix>", "<fim_middle>"],
+    ["<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"],
+];
+
+/// Whether a registered model is in memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ModelState {
+    /// A request loads it.
+    Unloaded,
+    /// Requests wait until it is loaded.
+    Loading,
+    /// Requests do not wait for a load.
+    Loaded,
+    /// Running requests finish, and new ones wait for the next load.
+    Unloading,
+}
+
+/// The shape, size and abilities of a model.
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct ModelDetails {
+    /// The architecture in lower case, such as `qwen3moe`.
+    pub family: String,
+    /// Whether it was imported from a GGUF file.
+    pub is_gguf: bool,
+    /// The type of its weights as imported, such as `BF16` or `Q4_K_M`.
+    pub weight_type: String,
+    /// The number of weights.
+    pub parameters: u64,
+    /// The number of layers.
+    pub layers: usize,
+    /// The width of the residual stream.
+    pub hidden_size: usize,
+    /// The context that it was trained for, in tokens.
+    pub context_tokens: usize,
+    /// Routed experts in a layer; 0 for a dense model.
+    pub experts: usize,
+    /// Routed experts that a token uses in a layer.
+    pub experts_per_token: usize,
+    /// Sampling defaults from `generation_config.json`.
+    pub sampling: SamplingPreferences,
+    /// Whether it has a chat template.
+    pub chats: bool,
+    /// Whether its chat template can turn reasoning on and off.
+    pub reasons: bool,
+    /// For fill-in-the-middle: the tokens before the prefix, the suffix and the middle.
+    pub infill: Option<[&'static str; 3]>,
+    /// Bytes of its weights as imported.
+    pub size_bytes: u64,
+    /// Bytes of memory that it uses on this node now.
+    pub memory_bytes: u64,
+    /// The part of `memory_bytes` that is on a GPU.
+    pub gpu_memory_bytes: u64,
+}
+
+impl ModelDetails {
+    /// What a model's files say. The byte counts are left at 0.
+    pub fn new(spec: &ModelSpec, text: &TextModel) -> Self {
+        let config = spec.config();
+        let name = spec.family().name();
+        let render = |is_on: bool| {
+            let mut chat = Conversation::from(vec![Message::user("Hi")]);
+            chat.variables.extend(["enable_thinking", "thinking"].map(|switch| (switch.to_owned(), is_on.into())));
+            // A template may write the time.
+            text.render(&chat).ok().map(|prompt| prompt.replace(char::is_numeric, ""))
+        };
+        let is_token = |marker: &&str| text.tokenizer.encode(marker, false).is_ok_and(|tokens| tokens.len() == 1);
+        Self {
+            family: name.split_once("For").map_or(name, |(family, _)| family).to_lowercase(),
+            is_gguf: spec.is_gguf(),
+            weight_type: spec.quantization().map_or_else(|| format!("{:?}", config.dtype).to_uppercase(), Into::into),
+            parameters: parameters(spec),
+            layers: spec.layers().len(),
+            hidden_size: config.hidden_size,
+            context_tokens: config.max_position_embeddings,
+            experts: config.num_experts,
+            experts_per_token: config.num_experts_per_tok,
+            sampling: text.sampling,
+            chats: text.chat.is_present(),
+            reasons: render(true) != render(false),
+            infill: INFILL_MARKERS.into_iter().find(|markers| markers.iter().all(is_token)),
+            ..Self::default()
+        }
+    }
+}
+
+fn parameters(spec: &ModelSpec) -> u64 {
+    let config = spec.config();
+    let trunk: usize = trunk_tensors(spec).iter().map(|tensor| tensor.shape.iter().product::<usize>()).sum();
+    let sparse_layers = spec.layers().iter().filter(|layer| layer.experts().is_some()).count();
+    (trunk + sparse_layers * config.num_experts * 3 * config.hidden_size * config.moe_intermediate_size) as u64
+}
