@@ -137,5 +137,6 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_file_as_it_is() {
     for source in [exported, published.path(&Q8.replace("00001-of", "00002-of"))] {
         assert_eq!(json(&coel_at(&a, ["model", "import", text(&source), "--json"]).await), pulled, "{source:?}");
     }
-    coel_at(&a, ["model", "pull", &format!("{REPOSITORY}:Q4_0")]).await.refused(1, &["serves one model only"]);
+    let other = json(&coel_at(&a, ["model", "pull", &format!("{REPOSITORY}:Q4_0"), "--json"]).await);
+    assert!(other["name"] == format!("{REPOSITORY}:Q4_0") && other["id"] != pulled["id"], "{other}");
 }

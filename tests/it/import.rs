@@ -36,17 +36,22 @@ async fn a_model_is_what_it_consists_of_whatever_its_folder_is_called() {
     let named = ["model", "import", dir.to_str().unwrap(), "--name", "other"];
     coel_at(&data, named).await.refused(1, &["registered as \"fixture\"", "use that name"]);
 
-    // Another model is refused before the import does any work.
+    // Another model needs a name of its own, which is checked before the import does any work.
     copy.edit_weights(|header, data| {
         let at = header["model.norm.weight"]["data_offsets"][0].as_u64().unwrap();
         data[at as usize] ^= 1;
     });
-    let mut steps = Vec::new();
-    let request = Request::Import { dir: copy.dir(), name: Some("second".into()) };
-    let refused = guarded(mesh.nodes()[1].ask::<ModelInfo>(&request, |what, _, _| steps.push(what.to_owned()))).await;
-    let refusal = format!("{:#}", refused.unwrap_err());
-    assert!(refusal.contains("serves one model only") && refusal.contains("'fixture'"), "{refusal}");
-    assert_eq!(steps, Vec::<String>::new());
+    coel_at(&data, ["model", "alias", MODEL, "fixture"]).await.printed();
+    let named = |name: Option<&str>| Request::Import { dir: copy.dir(), name: name.map(Into::into) };
+    for (name, words) in [(Some("fixture"), "another name"), (Some(MODEL), "another name"), (None, "--name")] {
+        let (request, mut steps) = (named(name), Vec::new());
+        let refused = mesh.nodes()[1].ask::<ModelInfo>(&request, |what, _, _| steps.push(what.to_owned()));
+        let refusal = format!("{:#}", guarded(refused).await.unwrap_err());
+        assert!(refusal.contains(words) && steps.is_empty(), "{refusal} after {steps:?}");
+    }
+    let second: ModelInfo = guarded(mesh.nodes()[1].ask(&named(Some("second")), |_, _, _| ())).await.unwrap();
+    assert_ne!(second.id, here.id);
+    assert_eq!(import(&mesh, 1, copy.dir()).await, second);
 }
 
 #[tokio::test]

@@ -146,20 +146,42 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
 }
 
 #[tokio::test]
-async fn a_model_that_the_mesh_has_is_not_pulled_and_another_one_is_refused_at_once() {
+async fn a_model_that_the_mesh_has_is_not_pulled_and_one_that_does_not_fit_is_refused_at_once() {
     let _turn = turn().await;
     let (hub, other) = (hub().await, Copy::new());
     other.edit_weights(|_, data| data.fill(0));
     let other = Hub::start(REPOSITORY, other.dir()).await.unwrap();
-    let mesh = mesh(&hub, &["a"]).await;
+    // The disk has room for the slices of an import, and not for a download beside them.
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { flags: vec!["--disk".into(), "40MiB".into()], ..on(&hub, "a") }).await.unwrap();
     let import = Request::Import { dir: fixture(), name: None };
     let imported: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
     let data = mesh.nodes()[0].data();
     let pulled = coel_at(&data, ["model", "pull", REPOSITORY]).await;
     assert!(pulled.printed().contains(&imported.id), "{pulled:?}");
-    coel_at(&data, ["model", "pull", &other.web()]).await.refused(1, &["one model only"]);
+    coel_at(&data, ["model", "pull", &other.web(), "--name", "fixture"]).await.refused(1, &["another name"]);
+    coel_at(&data, ["model", "pull", &other.web()]).await.refused(1, &["does not fit", "bytes) of disk", "available"]);
     let (weights, sent) = (bytes().0, (hub.bytes_sent(), other.bytes_sent()));
     assert!(sent.0 < weights / 2 && sent.1 < weights / 2, "{sent:?} of {weights}");
+}
+
+#[tokio::test]
+async fn a_further_model_is_pulled_together_although_it_looks_like_the_first() {
+    let _turn = turn().await;
+    let copy = Copy::new();
+    copy.edit_weights(|header, data| {
+        let at = header["model.layers.0.mlp.experts.1.up_proj.weight"]["data_offsets"][0].as_u64().unwrap();
+        data[at as usize] ^= 1;
+    });
+    let hub = Hub::start(REPOSITORY, copy.dir()).await.unwrap();
+    let mesh = mesh(&hub, &["a", "b"]).await;
+    let import = Request::Import { dir: fixture(), name: None };
+    let first: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    let pull = Request::Pull { location: REPOSITORY.parse().unwrap(), name: Some("second".into()) };
+    let second: ModelInfo = guarded(mesh.nodes()[0].ask(&pull, |_, _, _| ())).await.unwrap();
+    assert!(second.name == "second" && second.id != first.id, "{second:?}");
+    let answer = coel_at(&mesh.nodes()[0].data(), ["chat", "--model", "second", QUESTION]).await;
+    assert!(answer.printed().contains("Paris"), "{answer:?}");
 }
 
 #[tokio::test]

@@ -124,6 +124,14 @@ impl Imports {
         self.0.turn.try_lock().is_err() || self.0.helped.borrow().guards > 0
     }
 
+    /// Waits until no import runs.
+    pub(crate) async fn until_idle(&self) {
+        while self.is_running() {
+            drop(self.0.turn.lock().await);
+            let _ = self.0.helped.subscribe().wait_for(|help| help.guards == 0).await;
+        }
+    }
+
     /// Notes that this node helps a member to pull so many bytes from `source`.
     pub(crate) fn help(&self, source: &str, total: u64) -> HelpGuard {
         self.0.helped.send_modify(|help| {

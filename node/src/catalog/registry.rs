@@ -97,6 +97,8 @@ pub struct ModelRegistry {
     extra_files: Arc<Mutex<BTreeMap<ModelId, ExtraFiles>>>,
     /// Where the log publishes the extra files, once it is open.
     extensions: Arc<OnceLock<watch::Receiver<Arc<Extensions>>>>,
+    /// Held while a model's files are read, so that its tokenizer is built once.
+    reading: Arc<Mutex<BTreeMap<ModelId, Arc<Mutex<()>>>>>,
     data_dir: Option<PathBuf>,
 }
 
@@ -109,6 +111,7 @@ impl ModelRegistry {
             models: Arc::default(),
             extra_files: Arc::default(),
             extensions: Arc::default(),
+            reading: Arc::default(),
             data_dir: None,
         }
     }
@@ -146,6 +149,20 @@ impl ModelRegistry {
             models.insert(meta.id, meta.clone());
         });
         meta
+    }
+
+    /// Forgets a model that was removed.
+    pub(crate) async fn forget(&self, id: ModelId) {
+        self.reading.lock().await.remove(&id);
+        let mut built_with = self.extra_files.lock().await;
+        built_with.remove(&id);
+        self.models.send_if_modified(|models| models.remove(&id).is_some());
+    }
+
+    /// The model, if it is known and was built with these extra files.
+    async fn current(&self, id: ModelId, extra: &ExtraFiles) -> Option<Arc<ModelMeta>> {
+        let built_with = self.extra_files.lock().await;
+        self.get(id).filter(|_| built_with.get(&id).map_or(extra.is_empty(), |files| files == extra))
     }
 
     /// Writes the copy of extra files that the log has accepted.
@@ -189,8 +206,12 @@ impl ModelRegistry {
         extra: &ExtraFiles,
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
-        let is_current = self.extra_files.lock().await.get(&id).map_or(extra.is_empty(), |files| files == extra);
-        if let Some(meta) = self.get(id).filter(|_| is_current) {
+        if let Some(meta) = self.current(id, extra).await {
+            return Ok(meta);
+        }
+        let turn = self.reading.lock().await.entry(id).or_default().clone();
+        let _turn = turn.lock().await;
+        if let Some(meta) = self.current(id, extra).await {
             return Ok(meta);
         }
         let blobs = self.blobs.clone();
@@ -207,13 +228,14 @@ impl ModelRegistry {
             let read = self.fetcher.obtain(&what, &file.blob, sources).await?;
             files.insert(file.name.clone(), read);
         }
-        let meta = ModelMeta::new(id, manifest, manifest_bytes, &files).map_err(RegistryError::Unusable)?;
+        let meta = run_blocking(move || ModelMeta::new(id, manifest, manifest_bytes, &files)).await;
+        let meta = meta.map_err(RegistryError::Unusable)?;
         self.keep_copy(id, extra).await;
         Ok(self.insert_with(meta, extra).await)
     }
 }
 
-fn extra_files_path(data_dir: &Path, id: ModelId) -> PathBuf {
+pub(crate) fn extra_files_path(data_dir: &Path, id: ModelId) -> PathBuf {
     data_dir.join(format!("model-files-{id}.json"))
 }
 

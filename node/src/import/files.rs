@@ -51,11 +51,11 @@ pub(super) fn extra(files: &Files) -> ExtraFiles {
     extra.map(|(name, bytes)| (name.clone(), String::from_utf8_lossy(bytes).into_owned())).collect()
 }
 
-/// Loads the tokenizer and tries the chat template. A mesh that `has_model` already is not refused for its template.
-pub(super) fn load_text(config: &ModelConfig, files: &Files, has_model: bool) -> Result<TextModel, String> {
+/// Loads the tokenizer and tries the chat template. A model that `is_registered` already is not refused for its template.
+pub(super) fn load_text(config: &ModelConfig, files: &Files, is_registered: bool) -> Result<TextModel, String> {
     let text = TextModel::from_files(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {
-        Err(error) if !has_model => Err(format!(
+        Err(error) if !is_registered => Err(format!(
             "no trial chat renders; {error}; write a working template to chat_template.jinja in the model's folder"
         )),
         _ => Ok(text),

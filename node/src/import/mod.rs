@@ -6,6 +6,7 @@
 //! import finds what an interrupted one had kept ([`cut`]). The exact weights are not copied: they stay in the checkpoint's files,
 //! which must stay where they are.
 
+mod admission;
 mod cut;
 mod files;
 pub mod pull;
@@ -32,11 +33,9 @@ use coel_model::weights::slices::PartBlobs;
 use coel_model::weights::slices::Precision;
 use coel_model::weights::tensors::Tensors;
 use coel_store::manifest::FORMAT;
-use coel_store::{
-    BlobId, Blobs, FileEntry, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices, Split, Update,
-};
+use coel_store::{BlobEntry, BlobId, Blobs, FileEntry, Loss, Manifest, Model, ModelDetails, PartEntry, Slices, Update};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::{info, instrument, warn};
+use tracing::{info, instrument};
 
 pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
@@ -45,11 +44,12 @@ pub use source::default_name;
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::cloud::CloudModels;
-use crate::catalog::registry::{ExtraFiles, ModelMeta, ModelRegistry, RegistryError};
+use crate::catalog::registry::{ExtraFiles, ModelMeta, ModelRegistry};
 use crate::config::Limits;
+use crate::mesh::disk::Disk;
 use crate::mesh::updates::UpdateError;
 use crate::mesh::{MeshView, OwnOffer};
-use crate::placement::model_to_serve;
+use admission::{Application, Known};
 use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
 use cut::{Cut, CutError};
@@ -92,6 +92,10 @@ impl Importer {
         let stopping = self.stopping.child_token();
         (Self { stopping: stopping.clone(), ..self.clone() }, stopping.drop_guard())
     }
+
+    fn disk(&self) -> Disk {
+        Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
+    }
 }
 
 /// Imports `dir`, a folder or a GGUF file, under `name`; without one, under the name that the mesh knows the model by, or under the directory's.
@@ -115,7 +119,8 @@ pub async fn import(
     importer.view.quorum_lost().map_or(Ok(()), Err)?;
     let source = dir.display().to_string();
     let turn = importer.imports.begin(&source, |same| progress(&same.what, same.done, same.total)).await?;
-    let served = served(importer).await?;
+    let _tracker = importer.blobs.track();
+    let application = Application::new(importer, name.clone(), called.clone()).await;
     // It lasts for as long as the work on another thread does, which ends soon after this future.
     let shown = turn.clone();
     let mut progress = move |what: &str, done, total| {
@@ -125,7 +130,7 @@ pub async fn import(
     let (importing, _guard) = importer.guarded();
     let (meta, model) = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
-        let meta = cut(&importing, &checkpoint, &called, served.as_ref(), &mut progress)?;
+        let meta = cut(&importing, &checkpoint, &application, &mut progress)?;
         let manifest = meta.manifest.clone();
         let mut experts = CutExperts {
             blobs: &importing.blobs,
@@ -153,15 +158,8 @@ async fn register(
     let (id, model) = (meta.id, Model { name: name.unwrap_or(found.name.clone()), ..found });
     details.files.clone_from(&extra_files);
     let name = model.name.clone();
-    // Otherwise the trunk can be split among nodes, some of which may join later.
-    let is_useless = importer.view.state().members.len() == 1 && !meta.sizes.fits_a_layer(&importer.limits);
-    if importer.view.extensions().split == Split::Experts || is_useless {
-        meta.sizes.check_memory(&name, &importer.limits).map_err(|short| meta.sizes.explain(&short))?;
-    }
-    // Another one may have been registered meanwhile.
-    let state = importer.view.state();
-    if let Some((other, model)) = model_to_serve(&state).filter(|(other, _)| *other != id) {
-        return Err(another_model(other, &model.name, &name));
+    if !importer.disk().has_others(Some(id)) {
+        admission::check_sole(importer, &name, &meta.sizes)?;
     }
     let meta = importer.registry.insert_with(meta, &extra_files).await;
     let (fetcher, seen) = (importer.fetcher.clone(), meta.clone());
@@ -178,22 +176,6 @@ async fn register(
     }
 }
 
-/// What the mesh serves already.
-struct Served {
-    meta: Arc<ModelMeta>,
-    name: String,
-}
-
-impl Served {
-    /// Whether the files that describe the model are these.
-    fn has_files(&self, files: &Files) -> bool {
-        let manifest = &self.meta.manifest;
-        let is_listed = |name, bytes| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
-        files::hashed(files).count() == manifest.files.len()
-            && files::hashed(files).all(|(name, bytes)| is_listed(name, bytes))
-    }
-}
-
 /// A model whose manifest is written, and which is not registered yet.
 struct Assembled {
     meta: ModelMeta,
@@ -206,33 +188,6 @@ impl std::ops::Deref for Assembled {
     fn deref(&self) -> &ModelMeta {
         &self.meta
     }
-}
-
-/// The model that the mesh serves. `None` where it serves nothing, or where no member has the manifest any more: then an import may
-/// bring the model back.
-async fn served(importer: &Importer) -> Result<Option<Served>, String> {
-    let state = importer.view.state();
-    let Some((id, model)) = model_to_serve(&state) else { return Ok(None) };
-    let sources = importer.view.sources(&state, id, None);
-    match importer.registry.obtain(id, model, &sources).await {
-        Ok(meta) => Ok(Some(Served { meta, name: model.name.clone() })),
-        Err(RegistryError::Unusable(why)) => Err(format!(
-            "this mesh serves the model '{}', which this coel cannot run: {why}; use the version that imported it, or start another mesh \
-             with `coel up --new --data DIR`",
-            model.name
-        )),
-        Err(error) => {
-            warn!(%error, "whether this is the model that the mesh serves is only known once it is sliced");
-            Ok(None)
-        }
-    }
-}
-
-fn another_model(id: ModelId, name: &str, wanted: &str) -> String {
-    format!(
-        "this mesh serves the model '{name}' ({id}) and serves one model only; start another mesh for '{wanted}' with \
-         `coel up --new --data DIR`"
-    )
 }
 
 /// What the log stores about a model. Empty parts of the details keep what it already has.
@@ -257,48 +212,79 @@ fn registration(name: String, meta: &ModelMeta, calibration: &Calibration) -> Re
     (model, details)
 }
 
-/// Cuts the checkpoint into blobs and writes its manifest. Refuses at once what cannot be the model that is `served`.
+/// Cuts the checkpoint into blobs and writes its manifest. Refuses at once what the mesh would not take.
 fn cut(
     importer: &Importer,
     checkpoint: &Checkpoint,
-    name: &str,
-    served: Option<&Served>,
+    application: &Application,
     progress: Progress<'_>,
 ) -> Result<Assembled, String> {
-    let words = |error: &dyn std::fmt::Display| error.to_string();
-    if served.is_none() {
-        source::check_precision(importer, checkpoint)?;
+    let words = |error: CutError| error.to_string();
+    let (files, blobs) = (read_files(checkpoint)?, &importer.blobs);
+    let cut = Cut::new(checkpoint, blobs, &importer.data).map_err(words)?;
+    let mut same_weights = Vec::new();
+    for model in &application.known {
+        same_weights.extend(cut.could_be(&model.meta.manifest).map_err(words)?.then_some(model));
     }
-    let files = read_files(checkpoint)?;
+    let candidates: Vec<_> = same_weights.iter().copied().filter(|model| model.has_files(&files)).cloned().collect();
     // Faults of these are reported before hours of cutting.
-    load_text(checkpoint.config(), &files, served.is_some())?;
-    let blobs = &importer.blobs;
-    let cut = Cut::new(checkpoint, blobs, &importer.data).map_err(|error| words(&error))?;
-    if let Some(served) = served {
-        let could_be = || cut.could_be(&served.meta.manifest).map_err(|error| words(&error));
-        if !served.has_files(&files) || !could_be()? {
-            return Err(another_model(served.meta.id, &served.name, name));
+    load_text(checkpoint.config(), &files, !candidates.is_empty())?;
+    application.check_name(importer, &candidates)?;
+    if candidates.is_empty() {
+        application.check_new(importer, checkpoint, true)?;
+    }
+    // A model that differs only in its configuration has the same slices.
+    let reusable =
+        candidates.iter().chain(same_weights.into_iter().filter(|model| model.meta.manifest.format == FORMAT));
+    let mut reused = reusable.map(|model| &*model.meta.manifest).next();
+    blobs.mark_used(reused.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id));
+    let in_checkpoint = |why| format!("{}: {why}", checkpoint.dir().display());
+    loop {
+        let slices = cut_within_budget(importer, &cut, reused, progress).map_err(words)?;
+        let parts = cut.parts().iter().map(|part| part.kind.clone()).zip(slices).collect();
+        let manifest = describe(blobs, checkpoint.spec().family().name(), &files, parts, &candidates);
+        let manifest = manifest.map_err(in_checkpoint)?;
+        // Entries of an older manifest are not valid in a new one.
+        if reused.take().is_none_or(|reused| reused.format == FORMAT || reused.format == manifest.format) {
+            return assemble(blobs, manifest, &files).map_err(in_checkpoint);
         }
     }
-    let stopped = || importer.stopping.is_cancelled();
-    let before = served.map(|served| &*served.meta.manifest);
-    let slices = cut.run(before, progress, &stopped).map_err(|error| words(&error))?;
-    let parts = cut.parts().iter().map(|part| part.kind.clone()).zip(slices).collect();
-    let made = assemble(blobs, checkpoint.spec().family().name(), &files, parts, before);
-    made.map_err(|why| format!("{}: {why}", checkpoint.dir().display()))
 }
 
-/// Writes the manifest of a model whose parts are there, and keeps its files. If `served` lists the same content in an
-/// older format, that manifest and its id are kept.
-fn assemble(
+/// Runs `cut`, after evicting spare weights of other models if that makes its slices fit the disk budget. Blocks.
+fn cut_within_budget(
+    importer: &Importer,
+    cut: &Cut<'_>,
+    reused: Option<&Manifest>,
+    progress: Progress<'_>,
+) -> Result<Vec<Slices>, CutError> {
+    let stopped = || importer.stopping.is_cancelled();
+    let outcome = cut.run(reused, progress, &stopped);
+    let Err(CutError::OverBudget { needed_bytes, .. }) = outcome else { return outcome };
+    let (disk, runtime) = (importer.disk(), tokio::runtime::Handle::current());
+    if runtime.block_on(disk.space_bytes()) < needed_bytes {
+        return outcome;
+    }
+    runtime.block_on(disk.make_room(None, needed_bytes));
+    cut.run(reused, progress, &stopped)
+}
+
+fn put(blobs: &Blobs, bytes: &[u8]) -> Result<BlobEntry, String> {
+    blobs.mark_used([BlobId::of(bytes)]);
+    blobs.put(bytes).map_err(|error| error.to_string())
+}
+
+/// Keeps the files of a model whose parts are there, and returns its manifest. If one of the `candidates` lists the same content
+/// in an older format, that manifest and its id are kept.
+fn describe(
     blobs: &Blobs,
     architecture: &str,
     files: &Files,
     parts: Vec<(PartKind, Slices)>,
-    served: Option<&Manifest>,
-) -> Result<Assembled, String> {
-    let put = |bytes: &[u8]| blobs.put(bytes).map_err(|error| error.to_string());
-    let listed = files::hashed(files).map(|(name, bytes)| Ok(FileEntry { name: name.clone(), blob: put(bytes)? }));
+    candidates: &[Known],
+) -> Result<Manifest, String> {
+    let listed =
+        files::hashed(files).map(|(name, bytes)| Ok(FileEntry { name: name.clone(), blob: put(blobs, bytes)? }));
     let mut manifest = Manifest {
         format: FORMAT,
         architecture: architecture.to_owned(),
@@ -314,20 +300,14 @@ fn assemble(
             }
         }
     }
-    let manifest = match served {
-        Some(served) if served.same_content(&manifest) => served.clone(),
-        // Entries reused from an older manifest would not be valid in this one.
-        Some(served) if served.format != FORMAT => {
-            return Err(
-                "its weights differ from those of the model that this mesh serves, and a mesh serves one model \
-                        only; start another with `coel up --new --data DIR`"
-                    .into(),
-            );
-        }
-        _ => manifest,
-    };
+    let registered = candidates.iter().map(|model| &*model.meta.manifest).find(|known| known.same_content(&manifest));
+    Ok(registered.cloned().unwrap_or(manifest))
+}
+
+/// Writes the manifest.
+fn assemble(blobs: &Blobs, manifest: Manifest, files: &Files) -> Result<Assembled, String> {
     let (encoded, id) = manifest.encode().map_err(|error| error.to_string())?;
-    put(&encoded)?;
+    put(blobs, &encoded)?;
     let meta = ModelMeta::new(id, manifest, encoded.len() as u64, files)?;
     Ok(Assembled { meta, extra_files: files::extra(files) })
 }

@@ -3,57 +3,94 @@
 //! The manifest is a blob like others, so the disk says which model it is and which blobs belong to it. What was measured on the model was in
 //! the log only: without it all experts count as equally popular. A later import of the checkpoint measures them.
 
-use coel_store::{BlobId, Blobs, Manifest, Model, ModelDetails, ModelId, Slices, Update};
-use tracing::info;
+use std::sync::Arc;
+
+use coel_store::{Blobs, Manifest, Model, ModelDetails, ModelId, Slices, Update};
+use tracing::{info, warn};
 
 use super::Importer;
+use super::admission::check_further;
 use crate::base::system::run_blocking;
-use crate::catalog::registry::{held_extra_files, held_manifest};
-use crate::placement::model_to_serve;
+use crate::catalog::blob_users::models_on_disk;
+use crate::catalog::registry::held_extra_files;
+use crate::mesh::updates::UpdateError;
 use coel_api::service::ModelInfo;
 
-/// How every encoded manifest begins.
-const BEGINNING: &[u8] = b"\xa5\x66format";
 const NAME: &str = "model";
+/// Digits of its id that tell a further model from the one called [`NAME`].
+const ID_DIGITS: usize = 8;
 
-/// Registers the model of which this node has most experts, under `name`.
+/// Registers the unregistered model of which this node has most experts, under `name`.
 ///
 /// # Errors
 /// In words: why there is none, or why the mesh does not take it, and what to do.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
     importer.view.quorum_lost().map_or(Ok(()), Err)?;
-    if let Some((_, model)) = model_to_serve(&importer.view.state()) {
-        return Err(format!("this mesh has its model, '{}'; nothing has to be restored", model.name));
-    }
-    let blobs = importer.blobs.clone();
-    let found = run_blocking(move || find(&blobs)).await;
-    let (id, manifest_bytes, manifest) = found.ok_or(
-        "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
-         model pull)",
-    )?;
-    let held = manifest.experts.values().filter(|slices| is_held(&importer.blobs, slices)).count();
-    let name = name.unwrap_or_else(|| NAME.into());
+    let (blobs, log) = (importer.blobs.clone(), importer.view.log().replicated().borrow().clone());
+    let mut found = run_blocking(move || find(&blobs)).await;
+    let (is_first, node) = (log.state.models.is_empty(), importer.view.node());
+    found.retain(|model| {
+        let is_purged = log.extensions.removed.get(&model.id).is_some_and(|removed| removed.awaits(node));
+        !log.state.models.contains_key(&model.id) && !is_purged && (is_first || model.experts + model.trunk > 0)
+    });
+    let Some(Found { id, manifest, manifest_bytes, experts, .. }) = found.pop() else {
+        let names: Vec<_> = log.state.models.values().map(|model| format!("'{}'", model.name)).collect();
+        return Err(match &names[..] {
+            [] => "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
+                   model pull)"
+                .into(),
+            [name] => format!("this mesh has its model, {name}; nothing has to be restored"),
+            _ => format!("this mesh has its models, {}; nothing has to be restored", names.join(", ")),
+        });
+    };
+    let name = name.unwrap_or_else(|| match log.extensions.find(&log.state, NAME) {
+        None => NAME.into(),
+        Some(_) => format!("{NAME}-{}", &id.to_string()[..ID_DIGITS]),
+    });
+    let allowed = log.extensions.check_registration(&log.state, id, &name);
+    allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+    let _tracker = importer.blobs.track();
+    importer.blobs.mark_used(manifest.blobs().map(|blob| blob.id));
     let model = Model { name: name.clone(), manifest_bytes, ..Model::default() };
     let (data, mut details) = (importer.data.clone(), ModelDetails::default());
     details.files = run_blocking(move || held_extra_files(&data, id)).await?;
-    importer.registry.obtain_with(id, &model, &details.files, &[]).await.map_err(|error| error.to_string())?;
+    let meta =
+        importer.registry.obtain_with(id, &model, &details.files, &[]).await.map_err(|error| error.to_string())?;
+    if !is_first {
+        let (importer, name) = (importer.clone(), name.clone());
+        // Nothing is downloaded, and its weights are safer in a registered model than beside one.
+        if let Err(why) = run_blocking(move || check_further(&importer, &name, &meta.sizes, true)).await {
+            warn!("{why}");
+        }
+    }
     let registered = importer.view.update(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
-    info!(%id, name, held, of = manifest.experts.len(), "restored from the weights on this disk");
+    info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");
+    if !found.is_empty() {
+        warn!(models = found.len(), "this disk has weights of further models; `coel model restore` registers the next");
+    }
     Ok(ModelInfo { id: id.to_string(), name })
 }
 
-/// The model of which most experts are here, or else most trunk parts, with its manifest and the length of that.
-fn find(blobs: &Blobs) -> Option<(ModelId, u64, Manifest)> {
-    let could_be = |blob: &BlobId| blobs.read_chunk(blob, 0).is_ok_and(|chunk| chunk.starts_with(BEGINNING));
-    let manifests = blobs.list().ok()?.into_iter().filter(|(blob, _)| could_be(blob)).filter_map(|(blob, bytes)| {
-        let id = ModelId(blob.0);
-        Some((id, bytes, Manifest::decode_as(&held_manifest(blobs, id)?, id).ok()?))
-    });
-    manifests.max_by_key(|(id, _, manifest)| {
+/// A model on this disk, and how many of its parts are here.
+struct Found {
+    id: ModelId,
+    manifest: Arc<Manifest>,
+    manifest_bytes: u64,
+    experts: usize,
+    trunk: usize,
+}
+
+/// The models on this disk. The last has most experts here, or else most trunk parts.
+fn find(blobs: &Blobs) -> Vec<Found> {
+    let count = |(id, manifest): (ModelId, Arc<Manifest>)| {
         let trunk = manifest.trunk.iter().filter(|part| is_held(blobs, &part.slices)).count();
-        (manifest.experts.values().filter(|slices| is_held(blobs, slices)).count(), trunk, *id)
-    })
+        let experts = manifest.experts.values().filter(|slices| is_held(blobs, slices)).count();
+        Some(Found { id, manifest, manifest_bytes: blobs.bytes(&coel_store::BlobId(id.0)).ok()?, experts, trunk })
+    };
+    let mut found: Vec<_> = models_on_disk(blobs).into_iter().filter_map(count).collect();
+    found.sort_by_key(|model| (model.experts, model.trunk, model.id));
+    found
 }
 
 /// Whether a part lies here at any precision.

@@ -1,16 +1,11 @@
-//! What an import and a pull both find out about a checkpoint before they read its weights.
+//! The path and the default name of a checkpoint on this machine.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use coel_cloud::Location;
-use coel_model::weights::checkpoint::{Checkpoint, folder_of};
-use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::checkpoint::folder_of;
 use coel_model::weights::hub_cache;
-use tracing::warn;
-
-use super::Importer;
-use crate::budget::{ModelSizes, Unmet};
 
 /// The real path of a checkpoint. A GGUF file keeps its name: in the Hugging Face cache it is a link to a blob, and its
 /// shards are found by that name.
@@ -35,17 +30,4 @@ pub fn default_name(path: &Path) -> Option<String> {
         Some(repository.with_gguf(path.strip_prefix(snapshot).ok()?.to_str()?))
     });
     Some(cached.unwrap_or_else(|| path.into()).model_name())
-}
-
-/// Refuses a checkpoint that has less precision than this node or the mesh asks for, and logs what else the user should know.
-pub(super) fn check_precision(importer: &Importer, checkpoint: &Checkpoint) -> Result<(), String> {
-    let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
-    let wanted = importer.view.state().precisions;
-    match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
-        (Err(Unmet::TooPrecise(why)), _) => return Err(why),
-        (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
-        _ => {}
-    }
-    checkpoint.notices().iter().for_each(|notice| warn!("{notice}"));
-    Ok(())
 }

@@ -223,6 +223,12 @@ impl Fetcher {
         repaired
     }
 
+    /// Forgets the download and any damage of a blob that was deleted on purpose.
+    pub fn forget(&self, blob: &BlobId) {
+        self.watch.forget(blob);
+        self.damaged().remove(blob);
+    }
+
     /// This node.
     pub fn peer(&self) -> PeerId {
         self.gossip.local_peer_id()

@@ -14,12 +14,12 @@ pub enum Source {
     Cloud(Place),
 }
 
-/// A place in the cloud that has blobs of the served model, by a number that this process gave it.
+/// A place in the cloud that has blobs of a model, by a number that this process gave it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place(pub u32);
 
 impl Place {
-    /// Where the model came from.
+    /// Where the models that have the blob came from.
     pub const ORIGIN: Self = Self(0);
 }
 

@@ -1,6 +1,6 @@
 //! Where models come from that no peer has: checkpoints in the cloud.
 //!
-//! Owns [`CloudModels`]: the checkpoints that this node has opened there, and which blobs of the served model it could read from each.
+//! Owns [`CloudModels`]: the checkpoints that this node has opened there, and which blobs of which model it could read from each.
 //! [`checkpoint`] reads one of them, [`seen`] knows what has changed there. Invariants: a checkpoint is opened once, however many read it;
 //! only exact blobs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
 //! nothing: the download does.
@@ -51,14 +51,16 @@ struct Client {
 struct Inner {
     /// Where headers and notes are kept.
     folder: PathBuf,
-    /// Where the served model came from, and where people said to read for now.
+    /// Where the registered models came from, by [`origin_key`].
+    origins: Mutex<HashMap<blake3::Hash, Arc<CloudModel>>>,
+    /// Where people said to read for now.
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
 }
 
 type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
 
-/// What a place in the cloud has of the served model.
+/// What a place in the cloud has of a model.
 struct CloudModel {
     client: Arc<Client>,
     location: Location,
@@ -78,7 +80,8 @@ impl CloudModels {
         let cloud = Cloud::new(Environment::of_process(), Limits::default()).map_err(|problem| problem.to_string());
         // Headers of earlier runs: they are read again when they are needed.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
-        let node = Arc::new(Inner { folder, places: Mutex::default(), borrowed: AtomicU32::default() });
+        let (origins, places, borrowed) = Default::default();
+        let node = Arc::new(Inner { folder, origins, places, borrowed });
         Self { node, client: Arc::new(Client { cloud, opened: Mutex::default() }) }
     }
 
@@ -138,9 +141,22 @@ impl CloudModels {
         self.client.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes where the served model came from. Its blobs can be read from there from now on.
+    /// Notes where a registered model came from. Its blobs can be read from there from now on.
     pub fn serve_from(&self, location: Location, manifest: &Manifest) {
-        self.places().insert(Place::ORIGIN, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
+        let model = Arc::new(CloudModel::new(self.client.clone(), location, manifest));
+        self.origins().insert(origin_key(manifest), model);
+    }
+
+    /// Forgets where a removed model came from.
+    pub(crate) fn forget_origin(&self, manifest: &Manifest) {
+        let model = self.origins().remove(&origin_key(manifest));
+        if let Some(model) = model {
+            self.opened().remove(&model.location);
+        }
+    }
+
+    fn origins(&self) -> MutexGuard<'_, HashMap<blake3::Hash, Arc<CloudModel>>> {
+        self.node.origins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The model's blobs can be read from another place too, until this is dropped.
@@ -155,11 +171,32 @@ impl CloudModels {
     }
 
     async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, String> {
-        let Some(model) = self.places().get(&place).cloned() else { return Ok(None) };
-        let Some(origin) = model.blobs.get(&entry.id) else { return Ok(None) };
+        let models: Vec<_> = match place {
+            Place::ORIGIN => self.origins().values().cloned().collect(),
+            place => self.places().get(&place).cloned().into_iter().collect(),
+        };
+        let mut read = Ok(None);
+        // Models may share the blob, and any of their origins will do.
+        for model in models {
+            let Some(origin) = model.blobs.get(&entry.id) else { continue };
+            read = self.read_from(&model, origin, &entry, chunk).await.map(Some);
+            if read.is_ok() {
+                break;
+            }
+        }
+        read
+    }
+
+    async fn read_from(
+        &self,
+        model: &CloudModel,
+        origin: &Origin,
+        entry: &BlobEntry,
+        chunk: u32,
+    ) -> Result<Bytes, String> {
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
         let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
-        let cloud = Self { client: model.client.clone(), ..self };
+        let cloud = Self { client: model.client.clone(), node: self.node.clone() };
         let checkpoint = cloud.open(&model.location).await.map_err(|error| error.to_string())?;
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
@@ -168,11 +205,16 @@ impl CloudModels {
                 checkpoint.read_whole(part, start..end).await
             }
         };
-        read.map(Some).map_err(|error| {
+        read.map_err(|error| {
             cloud.forget(&model.location);
             error.to_string()
         })
     }
+}
+
+/// Tells models apart without encoding their manifests.
+fn origin_key(manifest: &Manifest) -> blake3::Hash {
+    blake3::hash(&manifest.blobs().flat_map(|blob| blob.id.0).collect::<Vec<_>>())
 }
 
 impl CloudModel {

@@ -5,6 +5,7 @@
 //! offers, and touch no disk and no network.
 
 pub mod copies;
+pub(crate) mod eviction;
 pub mod parts;
 pub(crate) mod share;
 pub mod spare;

@@ -1,13 +1,13 @@
 //! Hashes what lies on the disk, and replaces what is not what it should be.
 //!
-//! Every blob that the index lists is read: those of the model against the manifest, others against their names. A missing file counts as
+//! Every blob that the index lists is read: those of a model against its manifest, others against their names. A missing file counts as
 //! damage. Slices are made again where exact weights lie here; everything else comes from peers.
 
 use std::collections::BTreeMap;
 
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, Slice};
 
-use super::{Did, FetchFrom, Report, Shares, Step, Stock, Talk, count};
+use super::{Did, FetchFrom, Report, Step, Stock, Stocks, Talk, count};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;
 use crate::deployment::hosting::make_slices;
@@ -15,35 +15,55 @@ use crate::deployment::hosting::make_slices;
 /// Blobs whose checks are noted in one write.
 const NOTES: usize = 64;
 
-/// Hashes every blob; with `repair`, replaces damaged ones.
+/// What a blob is to a model.
+#[derive(Clone, Copy)]
+enum Use<'a> {
+    Part(&'a ModelPart<'a>, Slice, &'a BlobEntry),
+    /// With its name for people.
+    Adapter(&'a str),
+    Manifest,
+}
+
+/// Hashes every blob but those of other models; with `repair`, replaces damaged ones.
 ///
 /// # Errors
 /// In words, where the index cannot be read.
-pub(super) async fn verify(stock: &Stock, shares: &Shares, repair: bool, talk: &Talk) -> Result<Report, String> {
-    let blobs = stock.blobs.clone();
-    let held = run_blocking(move || blobs.list()).await.map_err(|error| error.to_string())?;
-    let looking = (stock.clone(), shares.clone());
-    let adapters = run_blocking(move || looking.1.adapters(&looking.0)).await.names;
-    let parts = ModelPart::all(&stock.manifest);
-    let uses =
-        parts.iter().flat_map(|part| part.blobs.iter().map(move |(slice, blob)| (blob.id, (part, *slice, *blob))));
-    let uses: BTreeMap<_, _> = uses.collect();
+pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result<Report, String> {
+    let (stock, looking) = (stocks.any(), stocks.clone());
+    let (held, others, adapters) = run_blocking(move || {
+        let adapters = looking.models.iter().map(|(stock, shares)| shares.adapters(stock).names);
+        (looking.any().blobs.list(), looking.others(), adapters.collect::<Vec<_>>())
+    })
+    .await;
+    let parts: Vec<_> = stocks.models.iter().map(|(stock, _)| ModelPart::all(&stock.manifest)).collect();
+    let mut uses = BTreeMap::new();
+    for (((stock, _), parts), adapters) in stocks.models.iter().zip(&parts).zip(&adapters) {
+        uses.extend(adapters.iter().map(|(id, name)| (*id, (stock, Use::Adapter(name)))));
+        uses.insert(BlobId(stock.model.0), (stock, Use::Manifest));
+        for part in parts {
+            uses.extend(part.blobs.iter().map(|(slice, blob)| (blob.id, (stock, Use::Part(part, *slice, blob)))));
+        }
+    }
+    let mut held = held.map_err(|error| error.to_string())?;
+    held.retain(|(id, _)| uses.contains_key(id) || !others.has(id));
     let (mut done, total) = (0, held.iter().map(|(_, bytes)| bytes).sum());
     let (mut notes, mut first) = (Vec::new(), None);
     for (id, bytes) in held {
         talk.progress("verifying", done, total);
         let known = uses.get(&id).copied();
-        let step = |did| match known {
-            Some((part, slice, _)) => Step::of(did, &part.name, slice, bytes),
-            None => Step {
-                did,
-                part: adapters.get(&id).cloned().unwrap_or_else(|| name(stock, id)),
-                slice: None,
-                bytes,
-                note: None,
-            },
+        let step = |did| {
+            let named = |part: String| Step { did, part, slice: None, bytes, note: None };
+            match known {
+                Some((stock, Use::Part(part, slice, _))) => {
+                    stocks.labelled(stock, Step::of(did, &part.name, slice, bytes))
+                }
+                Some((stock, Use::Adapter(name))) => stocks.labelled(stock, named(name.into())),
+                Some((stock, Use::Manifest)) => stocks.labelled(stock, named("the manifest".into())),
+                None => named(id.to_string()),
+            }
         };
-        let fault = check(stock, id, bytes, known.map(|(_, _, entry)| entry.clone())).await;
+        let entry = if let Some((_, Use::Part(_, _, entry))) = known { Some(entry.clone()) } else { None };
+        let fault = check(stock, id, bytes, entry).await;
         notes.push((id, fault.is_none()));
         match fault {
             None => talk.did(step(Did::Verified)).await,
@@ -55,9 +75,15 @@ pub(super) async fn verify(stock: &Stock, shares: &Shares, repair: bool, talk: &
                 }
                 if repair {
                     let repaired = match known {
-                        Some((part, slice, entry)) => replace(stock, part, slice, entry).await,
-                        None if adapters.contains_key(&id) => replace_adapter(stock, id, bytes).await,
-                        None => replace_other(stock, id).await,
+                        Some((stock, Use::Part(part, slice, entry))) => replace(stock, part, slice, entry).await,
+                        Some((stock, Use::Adapter(_))) => replace_adapter(stock, id, bytes).await,
+                        Some((stock, Use::Manifest)) => replace_other(stock, id).await,
+                        None => match others.unknown {
+                            Some(model) => {
+                                Err(format!("it may belong to the model {model}, whose manifest is missing"))
+                            }
+                            None => replace_other(stock, id).await,
+                        },
                     };
                     match repaired {
                         Ok(()) => talk.did(step(Did::Repaired)).await,
@@ -75,7 +101,7 @@ pub(super) async fn verify(stock: &Stock, shares: &Shares, repair: bool, talk: &
         }
     }
     note(stock, notes).await;
-    if let Some(running) = stock.running.as_ref().filter(|_| repair) {
+    for running in stocks.models.iter().filter_map(|(stock, _)| stock.running.as_ref()).filter(|_| repair) {
         running.offer_inventory().await;
     }
     let report = talk.report(None);
@@ -92,11 +118,6 @@ pub(super) async fn verify(stock: &Stock, shares: &Shares, repair: bool, talk: &
 
 fn are(blobs: u64) -> String {
     format!("{} {}", count(blobs), if blobs == 1 { "is" } else { "are" })
-}
-
-/// What a blob is called that is no part of the model.
-fn name(stock: &Stock, id: BlobId) -> String {
-    if id.0 == stock.model.0 { "the manifest".into() } else { id.to_string() }
 }
 
 /// What is wrong with a blob, if something is.

@@ -1,4 +1,5 @@
-//! Drops weights that the placement does not need here. Which, [`spare`] decides.
+//! Drops weights that the placement does not need here. Which, [`spare`] decides for each model, and a blob that several share
+//! gets the verdict that is most in its favor.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use coel_store::{BlobError, BlobId, Blobs, NodeId, Slice};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Did, Report, Shares, Step, Stock, Talk};
+use super::{Did, Report, Shares, Step, Stock, Stocks, Talk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;
@@ -17,30 +18,29 @@ use crate::config::Size;
 ///
 /// # Errors
 /// In words, where the files cannot be read or deleted.
-pub(super) async fn clean(
-    stock: &Stock,
-    shares: &Shares,
-    keep_bytes: u64,
-    dry_run: bool,
-    talk: &Talk,
-) -> Result<Report, String> {
-    let judging = (stock.clone(), shares.clone());
-    let judged = run_blocking(move || judge_files(&judging.0, &judging.1)).await.map_err(|error| error.to_string())?;
+pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk: &Talk) -> Result<Report, String> {
+    let (stock, judging) = (stocks.any(), stocks.clone());
+    // An import that begins meanwhile may reuse blobs that are of no model now.
+    let _tracker = stock.blobs.track();
+    let judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
     let (judged, going, confirmed) = if dry_run {
         let going = spare(&judged, keep_bytes);
         (judged, going, BTreeMap::new())
     } else {
-        confirm(stock, shares, judged, keep_bytes).await
+        confirm(stocks, judged, keep_bytes).await
     };
     let kept = judged.iter().filter(|(_, verdict)| *verdict == Verdict::LastCopy).map(|(file, _)| *file);
-    let parts = ModelPart::all(&stock.manifest);
-    let step = |did, file: WeightFile| {
-        let uses =
-            parts.iter().find_map(|part| part.blobs.iter().find(|(_, b)| b.id == file.id).map(|(s, _)| (part, *s)));
-        match uses {
-            Some((part, slice)) => Step::of(did, &part.name, slice, file.bytes),
-            None => Step { did, part: file.id.to_string(), slice: None, bytes: file.bytes, note: None },
+    let mut names = BTreeMap::new();
+    for (stock, _) in &stocks.models {
+        for part in ModelPart::all(&stock.manifest) {
+            for (slice, blob) in &part.blobs {
+                names.entry(blob.id).or_insert_with(|| (stock, part.name.clone(), *slice));
+            }
         }
+    }
+    let step = |did, file: WeightFile| match names.get(&file.id) {
+        Some((stock, part, slice)) => stocks.labelled(stock, Step::of(did, part, *slice, file.bytes)),
+        None => Step { did, part: file.id.to_string(), slice: None, bytes: file.bytes, note: None },
     };
     for file in going {
         if dry_run {
@@ -51,6 +51,10 @@ pub(super) async fn clean(
             let why =
                 "the check that another node has a good copy is out of date; run the same command again to resume";
             talk.did(step(Did::Kept, file).because(why)).await;
+            continue;
+        }
+        if stock.blobs.is_marked(&file.id) {
+            talk.did(step(Did::Kept, file).because("an import is using it")).await;
             continue;
         }
         let blobs = stock.blobs.clone();
@@ -71,7 +75,7 @@ pub(super) async fn clean(
     for file in kept {
         talk.did(step(Did::Kept, file)).await;
     }
-    if let Some(running) = stock.running.as_ref().filter(|_| !dry_run) {
+    for running in stocks.models.iter().filter_map(|(stock, _)| stock.running.as_ref()).filter(|_| !dry_run) {
         running.offer_inventory().await;
     }
     let used = stock.blobs.usage().used_bytes;
@@ -88,8 +92,7 @@ pub(super) async fn clean(
 /// The files that go, once other copies of them were read through: one may be damaged, and nobody knows it yet. What has no good copy is judged
 /// anew. Says since when each is known to have one.
 async fn confirm(
-    stock: &Stock,
-    shares: &Shares,
+    stocks: &Stocks,
     mut judged: Vec<(WeightFile, Verdict)>,
     keep_bytes: u64,
 ) -> (Vec<(WeightFile, Verdict)>, Vec<WeightFile>, BTreeMap<BlobId, Instant>) {
@@ -104,8 +107,11 @@ async fn confirm(
         if open.is_empty() {
             return (judged, going, safe);
         }
-        let (asked, mut found) = (Instant::now(), made_here(stock, &open).await);
-        found.extend(verified_elsewhere(stock, shares, &open.difference(&found).copied().collect()).await);
+        let (asked, mut found) = (Instant::now(), BTreeSet::new());
+        for (stock, shares) in &stocks.models {
+            found.extend(made_here(stock, &(&open - &found)).await);
+            found.extend(verified_elsewhere(stock, shares, &(&open - &found)).await);
+        }
         for (file, verdict) in &mut judged {
             if open.contains(&file.id) && !found.contains(&file.id) {
                 *verdict = Verdict::LastCopy;
@@ -171,20 +177,36 @@ async fn verified_elsewhere(stock: &Stock, shares: &Shares, blobs: &BTreeSet<Blo
     found
 }
 
-fn judge_files(stock: &Stock, shares: &Shares) -> Result<Vec<(WeightFile, Verdict)>, BlobError> {
-    let (files, adapters) = (stock.blobs.files()?.into_iter(), shares.adapters(stock));
-    let files: Vec<_> = files.map(|(id, bytes)| WeightFile { id, bytes, is_whole: stock.blobs.has(&id) }).collect();
-    let mut holders = shares.holders(stock);
-    if stock.running.is_none() {
-        // Nobody can be asked whether a copy is still there.
-        holders.copies.others.clear();
+fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError> {
+    let Stock { blobs, running, .. } = stocks.any();
+    let files = blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) });
+    let files: Vec<_> = files.collect();
+    // In this order: when an import ends, the log lists its model.
+    let importing = running.as_ref().is_some_and(|running| running.imports.is_running());
+    let others = stocks.others();
+    let (mut verdicts, mut has_unknown) = (BTreeMap::new(), importing || others.unknown.is_some());
+    for (stock, shares) in &stocks.models {
+        let (mut holders, adapters) = (shares.holders(stock), shares.adapters(stock));
+        if running.is_none() {
+            // Nobody can be asked whether a copy is still there.
+            holders.copies.others.clear();
+        }
+        let listed: BTreeSet<_> = stock.manifest.blobs().map(|blob| blob.id).chain([BlobId(stock.model.0)]).collect();
+        let own: Vec<_> = files.iter().copied().filter(|file| listed.contains(&file.id)).collect();
+        for (file, verdict) in judge_for(&stock.manifest, &shares.needed(stock), &holders, importing, &own) {
+            let known = verdicts.entry(file.id).or_insert(verdict);
+            *known = verdict.max(*known);
+        }
+        verdicts.extend(adapters.names.keys().map(|id| (*id, Verdict::Needed)));
+        has_unknown |= adapters.has_unknown;
     }
-    let importing = stock.running.as_ref().is_some_and(|running| running.imports.is_running());
-    let mut judged =
-        judge_for(&stock.manifest, &shares.needed(stock), &holders, importing || adapters.has_unknown, &files);
-    judged
-        .iter_mut()
-        .filter(|(file, _)| adapters.names.contains_key(&file.id))
-        .for_each(|(_, verdict)| *verdict = Verdict::Needed);
+    let verdict = |file: &WeightFile| match verdicts.get(&file.id) {
+        _ if others.has(&file.id) => Verdict::Needed,
+        Some(verdict) => *verdict,
+        None if has_unknown => Verdict::Needed,
+        None => Verdict::Useless,
+    };
+    let mut judged: Vec<_> = files.iter().map(|file| (*file, verdict(file))).collect();
+    judged.sort_by_key(|(file, verdict)| (*verdict, std::cmp::Reverse(file.bytes), file.id));
     Ok(judged)
 }

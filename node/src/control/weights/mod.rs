@@ -12,19 +12,22 @@
 //! | [`cleaning`] | `gc` |
 //! | [`exporting`] | `export` |
 //! | [`pushing`] | `push`, and what the other node does for it |
+//! | `leaving` | what `coel leave` pushes of models that do not run here |
 
 mod checking;
 mod cleaning;
 mod exporting;
 mod fetching;
+mod leaving;
 mod listing;
 pub mod pushing;
 mod running;
 mod shares;
 mod stock;
+mod stocks;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use coel_cloud::Location;
@@ -33,13 +36,17 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Reply;
+use super::commands::CommandHandles;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
+use crate::deployment::Deployments;
 
+pub(crate) use leaving::hand_over;
 pub(crate) use listing::FullListing;
 pub use listing::{Group, Listing, SliceRow};
 use shares::Shares;
 pub use stock::Stock;
+use stocks::{Stocks, Wanted};
 
 /// What may be asked of the weight tools.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -87,6 +94,13 @@ pub enum Task {
         which: Selection,
         precision: Option<Precision>,
     },
+}
+
+impl Task {
+    /// Whether it covers every model unless one is named.
+    fn covers_disk(&self) -> bool {
+        matches!(self, Self::Verify { .. } | Self::Gc { .. })
+    }
 }
 
 /// From whom weights may come.
@@ -243,20 +257,66 @@ impl Talk {
 /// # Errors
 /// In words: why it was not begun, and what to do.
 pub async fn run(stock: &Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
-    run_deployed(stock, Deployment::default(), task, talk).await
+    run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
 
-/// Like [`run`]. A stopped node goes by `logged`, the model's deployment in its log.
-pub(crate) async fn run_deployed(
-    stock: &Stock,
-    logged: Deployment,
+/// Does the task on the model that `node` is scoped to.
+pub(crate) async fn run_only(node: &CommandHandles, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+    run(&Stock::of(node).await?, task, talk).await
+}
+
+/// Does a task that names no model: `verify` and `gc` on all of them, the others on the default one.
+pub(crate) async fn run_all(
+    node: &CommandHandles,
+    deployments: &Deployments,
     task: Task,
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
-    let shares = Shares::of(stock, logged).await;
+    let mut stocks = Vec::new();
+    for deployment in if task.covers_disk() { deployments.all() } else { vec![deployments.default()] } {
+        stocks.push(Stock::of(&node.scoped(&deployment)).await.map(|stock| (stock, Deployment::default())));
+    }
+    run_on(&Stocks::new(stocks).await?, task, talk).await
+}
+
+/// Does the task on the data folder of a stopped node, whose lock the caller holds. `folder` is `data`, or stands in for it.
+pub(crate) async fn run_stopped(
+    folder: &Path,
+    data: &Path,
+    model: Option<&str>,
+    task: Task,
+    talk: &Talk,
+) -> Result<serde_json::Value, String> {
+    let wanted = model.map_or(if task.covers_disk() { Wanted::All } else { Wanted::Default }, Wanted::Named);
+    let mut stocks = Stocks::open(folder, wanted).await?;
+    stocks.models.iter_mut().for_each(|(stock, _)| stock.data = data.to_owned());
+    run_on(&stocks, task, talk).await
+}
+
+async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+    let removals = stocks.models.iter().map(|(stock, _)| Box::pin(until_removed(stock)));
+    tokio::select! {
+        done = perform(stocks, task, talk) => done,
+        (why, ..) = futures::future::select_all(removals) => Err(why),
+    }
+}
+
+/// Ends a task whose model is removed, so that it fetches nothing after the purge. Returns the message.
+async fn until_removed(stock: &Stock) -> String {
+    if let Some(running) = &stock.running
+        && running.view.log().state().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
+    {
+        return format!("the model '{}' was removed", stock.model_name());
+    }
+    std::future::pending().await
+}
+
+/// Tasks that do not [cover the disk](Task::covers_disk) are given one model.
+async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+    let (stock, shares) = &stocks.models[0];
     let report = match task {
         Task::Ls { which, missing, node } => {
-            let listing = listing::list(stock, shares, which, missing, node.as_deref()).await?;
+            let listing = listing::list(stock, shares.clone(), which, missing, node.as_deref()).await?;
             return serde_json::to_value(listing).map_err(|error| error.to_string());
         }
         Task::Fetch { which, precision, from } => {
@@ -266,17 +326,19 @@ pub(crate) async fn run_deployed(
                 return Err(why);
             }
             let chosen = which.choose_for(&stock.manifest, &shares.own(stock), precision)?;
-            let report = fetching::fetch(stock, &shares, &chosen, from, talk).await?;
+            let report = fetching::fetch(stock, shares, &chosen, from, talk).await?;
             match precision.filter(|_| report.fault.is_none()) {
                 Some(precision) => Report { outcome: fetching::prefer(stock, &chosen, precision).await?, ..report },
                 None => report,
             }
         }
-        Task::Verify { repair } => checking::verify(stock, &shares, repair, talk).await?,
-        Task::Gc { keep_bytes, dry_run } => cleaning::clean(stock, &shares, keep_bytes, dry_run, talk).await?,
+        Task::Verify { repair } => checking::verify(stocks, repair, talk).await?,
+        Task::Gc { keep_bytes, dry_run } => cleaning::clean(stocks, keep_bytes, dry_run, talk).await?,
         Task::Export { dir, shard_bytes } => exporting::export(stock, &dir, shard_bytes, talk).await?,
         Task::Push { to, which, precision } => pushing::push(stock, &to, which, precision, talk).await?,
     };
+    let skipped = stocks.skipped.as_ref().map(|why| format!("a model was left out: {why}"));
+    let report = Report { fault: report.fault.or(skipped), ..report };
     serde_json::to_value(report).map_err(|error| error.to_string())
 }
 

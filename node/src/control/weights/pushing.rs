@@ -8,24 +8,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
-use coel_store::{Deployment, ModelId, Precision, cbor};
+use coel_store::{Deployment, ModelId, NodeId, Precision, cbor};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::fetching::fetch;
-use super::{FetchFrom, Report, Shares, Stock, Talk};
+use super::{FetchFrom, Report, Shares, Stock, Talk, until_removed};
 use crate::base::ids;
-use crate::catalog::inventory::parts::Selection;
+use crate::catalog::inventory::parts::{ModelPart, Selection};
 use crate::control::Reply;
 use crate::control::commands::CommandHandles;
+use crate::deployment::Deployments;
 
 /// The version in every request; another one is refused by number.
 const VERSION: u32 = 1;
 const FRAME_BYTES_MAX: usize = 60 << 10;
 /// The protocol.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/push/1", 64 << 10);
+/// Parts that one request may list.
+pub(super) const PARTS_MAX: usize = 4096;
 /// Members that may push to this node at once.
 const PUSHES_MAX: usize = 4;
 /// How long the other node may say nothing. It says how far it is four times a second.
@@ -38,6 +41,9 @@ struct PushRequest {
     model: ModelId,
     which: Selection,
     precision: Option<Precision>,
+    /// If there are any, these instead: parts by their index in [`ModelPart::all`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    parts: Vec<(u32, Precision)>,
 }
 
 fn encode(message: &impl Serialize) -> Result<Frame, String> {
@@ -63,8 +69,24 @@ pub async fn push(
     precision: Option<Precision>,
     talk: &Talk,
 ) -> Result<Report, String> {
+    stock.running()?;
+    let request = PushRequest { version: VERSION, model: stock.model, which, precision, parts: Vec::new() };
+    ask(stock, stock.member(to)?, &request, talk).await
+}
+
+/// Has `node` fetch up to [`PARTS_MAX`] parts from this one, each at its precision.
+pub(super) async fn push_parts(
+    stock: &Stock,
+    node: NodeId,
+    parts: &[(u32, Precision)],
+    talk: &Talk,
+) -> Result<Report, String> {
+    let (which, parts) = (Selection::All, parts.to_vec());
+    ask(stock, node, &PushRequest { version: VERSION, model: stock.model, which, precision: None, parts }, talk).await
+}
+
+async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) -> Result<Report, String> {
     let running = stock.running()?;
-    let node = stock.member(to)?;
     if Some(node) == stock.node {
         return Err("this node cannot push to itself; `coel weights fetch` gets weights here".into());
     }
@@ -74,8 +96,7 @@ pub async fn push(
     let broken =
         |error: &dyn std::fmt::Display| format!("{name} cannot be reached: {error}; `coel status` shows its state");
     let mut stream = running.view.gossip().open(peer, PROTOCOL).await.map_err(|error| broken(&error))?;
-    let request = PushRequest { version: VERSION, model: stock.model, which, precision };
-    stream.send(&encode(&request)?).await.map_err(|error| broken(&error))?;
+    stream.send(&encode(request)?).await.map_err(|error| broken(&error))?;
     loop {
         let heard = timeout(SILENCE, stream.recv()).await.map_err(|_| broken(&"it has stopped answering"))?;
         let frame =
@@ -93,13 +114,22 @@ pub async fn push(
 }
 
 /// Fetches what members push, until the swarm stops.
-pub async fn serve(mut incoming: Incoming, node: CommandHandles) {
+pub async fn serve(incoming: Incoming, node: CommandHandles) {
+    accept(incoming, node, None).await;
+}
+
+/// Like [`serve`], for every model of the mesh.
+pub(crate) async fn serve_models(incoming: Incoming, node: CommandHandles, deployments: Deployments) {
+    accept(incoming, node, Some(deployments)).await;
+}
+
+async fn accept(mut incoming: Incoming, node: CommandHandles, deployments: Option<Deployments>) {
     let places = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
         let Ok(place) = places.clone().try_acquire_owned() else { continue };
-        let node = node.clone();
+        let (node, deployments) = (node.clone(), deployments.clone());
         tokio::spawn(async move {
-            if let Err(error) = answer(stream, &node).await {
+            if let Err(error) = answer(stream, &node, deployments.as_ref()).await {
                 debug!(%peer, error, "a push ended early");
             }
             drop(place);
@@ -107,7 +137,11 @@ pub async fn serve(mut incoming: Incoming, node: CommandHandles) {
     }
 }
 
-async fn answer(mut stream: FrameStream, node: &CommandHandles) -> Result<(), String> {
+async fn answer(
+    mut stream: FrameStream,
+    node: &CommandHandles,
+    deployments: Option<&Deployments>,
+) -> Result<(), String> {
     let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? else { return Ok(()) };
     let peer = stream.peer();
     let answer = async {
@@ -115,14 +149,15 @@ async fn answer(mut stream: FrameStream, node: &CommandHandles) -> Result<(), St
         if request.version != VERSION {
             return Err(format!("push protocol version {}; this node uses version {VERSION}", request.version));
         }
-        let stock = Stock::of(node).await?;
+        let scoped = deployments.and_then(|deployments| deployments.get(request.model)).map(|one| node.scoped(&one));
+        let stock = Stock::of(scoped.as_ref().unwrap_or(node)).await?;
         if request.model != stock.model {
-            return Err(format!("this node serves the model {}, not {}", stock.model, request.model));
+            return Err(format!("this node does not know the model {} yet", request.model));
         }
         let from = stock.state.node_of(&ids::peer_key(peer)).ok_or("the pushing node is not a member")?;
         Ok((stock, request, FetchFrom::Node(from.to_string())))
     };
-    let (stock, PushRequest { which, precision, .. }, from) = match answer.await {
+    let (stock, PushRequest { which, precision, parts, .. }, from) = match answer.await {
         Ok(accepted) => accepted,
         Err(why) => return send(&mut stream, &Reply::Failed(why)).await,
     };
@@ -131,14 +166,21 @@ async fn answer(mut stream: FrameStream, node: &CommandHandles) -> Result<(), St
     // Dropped, and with it the fetch, as soon as the other one cannot be told any more.
     let work = async {
         let shares = Shares::of(&stock, Deployment::default()).await;
-        let chosen = which.choose_for(&stock.manifest, &shares.own(&stock), precision)?;
+        let all = ModelPart::all(&stock.manifest);
+        let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
+        let chosen = match parts.is_empty() {
+            true => which.choose_for(&stock.manifest, &shares.own(&stock), precision)?,
+            false => listed.collect::<Option<Vec<_>>>().ok_or("the model has no such part")?,
+        };
         let report = fetch(&stock, &shares, &chosen, from, &talk).await?;
         serde_json::to_value(report).map_err(|error| error.to_string())
     };
-    tokio::pin!(work);
+    let removed = until_removed(&stock);
+    tokio::pin!(work, removed);
     let done = loop {
         tokio::select! {
             done = &mut work => break done,
+            why = &mut removed => break Err(why),
             Some(reply) = heard.recv() => send(&mut stream, &reply).await?,
         }
     };
@@ -160,7 +202,8 @@ mod tests {
     #[test]
     fn messages_arrive_as_they_were_sent() {
         let which = Selection::These { experts: vec!["3.17".parse().unwrap()], layers: vec![2] };
-        let request = PushRequest { version: VERSION, model: ModelId([1; 32]), which, precision: Some(Precision::Q8) };
+        let (precision, parts) = (Some(Precision::Q8), vec![(u16::MAX.into(), Precision::Exact); PARTS_MAX]);
+        let request = PushRequest { version: VERSION, model: ModelId([1; 32]), which, precision, parts };
         assert_eq!(decode(&encode(&request).unwrap()), Ok(request));
         let report = Report { did: [(Did::Fetched, Tally { blobs: 2, bytes: 1 << 40 })].into(), ..Report::default() };
         let step = Step { did: Did::Failed, part: "3.17".into(), slice: None, bytes: 3, note: Some("why".into()) };

@@ -8,22 +8,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
-use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{
-    BlobEntry, BlobId, Blobs, Deployment, ExpertId, Log, Manifest, ModelId, NodeId, Placement, Precision, Recovery,
-    Slices, State,
-};
-use tracing::warn;
+use coel_store::{BlobEntry, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices, State};
 
 use super::running::Running;
+use super::stocks::{Stocks, Wanted};
 use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, PartName};
-use crate::catalog::registry::held_manifest;
 use crate::control::commands::{CommandHandles, member_named};
 use crate::deployment::hosting::HeldExperts;
-use crate::placement::{Liveness, model_to_serve};
+use crate::placement::Liveness;
 
 /// One node's weights. Cloning is cheap.
 #[derive(Clone)]
@@ -32,7 +26,7 @@ pub struct Stock {
     pub data: PathBuf,
     /// What lies there.
     pub blobs: Arc<Blobs>,
-    /// The model that is served.
+    /// The model.
     pub model: ModelId,
     /// Its blobs.
     pub manifest: Arc<Manifest>,
@@ -45,14 +39,16 @@ pub struct Stock {
 }
 
 impl Stock {
-    /// The weights of a running node.
+    /// The weights of a running node: those of the model that its handles are scoped to, or else of the default one.
     ///
     /// # Errors
     /// In words, where the mesh has no model, or this node cannot get to know it.
     pub async fn of(node: &CommandHandles) -> Result<Self, String> {
-        let (view, importer) = (&node.view, &node.importer);
+        let log = node.view.log().replicated().borrow().clone();
+        let model = log.extensions.default_model(&log.state).ok_or(NO_MODEL)?;
+        let (view, importer) = (node.view.for_model(model), &node.importer);
         let state = view.state();
-        let (model, registered) = model_to_serve(&state).ok_or(NO_MODEL)?;
+        let registered = state.models.get(&model).ok_or(NO_MODEL)?;
         let sources = view.sources(&state, model, None);
         let meta = importer.registry.obtain(model, registered, &sources).await.map_err(|error| error.to_string())?;
         let running = Running {
@@ -61,7 +57,7 @@ impl Stock {
             fetcher: importer.fetcher.clone(),
             parts: node.parts.clone(),
             loaded: node.status.loaded.clone(),
-            offer: importer.offer.clone(),
+            offer: view.offer().clone(),
             imports: importer.imports.clone(),
             cloud: importer.cloud.clone(),
             complain: node.complain.clone(),
@@ -77,48 +73,18 @@ impl Stock {
         })
     }
 
-    /// The weights in the data folder of a node that does not run. The caller holds the folder's lock. Which model they are of, the log
-    /// says; without a log, the manifest of which most lies there.
+    /// The default model's weights in the data folder of a node that does not run. The caller holds the folder's lock. Which model
+    /// that is, the log says; without a log, the manifest of which most lies there.
     ///
     /// # Errors
     /// In words, where the folder has no weights, or cannot be read.
     pub async fn open(data: &Path) -> Result<Self, String> {
-        Ok(Self::open_deployed(data).await?.0)
+        Ok(Stocks::open(data, Wanted::Default).await?.any().clone())
     }
 
-    /// Like [`Self::open`], with the model's deployment in the node's log.
-    pub(crate) async fn open_deployed(data: &Path) -> Result<(Self, Deployment), String> {
-        let (state, extensions, node) = match Log::exists(data) {
-            false => Default::default(),
-            true => match Recovery::open(data).await {
-                Ok(log) => (log.state().clone(), log.extensions().clone(), Some(log.node())),
-                Err(error) => {
-                    warn!(%error, "the log has no assignment for this node");
-                    Default::default()
-                }
-            },
-        };
-        let folder = data.to_owned();
-        let served = model_to_serve(&state).map(|(id, _)| id);
-        let opened = run_blocking(move || {
-            let blobs = Blobs::open(&folder).map_err(|error| error.to_string())?;
-            let found = match served {
-                Some(id) => Some((id, manifest_of(&blobs, id).ok_or_else(|| no_manifest(id))?)),
-                None => most_held(&blobs),
-            };
-            Ok::<_, String>((blobs, found.ok_or_else(|| format!("{}: {NO_MODEL}", folder.display()))?))
-        });
-        let (blobs, (model, manifest)) = opened.await?;
-        let stock = Self {
-            data: data.to_owned(),
-            blobs: Arc::new(blobs),
-            model,
-            manifest: Arc::new(manifest),
-            state: Arc::new(state),
-            node,
-            running: None,
-        };
-        Ok((stock, extensions.deployment(model).clone()))
+    /// The model's name, or its id where no log knows it.
+    pub(super) fn model_name(&self) -> String {
+        self.state.models.get(&self.model).map_or_else(|| self.model.to_string(), |model| model.name.clone())
     }
 
     /// The running node.
@@ -220,30 +186,4 @@ impl Stock {
     }
 }
 
-const NO_MODEL: &str = "no model is known here; import one with `coel model import DIR`";
-
-fn no_manifest(id: ModelId) -> String {
-    format!(
-        "the manifest of the model {id} is missing or incomplete on this node; start the node, which fetches it from \
-         its peers"
-    )
-}
-
-fn manifest_of(blobs: &Blobs, id: ModelId) -> Option<Manifest> {
-    Manifest::decode_as(&held_manifest(blobs, id)?, id).ok()
-}
-
-/// The model of which most lies here, found by its manifest among the blobs.
-fn most_held(blobs: &Blobs) -> Option<(ModelId, Manifest)> {
-    /// How an encoded manifest begins: a map of five, and its first key.
-    const BEGINNING: &[u8] = b"\xa5\x66format";
-    let could_be = |(id, bytes): &(BlobId, u64)| {
-        *bytes <= MANIFEST_BYTES_MAX as u64 && blobs.read_chunk(id, 0).is_ok_and(|first| first.starts_with(BEGINNING))
-    };
-    let found = blobs.list().ok()?.into_iter().filter(could_be);
-    let manifests = found.filter_map(|(id, _)| Some((ModelId(id.0), manifest_of(blobs, ModelId(id.0))?)));
-    manifests.max_by_key(|(id, manifest)| {
-        let here = manifest.blobs().filter(|blob| blobs.has(&blob.id));
-        (here.map(|blob| blob.bytes).sum::<u64>(), *id)
-    })
-}
+pub(super) const NO_MODEL: &str = "no model is known here; import one with `coel model import DIR`";

@@ -14,7 +14,7 @@ use coel_model::weights::slices::PartBlobs;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, PartEntry, Precision, Slice, Slices, State};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio::sync::{Mutex, MutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tracing::{debug, info, warn};
 
 use super::slicing::make;
@@ -214,6 +214,8 @@ pub struct PartStore {
     fetcher: Fetcher,
     /// Held while a part is sliced: requests are computed on the same cores.
     slicing: Arc<Mutex<()>>,
+    /// Held while a store-only node copies a model within its disk budget.
+    storing: Arc<Mutex<()>>,
     /// By exact blobs: read-locked while somebody gets one to keep it, write-locked while one is here for a moment only.
     claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,
 }
@@ -231,7 +233,17 @@ fn awaits_peer(fault: &FetchError, sources: &[BlobSource], priority: Priority) -
 impl PartStore {
     /// Parts in `blobs`, and those that `fetcher` brings there.
     pub fn new(blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
-        Self { blobs, fetcher, slicing: Arc::default(), claims: Arc::default() }
+        Self { blobs, fetcher, slicing: Arc::default(), storing: Arc::default(), claims: Arc::default() }
+    }
+
+    /// Waits for the part that is being sliced. Slicing goes on when its task is cancelled.
+    pub(crate) async fn until_sliced(&self) {
+        drop(self.slicing.lock().await);
+    }
+
+    /// Makes models take turns to fill the disk, so that they do not count on the same free space.
+    pub(super) async fn storing_turn(&self) -> MutexGuard<'_, ()> {
+        self.storing.lock().await
     }
 
     fn claims(&self, exact: &BlobId) -> Arc<RwLock<()>> {
@@ -311,9 +323,13 @@ impl PartStore {
         if which.len() < missing.len() {
             return false;
         }
-        let _slicing = self.slicing.lock().await;
+        let turn = self.slicing.clone().lock_owned().await;
         let (blobs, kind, slices) = (self.blobs.clone(), wanted.kind.clone(), wanted.slices.clone());
-        let made = run_blocking(move || make(&blobs, kind, &slices, &which)).await;
+        let made = run_blocking(move || {
+            let _turn = turn;
+            make(&blobs, kind, &slices, &which)
+        })
+        .await;
         match made {
             Ok(()) => {
                 let repaired = missing.iter().filter(|(_, entry)| self.fetcher.note_repaired(entry)).count();

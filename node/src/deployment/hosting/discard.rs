@@ -46,7 +46,7 @@ pub struct DiskView<'a> {
 /// Why a blob may go; the first go first. A blob that must stay has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
-    /// It belongs to no served model.
+    /// It belongs to no registered model: the caller leaves out the files of the others.
     Foreign,
     /// Others have it.
     Elsewhere,

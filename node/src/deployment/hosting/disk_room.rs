@@ -1,5 +1,7 @@
 //! Keeps the disk within its budget: discards blobs that this node was not assigned, where it is to keep others.
 
+use std::collections::BTreeSet;
+
 use coel_store::{BlobError, Precision};
 use tracing::{info, warn};
 
@@ -9,6 +11,7 @@ use super::discard::{DiskView, to_discard};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
+use crate::mesh::disk::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Parts that are fetched at once where the disk has a bound: each needs room.
@@ -38,8 +41,31 @@ impl HostingHandles {
         }
     }
 
-    /// The same without touching adapters, and if `spares_last_copies`, without losing weights that no other node has.
+    /// This node's disk, as all models share it.
+    pub(crate) fn disk(&self) -> Disk {
+        Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
+    }
+
+    /// Offers the model the disk budget that other models leave, and returns it.
+    pub(super) async fn disk_to_offer(&self, meta: &ModelMeta) -> Option<u64> {
+        let bytes = self.disk().offered_bytes(meta.id).await;
+        self.offer.set_disk(bytes);
+        bytes
+    }
+
+    /// Like [`Self::make_disk_room`] without touching adapters, and if `spares_last_copies`, without losing weights that no other
+    /// node has. Other models never lose theirs.
     pub(super) async fn discard_weights(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
+        let disk = self.disk();
+        if disk.has_others(Some(meta.id)) {
+            self.discard_own(meta, bytes, true).await;
+            disk.make_room(Some(meta.id), bytes).await;
+        }
+        self.discard_own(meta, bytes, spares_last_copies).await;
+    }
+
+    /// Discards blobs of this model, and of none.
+    async fn discard_own(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
         let usage = self.blobs.usage();
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
             return;
@@ -50,8 +76,11 @@ impl HostingHandles {
         // A node that has not made its offer yet may still load the whole trunk.
         let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
         let under_pressure = spares_last_copies || !self.short_members(meta).is_empty();
-        let adapters = self.loaded.adapters().clone();
+        let (adapters, shared) = (self.loaded.adapters().clone(), self.disk());
         let freed = run_blocking(move || {
+            // In this order: when an import ends, the log lists its model.
+            let (_tracker, mut files, importing) = (blobs.track(), blobs.files()?, imports.is_running());
+            let (others, running) = (shared.used_by_others(Some(model)), shared.used_by_running(model));
             let (state, extensions) = (view.state(), view.extensions());
             let (there, complete) = view.others(model);
             let adapters = AdapterBlobs::of(&blobs, extensions.deployment(model), Some(&adapters));
@@ -66,14 +95,16 @@ impl HostingHandles {
                 held: &held,
                 there,
                 complete,
-                importing: imports.is_running() || adapters.has_unknown,
-                under_pressure,
+                importing: importing || adapters.has_unknown || others.unknown.is_some(),
+                under_pressure: under_pressure || others.unknown.is_some(),
             };
-            let mut files = blobs.files()?;
+            // A blob that this model shares with an idle one may go if peers have it.
+            let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).filter(|_| disk.under_pressure).collect();
+            files.retain(|(id, _)| !others.has(id) || (own.contains(id) && !running.has(id)));
             files.retain(|(id, _)| !blobs.is_promised(id) && !blobs.is_pinned(id) && !adapters.names.contains_key(id));
             let going = to_discard(&disk, &files, usage.used_bytes + bytes - budget);
             let mut gone = 0;
-            for id in &going {
+            for id in going.iter().filter(|id| !blobs.is_marked(id)) {
                 match blobs.discard(id) {
                     // It is arriving.
                     Err(BlobError::Busy { .. }) => {}

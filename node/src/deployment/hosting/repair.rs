@@ -4,7 +4,6 @@
 //! fetched. A blob that is whole is not looked at again for a while, however often it is complained of.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use coel_store::{BlobId, Blobs, Precision};
@@ -67,23 +66,29 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
         if seen.get(&blob).is_some_and(|(at, _)| at.elapsed() < PAUSE) {
             continue;
         }
-        let is_open = match find(&node.registry, blob) {
-            Some(meta) => !node.repair(&meta, blob).await,
-            None => {
-                debug!(%blob, "a blob of no known model is said to be damaged");
-                false
-            }
-        };
+        let is_open = !node.repair_in_any(blob).await;
         seen.insert(blob, (Instant::now(), is_open));
     }
 }
 
-/// The known model that has the blob.
-fn find(registry: &ModelRegistry, blob: BlobId) -> Option<Arc<ModelMeta>> {
-    registry.find(|meta| meta.manifest.blob(&blob).map(|_| meta.clone()))
-}
-
 impl RepairHandles {
+    /// Repairs a blob from the sources of any registered model that has it. Returns whether nothing is left to do.
+    async fn repair_in_any(&self, blob: BlobId) -> bool {
+        let mut is_done = true;
+        for model in self.view.state().models.keys() {
+            match self.registry.get(*model) {
+                Some(meta) if meta.manifest.blob(&blob).is_none() => {}
+                Some(meta) if self.repair(&meta, blob).await => return true,
+                // The repair failed, or the model's manifest has yet to arrive.
+                _ => is_done = false,
+            }
+        }
+        if is_done {
+            debug!(%blob, "a blob of no known model is said to be damaged");
+        }
+        is_done
+    }
+
     /// Checks a blob and repairs it. Returns whether it is whole in the end.
     async fn repair(&self, meta: &ModelMeta, blob: BlobId) -> bool {
         let parts = ModelPart::all(&meta.manifest);
@@ -110,9 +115,10 @@ impl RepairHandles {
                 return false;
             }
         }
-        let state = self.view.state();
+        let view = self.view.for_model(meta.id);
+        let state = view.state();
         let expert = if let PartName::Expert(expert) = name { Some(*expert) } else { None };
-        let sources = |slice| self.view.sources(&state, meta.id, expert.map(|expert| (expert, slice)));
+        let sources = |slice| view.sources(&state, meta.id, expert.map(|expert| (expert, slice)));
         let trunk = |name: &String| meta.manifest.trunk.iter().find(|part| part.name == *name);
         let wanted = match name {
             PartName::File(_) => None,

@@ -1,4 +1,4 @@
-//! A node that only stores weights: it keeps the model exactly, as much of it as its disk budget holds, and computes nothing.
+//! A node that only stores weights: it keeps each model exactly, as much of it as its disk budget holds, and computes nothing.
 //!
 //! Exact weights come first, because any slice can be made of them. Where no peer has them any more, slices are kept. Invariant: what is
 //! rarest among the other members is fetched first, so that a small disk is of the greatest use.
@@ -41,6 +41,8 @@ impl Hosting {
         }
         self.node.loaded.set_bytes(all, here);
         missing.sort_by_key(|(others, _, exact)| (*others, Reverse(exact.bytes)));
+        let is_bounded = self.node.blobs.usage().budget_bytes.is_some() && !missing.is_empty();
+        let _turn = if is_bounded { Some(self.node.parts.storing_turn().await) } else { None };
         let mut room = self.node.blobs.usage().room_bytes().unwrap_or(u64::MAX);
         missing.retain(|(_, _, exact)| {
             let fits = exact.bytes <= room;

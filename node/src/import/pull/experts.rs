@@ -57,6 +57,7 @@ impl PulledExperts {
         let (slices, holder) = self.arrived.borrow()[*self.parts.get(&expert)?].clone()?;
         let (entry, holder) = (slices.exact, holder?);
         if self.blobs.has(&entry.id) {
+            self.blobs.mark_used([entry.id]);
             return None;
         }
         let (fetcher, wanted) = (self.fetcher.clone(), entry.clone());

@@ -13,8 +13,9 @@ use futures::FutureExt;
 use tokio::sync::{Semaphore, watch};
 use tracing::{debug, info, warn};
 
-use super::part::PartPuller;
-use super::wire::{Answer, Ask, VERSION, decode, encode, encode_came};
+use super::PARTS_AT_ONCE;
+use super::part::{PartPuller, stored_bytes};
+use super::wire::{Answer, Ask, VERSION, decode, encode, encode_came, encode_kept};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::imports::HelpGuard;
@@ -44,15 +45,20 @@ pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
         let helper = helper.clone();
         tokio::spawn(async move {
             let _place = place;
-            if let Err(why) = help(&mut stream, &helper).await {
+            let (_tracker, mut helping) = (helper.parts.track(), None);
+            if let Err(why) = help(&mut stream, &helper, &mut helping).await {
                 debug!(%peer, why, "no longer pulling for a member");
                 let _ = stream.send(&encode(&Answer::Refused(why))).await;
+            }
+            // Until this node's log lists the new model, its parts look like leftovers.
+            if let Some(disk) = helper.parts.shared_disk().filter(|_| helping.is_some()) {
+                disk.catch_up().await;
             }
         });
     }
 }
 
-async fn help(stream: &mut FrameStream, helper: &HelperHandles) -> Result<(), String> {
+async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Option<HelpGuard>) -> Result<(), String> {
     let Some(first) = stream.recv().await.map_err(|error| error.to_string())? else { return Ok(()) };
     let location = match decode(&first)? {
         Ask::Kept { version: VERSION, location } => location,
@@ -65,14 +71,17 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles) -> Result<(), St
     }
     let checkpoint = helper.cloud.open(&location).await.map_err(|error| error.to_string())?;
     let bytes = checkpoint.parts().iter().map(Part::data_bytes).sum();
-    let helping = helper.imports.help(&location.to_string(), bytes);
+    let helping = &*helping.insert(helper.imports.help(&location.to_string(), bytes));
     let kept = helper.parts.kept(&checkpoint).await.map_err(|error| error.to_string())?;
     info!(%location, "pulling a model together with other nodes");
-    stream.send(&encode(&Answer::Kept(kept))).await.map_err(|error| error.to_string())?;
+    stream
+        .send(&encode_kept(kept, helper.parts.space_bytes(&checkpoint).await))
+        .await
+        .map_err(|error| error.to_string())?;
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
         let Ask::Part(index) = decode(&frame)? else { return Err("one checkpoint for each stream".into()) };
         // What failed may have changed there.
-        let pulled = pull(stream, helper, &helping, &checkpoint, index as usize).await;
+        let pulled = pull(stream, helper, helping, &checkpoint, index as usize).await;
         let pulled = pulled.inspect_err(|_| helper.cloud.forget(&location))?;
         stream.send(&pulled).await.map_err(|error| error.to_string())?;
     }
@@ -91,10 +100,16 @@ async fn pull(
         return Err(format!("the checkpoint has no part {index}"));
     }
     let came = watch::Sender::new(0u64);
-    let pulling = helper.parts.pull(checkpoint, index, |bytes| {
-        came.send_modify(|all| *all += bytes);
-        helping.came(bytes);
-    });
+    let pulling = async {
+        if let Some(disk) = helper.parts.shared_disk() {
+            disk.make_room(None, PARTS_AT_ONCE as u64 * stored_bytes(checkpoint, &checkpoint.parts()[index])).await;
+        }
+        let count = |bytes| {
+            came.send_modify(|all| *all += bytes);
+            helping.came(bytes);
+        };
+        helper.parts.pull(checkpoint, index, count).await
+    };
     tokio::pin!(pulling);
     let (mut told, mut waits) = (0, checkpoint.repository().waits());
     loop {

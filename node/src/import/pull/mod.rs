@@ -8,6 +8,7 @@
 
 mod experts;
 pub mod helper;
+mod likeness;
 pub mod part;
 mod spot_checks;
 pub mod wire;
@@ -22,9 +23,9 @@ use coel_model::text::model::TextModel;
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_model::weights::tensors::Tensors;
-use coel_store::{BlobEntry, CHUNK_BYTES, Manifest, Model, ModelDetails, Slices};
+use coel_store::{Model, ModelDetails, Slices};
 use futures::future::BoxFuture;
-use futures::future::{join, try_join_all};
+use futures::future::{OptionFuture, join, try_join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -32,22 +33,25 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, instrument, warn};
 
-use super::cut::{are_parts_of, slices_in};
-use super::source::{check_precision, default_name};
+use super::admission::{Application, Known};
+use super::files::Files;
+use super::source::default_name;
 use super::{
-    Calibration, ImportProgress, Importer, Served, another_model, assemble, load_text, read_files, register,
-    registration, served, surveyed,
+    Calibration, ImportProgress, Importer, assemble, describe, load_text, read_files, register, registration, surveyed,
 };
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::config::Size;
+use crate::mesh::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use coel_transfer::exact::mapped_tensors;
 use coel_transfer::sources::{BlobSource, Likelihood, Priority, Source};
 use experts::{AHEAD, PulledExperts};
-use part::PartPuller;
+use likeness::{has_chunk_of, is_like};
+use part::{PartPuller, stored_bytes};
 use spot_checks::SpotChecks;
-use wire::{Answer, Ask, PROTOCOL, VERSION, decode, encode, wait_in};
+use wire::{Answer, Ask, PROTOCOL, VERSION, decode, encode, space_in, wait_in};
 
 /// Parts that one node pulls at once: enough to keep its line busy while one of them is sliced.
 const PARTS_AT_ONCE: usize = 3;
@@ -58,8 +62,6 @@ const SAME_WAIT: Duration = Duration::from_secs(1);
 /// Longest time for a part, beside what it takes over the slowest line worth having.
 const PART_DEADLINE: Duration = Duration::from_secs(600);
 const LEAST_BYTES_S: u64 = 250_000;
-/// Parts of which a chunk is compared with the model that the mesh serves, at most.
-const COMPARED: usize = 16;
 /// Longest wait until a member has read the checkpoint's headers.
 const GREETING_DEADLINE: Duration = Duration::from_secs(120);
 /// How long the pull waits for that before it begins: a member may have parts since an earlier pull. Who comes later joins in.
@@ -90,32 +92,39 @@ pub async fn pull(
         progress(&same.what, same.done, same.total);
     };
     importer.imports.while_helping(&checkpoint.location().to_string(), show).await;
-    let served = served(importer).await?;
+    let _tracker = importer.blobs.track();
     // Other machines have other folders.
     let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
-    if let Some(Served { meta, name }) = &served
-        && source.is_some()
-        && importer.view.state().models.get(&meta.id).is_some_and(|model| model.source == source)
-    {
-        return Ok(ModelInfo { id: meta.id.to_string(), name: name.clone() });
-    }
     let called = name.clone().or_else(|| default_name(location.folder()?));
     let called = called.unwrap_or_else(|| location.model_name());
-    if served.is_none() {
-        check_precision(importer, checkpoint.headers())?;
+    let application = Application::new(importer, name.clone(), called.clone()).await;
+    // Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
+    let is_meant = |model: &Known| name.as_ref().is_none_or(|name| *name == model.name);
+    let state = importer.view.state();
+    let is_from_there = |model: &&Known| {
+        let registered = state.models.get(&model.meta.id);
+        source.is_some() && registered.is_some_and(|registered| registered.source == source)
+    };
+    let is_pinned = checkpoint.location().is_pinned();
+    if let Some(model) = application.known.iter().filter(is_from_there).find(|model| is_pinned || is_meant(model)) {
+        return present(importer, model);
     }
     let files = read_files(checkpoint.headers())?;
+    let candidates = candidates(&checkpoint, &application, &files).await?;
     // Faults of these are reported before hours of pulling.
-    let text = load_text(checkpoint.headers().config(), &files, served.is_some());
+    let text = load_text(checkpoint.headers().config(), &files, !candidates.is_empty());
     let text = text.map_err(|error| format!("{location}: {error}"))?;
-    if let Some(served) = &served {
-        let Served { meta, name } = served;
-        if !served.has_files(&files) || !is_like(&checkpoint, &meta.manifest).await? {
-            return Err(another_model(meta.id, name, &called));
+    for model in candidates.iter().filter(|model| is_meant(model)) {
+        let (fetcher, meta) = (importer.fetcher.clone(), model.meta.clone());
+        if importer.view.others(meta.id).1 || run_blocking(move || fetcher.inventory(meta.id, &meta.manifest).0).await {
+            return present(importer, model);
         }
-        if importer.offer.get().has_all_of(meta.id) || importer.view.others(meta.id).1 {
-            return Ok(ModelInfo { id: meta.id.to_string(), name: name.clone() });
-        }
+    }
+    application.check_name(importer, &candidates)?;
+    let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
+    if candidates.is_empty() {
+        let (importer, checkpoint) = (importer.clone(), checkpoint.clone());
+        run_blocking(move || application.check_new(&importer, checkpoint.headers(), is_cached)).await?;
     }
     checkpoint.check_head().await.map_err(|error| error.to_string())?;
     let progress = Shared::new(move |what: &str, done, total| {
@@ -125,7 +134,6 @@ pub async fn pull(
         progress(what, done, total);
     });
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");
-    let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
     let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
     if let Some(file) = checkpoint.location().gguf().filter(|file| location.gguf() != Some(file)) {
         let name = file.rsplit('/').next().unwrap_or(file).replace(',', " ");
@@ -136,41 +144,71 @@ pub async fn pull(
         what = format!("pulling weights again for {changed} which changed, bytes");
     }
     let mut lanes = Lanes::open(importer, &checkpoint).await?;
+    let needed_bytes = lanes.needed_bytes(&checkpoint);
+    if candidates.is_empty() {
+        lanes.check_space(&called, needed_bytes)?;
+    }
+    importer.disk().make_room(None, needed_bytes).await;
     let (arrivals, arrived) = watch::channel(vec![None; checkpoint.parts().len()]);
     // Experts are measured as they come. It ends with the pull, if that fails.
     let pulling = lanes.pull(&checkpoint, arrivals, &what, &progress);
-    let measuring = async {
-        // Of a model that the mesh serves the log knows what was measured.
-        if served.is_some() {
-            Ok(None)
-        } else {
-            measure(importer, &checkpoint, text, arrived, &progress).await.map(Some)
-        }
-    };
-    let (pulled, found) = join(pulling, measuring).await;
+    let mut measurement = Some(measure(importer, &checkpoint, text, arrived, &progress));
+    // What looks like a registered model is measured afterwards, and only if it turns out to be another one.
+    let (pulled, found) = join(pulling, OptionFuture::from(measurement.take_if(|_| candidates.is_empty()))).await;
     let pulled = pulled?;
     let parts = checkpoint.parts().iter().zip(pulled).map(|(part, (slices, _))| (part.kind.clone(), slices)).collect();
     let (blobs, headers) = (importer.blobs.clone(), checkpoint.clone());
-    let before = served.as_ref().map(|served| served.meta.manifest.clone());
     let made = run_blocking(move || {
         let architecture = headers.headers().spec().family().name();
-        assemble(&blobs, architecture, &files, parts, before.as_deref())
+        assemble(&blobs, describe(&blobs, architecture, &files, parts, &candidates)?, &files)
     });
     let meta = made.await.map_err(|why| format!("{location}: {why}"))?;
-    if let Some(other) = served.filter(|served| served.meta.id != meta.id) {
-        return Err(another_model(other.meta.id, &other.name, &called));
-    }
     let registered = importer.view.state().models.get(&meta.id).cloned();
-    let (found, details) = match (registered, found?) {
-        (Some(registered), _) => (registered, ModelDetails::default()),
-        (None, Some(found)) => registration(called, &meta, &found),
-        (None, None) => return Err("the mesh has just dropped this model; pull it again".into()),
+    let (found, details) = match (registered, found.transpose()?, measurement) {
+        (Some(registered), ..) => (registered, ModelDetails::default()),
+        (None, Some(found), _) => registration(called, &meta, &found),
+        (None, None, late) => registration(called, &meta, &late.expect("it was not taken").await?),
     };
     let model = Model { source, ..found };
     // Members keep what they pulled for as long as they help; then the mesh knows what it is.
     let registered = register(importer, meta, (model, details), name).await;
     drop(lanes);
     registered
+}
+
+/// The registered model that has the files of the checkpoint at `location`, and samples of its weights. Changes nothing.
+pub(crate) async fn registered_as(importer: &Importer, location: &Location) -> Result<Option<ModelInfo>, String> {
+    importer.cloud.forget(location);
+    let checkpoint = importer.cloud.open(location).await.map_err(|error| error.to_string())?;
+    let application = Application::new(importer, None, location.model_name()).await;
+    let alike = candidates(&checkpoint, &application, &read_files(checkpoint.headers())?).await?;
+    alike.first().map(|model| present(importer, model)).transpose()
+}
+
+/// The registered models that the checkpoint looks like.
+async fn candidates(
+    checkpoint: &CloudCheckpoint,
+    application: &Application,
+    files: &Files,
+) -> Result<Vec<Known>, String> {
+    let mut alike = Vec::new();
+    for model in &application.known {
+        if model.has_files(files) && is_like(checkpoint, &model.meta.manifest).await? {
+            alike.push(model.clone());
+        }
+    }
+    Ok(alike)
+}
+
+/// The answer to a pull of a model that the mesh has, unless that is being removed.
+fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
+    let (log, id) = (importer.view.log().replicated().borrow().clone(), model.meta.id);
+    if !log.state.models.contains_key(&id) {
+        return Err("the mesh has just removed this model; pull it again".into());
+    }
+    let allowed = log.extensions.check_registration(&log.state, id, &model.name);
+    allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+    Ok(ModelInfo { id: id.to_string(), name: model.name.clone() })
 }
 
 /// Measures experts as they arrive, each once, after the trunk has.
@@ -186,6 +224,7 @@ async fn measure(
         let (mut arrived, what) = (arrived.clone(), format!("the trunk part {}", part.kind));
         async move {
             let (slices, holder) = arrival(&mut arrived, index).await?;
+            importer.blobs.mark_used([slices.exact.id]);
             // It may lie on the member that pulled it.
             if let Some(holder) = holder {
                 let fetched = importer.fetcher.replace(&what, &slices.exact, &[holder], Priority::Unserved).await;
@@ -265,12 +304,14 @@ struct Lanes {
     greetings: FuturesUnordered<BoxFuture<'static, (String, Greeted)>>,
     /// What each node has since an earlier pull, for as long as a lane of it is there.
     kept: Vec<Weak<BTreeSet<usize>>>,
+    /// The disk space of all nodes that take part; `None` if one has not said.
+    space_bytes: Option<u64>,
     /// Why members do not help, or no longer.
     faults: Vec<String>,
 }
 
-/// The lanes of a member, and the parts that lie there.
-type Greeted = Result<(Vec<Puller>, Vec<u32>), String>;
+/// The lanes of a member, the parts that lie there, and its disk space.
+type Greeted = Result<(Vec<Puller>, Vec<u32>, Option<u64>), String>;
 
 struct Lane {
     puller: Puller,
@@ -291,7 +332,8 @@ impl Lanes {
     async fn open(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>) -> Result<Self, String> {
         let kept = importer.pulled.kept(checkpoint).await.map_err(|error| error.to_string())?;
         let greetings = FuturesUnordered::new();
-        let mut lanes = Self { idle: Vec::new(), greetings, kept: Vec::new(), faults: Vec::new() };
+        let space_bytes = Some(importer.pulled.space_bytes(checkpoint).await);
+        let mut lanes = Self { idle: Vec::new(), greetings, kept: Vec::new(), space_bytes, faults: Vec::new() };
         lanes.add((0..PARTS_AT_ONCE).map(|_| Puller::Here(importer.pulled.clone())).collect(), kept);
         let is_cached = importer.pulled.takes_cached(checkpoint)
             && checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
@@ -313,7 +355,10 @@ impl Lanes {
 
     fn greeted(&mut self, name: &str, greeted: Greeted) {
         match greeted {
-            Ok((pullers, kept)) => self.add(pullers, kept),
+            Ok((pullers, kept, space_bytes)) => {
+                self.space_bytes = self.space_bytes.zip(space_bytes).map(|(sum, more)| sum.saturating_add(more));
+                self.add(pullers, kept);
+            }
             Err(why) => self.note(name, &why),
         }
     }
@@ -336,6 +381,28 @@ impl Lanes {
     /// Whether some node that is there has this part.
     fn lies_somewhere(&self, index: usize) -> bool {
         self.kept.iter().filter_map(Weak::upgrade).any(|kept| kept.contains(&index))
+    }
+
+    /// The disk space for the parts that no node has yet.
+    fn needed_bytes(&self, checkpoint: &CloudCheckpoint) -> u64 {
+        let missing = checkpoint.parts().iter().enumerate().filter(|(index, _)| !self.lies_somewhere(*index));
+        missing.map(|(_, part)| stored_bytes(checkpoint, part)).sum()
+    }
+
+    /// Refuses a pull that the disks of its nodes cannot hold together.
+    fn check_space(&self, model: &str, needed: u64) -> Result<(), String> {
+        let Some(available) = self.space_bytes.filter(|bytes| *bytes < needed && self.greetings.is_empty()) else {
+            return Ok(());
+        };
+        let absent: String = self.faults.iter().map(|fault| format!("; not counting {fault}")).collect();
+        Err(format!(
+            "model '{model}' does not fit: its weights and slices need {} ({needed} bytes) of disk, and {} ({available} \
+             bytes) are available on {} node(s){absent}. Raise --disk, free some space (`coel model rm`, `coel weights gc`) \
+             or add a node",
+            Size(needed),
+            Size(available),
+            self.kept.len()
+        ))
     }
 
     /// Whether the lane may take the part. Where members help, this node keeps room for what it has to get from them: the rest of the
@@ -518,30 +585,6 @@ async fn check_sample(
     Err(format!("its weights of {} differ from the cloud's", part.kind))
 }
 
-/// Whether a checkpoint looks like the model of `manifest`: it has the same parts, as long, and a few of them have the same bytes somewhere.
-async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -> Result<bool, String> {
-    let parts = checkpoint.parts();
-    if !are_parts_of(manifest, parts) {
-        return Ok(false);
-    }
-    for part in parts.iter().step_by(parts.len().div_ceil(COMPARED)) {
-        let slices = slices_in(manifest, &part.kind).ok_or("the manifest contradicts itself")?;
-        if !has_chunk_of(checkpoint, part, &slices.exact).await? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Whether a chunk of the part, any one, is the same in the cloud.
-async fn has_chunk_of(checkpoint: &CloudCheckpoint, part: &Part, exact: &BlobEntry) -> Result<bool, String> {
-    let chunk = rand::random_range(0..exact.chunks.len().max(1)) as u32;
-    let start = u64::from(chunk) * CHUNK_BYTES as u64;
-    let end = start + exact.chunk_bytes(chunk).unwrap_or(0) as u64;
-    let read = checkpoint.read_whole(part, start..end).await.map_err(|error| error.to_string())?;
-    Ok(exact.chunks.is_empty() || exact.chunk_matches(chunk, &read))
-}
-
 /// Has a member pull a part.
 async fn ask_for(
     stream: &mut FrameStream,
@@ -584,20 +627,21 @@ async fn ask_for(
 /// Asks a member to help.
 async fn greet(gossip: &Handle, peer: PeerId, name: &str, location: String) -> Greeted {
     let holder = BlobSource { source: Source::Peer(peer), name: name.to_owned(), likelihood: Likelihood::Serves };
-    let (mut pullers, mut lying) = (Vec::new(), Vec::new());
+    let (mut pullers, mut lying, mut space_bytes) = (Vec::new(), Vec::new(), None);
     for _ in 0..PARTS_AT_ONCE {
         let mut stream = open_stream(gossip, peer).await.map_err(|error| error.to_string())?;
         let ask = Ask::Kept { version: VERSION, location: location.clone() };
         stream.send(&encode(&ask)).await.map_err(|error| error.to_string())?;
-        match decode(&hear(&mut stream, GREETING_DEADLINE).await?)? {
-            Answer::Kept(kept) => lying = kept,
+        let frame = hear(&mut stream, GREETING_DEADLINE).await?;
+        match decode(&frame)? {
+            Answer::Kept(kept) => (lying, space_bytes) = (kept, space_in(&frame)),
             Answer::Refused(why) => return Err(why),
             _ => return Err("unexpected response".into()),
         }
         pullers.push(Puller::Member { stream: Box::new(stream), holder: holder.clone() });
     }
     info!(member = name, "helps to pull the model");
-    Ok((pullers, lying))
+    Ok((pullers, lying, space_bytes))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::part_slices::{check_part, part_bytes, write_part};
+use coel_store::blobs::Tracker;
 use coel_store::{BlobEntry, BlobError, BlobHasher, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -22,6 +23,7 @@ use tracing::warn;
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::mesh::disk::Disk;
 use coel_transfer::exact::ExactBlob;
 
 /// Parts that are sliced at once: requests are computed on the same cores.
@@ -56,12 +58,39 @@ pub enum PullError {
 pub struct PartPuller {
     blobs: Arc<Blobs>,
     slicing: Arc<Semaphore>,
+    disk: Option<Arc<Disk>>,
 }
 
 impl PartPuller {
     /// A puller into `blobs`.
     pub fn new(blobs: Arc<Blobs>) -> Self {
-        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)) }
+        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None }
+    }
+
+    /// Lets it evict spare weights of the mesh's models.
+    pub(crate) fn with_disk(self, disk: Disk) -> Self {
+        Self { disk: Some(Arc::new(disk)), ..self }
+    }
+
+    /// The disk, if the mesh has models that share it.
+    pub(super) fn shared_disk(&self) -> Option<&Disk> {
+        self.disk.as_deref().filter(|disk| disk.has_others(None))
+    }
+
+    /// Keeps a purge from deleting the parts that this node reports or pulls from now on.
+    pub(super) fn track(&self) -> Tracker {
+        self.blobs.track()
+    }
+
+    /// The most that this node could keep of the parts that it has not finished.
+    pub(super) async fn space_bytes(&self, checkpoint: &Arc<CloudCheckpoint>) -> u64 {
+        let Some(disk) = self.shared_disk() else {
+            // Whatever is here may be this model's.
+            return self.blobs.space_bytes(self.blobs.usage().used_bytes);
+        };
+        let (blobs, checkpoint) = (self.blobs.clone(), checkpoint.clone());
+        let begun = move || checkpoint.parts().iter().map(|part| blobs.begun_bytes(&checkpoint.part_key(part))).sum();
+        disk.space_bytes().await.saturating_add(run_blocking(begun).await)
     }
 
     /// Bytes that may still be kept; `None` for no bound.
@@ -145,6 +174,14 @@ impl PartPuller {
         })
         .await
     }
+}
+
+/// The disk space of a part once it is pulled: its exact weights, unless they stay in the Hugging Face cache, and its slices.
+pub(super) fn stored_bytes(checkpoint: &CloudCheckpoint, part: &Part) -> u64 {
+    let exact =
+        if checkpoint.cached_files(part).is_some() { 0 } else { part.header().len() as u64 + part.data_bytes() };
+    let slices = part_bytes(part).ok().filter(|_| !checkpoint.exact_only().includes(part));
+    exact + slices.map_or(0, |bytes| bytes.base + bytes.refine)
 }
 
 /// A part whose tensors are in files of the Hugging Face cache.

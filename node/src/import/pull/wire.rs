@@ -51,6 +51,16 @@ pub(crate) fn encode_came(bytes: u64, wait: Option<String>) -> Frame {
     Frame { header: wait.unwrap_or_default().into(), ..encode(&Answer::Came(bytes)) }
 }
 
+/// [`Answer::Kept`], and the disk space that the helper has for the pull. That is in the frame's header too.
+pub(crate) fn encode_kept(kept: Vec<u32>, space_bytes: u64) -> Frame {
+    Frame { header: space_bytes.to_be_bytes().to_vec().into(), ..encode(&Answer::Kept(kept)) }
+}
+
+/// The disk space that a frame reports.
+pub(crate) fn space_in(frame: &Frame) -> Option<u64> {
+    Some(u64::from_be_bytes(frame.header[..].try_into().ok()?))
+}
+
 /// The message of the wait that a frame reports.
 pub(crate) fn wait_in(frame: &Frame) -> Option<&str> {
     std::str::from_utf8(&frame.header).ok().filter(|text| text.len() <= WAIT_BYTES_MAX && Wait::is_message(text))
@@ -75,6 +85,13 @@ mod tests {
         let frame = encode_came(3, Some("Waiting 5 s".into()));
         assert_eq!((decode(&frame), wait_in(&frame)), (Ok(Answer::Came(3)), Some("Waiting 5 s")));
         assert_eq!(wait_in(&encode_came(3, None)), None);
+    }
+
+    #[test]
+    fn disk_space_travels_beside_an_unchanged_message() {
+        let frame = encode_kept(vec![1], 1 << 40);
+        assert_eq!((decode(&frame), space_in(&frame)), (Ok(Answer::Kept(vec![1])), Some(1 << 40)));
+        assert_eq!(space_in(&encode(&Answer::Kept(vec![1]))), None, "an earlier release does not say");
     }
 
     #[test]

@@ -136,7 +136,10 @@ impl Registry {
         let listed = self.listed();
         let (kept, removed): (Vec<_>, Vec<_>) =
             known.iter().partition(|(id, _)| pinned.contains(id) || is_kept(&listed, id));
-        let kept: BTreeSet<_> = kept.into_iter().flat_map(|(id, manifest)| blobs_of(*id, manifest)).collect();
+        let mut kept: BTreeSet<_> = kept.into_iter().flat_map(|(id, manifest)| blobs_of(*id, manifest)).collect();
+        // Another model may have the same adapter.
+        let (disk, model) = (self.node.disk(), self.meta.id);
+        kept.extend(run_blocking(move || disk.used_by_others(Some(model))).await.ids);
         for (id, manifest) in removed {
             let is_free = |blob: &BlobId| {
                 !kept.contains(blob) && !self.node.blobs.is_pinned(blob) && self.meta.manifest.blob(blob).is_none()

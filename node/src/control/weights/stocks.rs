@@ -1,0 +1,160 @@
+//! The models that a task covers, and the blobs of the others, which it must leave alone.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use coel_store::{Blobs, Deployment, Log, Manifest, ModelId, Recovery, Replicated};
+use tracing::warn;
+
+use super::stock::NO_MODEL;
+use super::{Shares, Step, Stock};
+use crate::base::system::run_blocking;
+use crate::catalog::blob_users::{UsedBlobs, manifest_of, models_on_disk};
+
+/// One or more models on one node's disk.
+#[derive(Clone)]
+pub(super) struct Stocks {
+    /// Never empty.
+    pub models: Vec<(Stock, Shares)>,
+    /// Why a model that the task should cover is not among them.
+    pub skipped: Option<String>,
+    /// A stopped node's whole log, if that lists models.
+    logged: Option<Replicated>,
+}
+
+/// Which models of a data folder to open.
+#[derive(Clone, Copy)]
+pub(super) enum Wanted<'a> {
+    Default,
+    /// By name, id or alias.
+    Named(&'a str),
+    All,
+}
+
+impl Stocks {
+    /// Of those that could be opened, with each one's deployment in a stopped node's log. An error if there is none.
+    pub async fn new(opened: Vec<Result<(Stock, Deployment), String>>) -> Result<Self, String> {
+        let (mut models, mut skipped) = (Vec::new(), None);
+        for stock in opened {
+            match stock {
+                Ok((stock, logged)) => {
+                    let shares = Shares::of(&stock, logged).await;
+                    models.push((stock, shares));
+                }
+                Err(why) => skipped = skipped.or(Some(why)),
+            }
+        }
+        match models.is_empty() {
+            true => Err(skipped.unwrap_or_else(|| NO_MODEL.into())),
+            false => Ok(Self { models, skipped, logged: None }),
+        }
+    }
+
+    /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, its models are those whose manifests
+    /// are there, and the default is the one of which it has most.
+    pub async fn open(data: &Path, wanted: Wanted<'_>) -> Result<Self, String> {
+        let (log, node) = match Log::exists(data) {
+            false => Default::default(),
+            true => match Recovery::open(data).await {
+                Ok(log) => {
+                    let (state, extensions) = (Arc::new(log.state().clone()), Arc::new(log.extensions().clone()));
+                    (Replicated::new(state, extensions), Some(log.node()))
+                }
+                Err(error) => {
+                    warn!(%error, "the log has no assignment for this node");
+                    Default::default()
+                }
+            },
+        };
+        let (folder, whole) = (data.to_owned(), log.clone());
+        let opened = run_blocking(move || {
+            let blobs = Blobs::open(&folder).map_err(|error| error.to_string())?;
+            let found = models_of(&whole, &blobs);
+            Ok::<_, String>((Arc::new(blobs), found))
+        });
+        let (blobs, mut found) = opened.await?;
+        if found.is_empty() {
+            return Err(format!("{}: {NO_MODEL}", data.display()));
+        }
+        let is_logged = !log.state.models.is_empty();
+        match wanted {
+            Wanted::All => {}
+            Wanted::Default => found.truncate(1),
+            Wanted::Named(asked) => {
+                let ids: Vec<_> = found.iter().map(|(id, _)| *id).collect();
+                let model = named(&log, &ids, asked)?;
+                found.retain(|(id, _)| *id == model);
+            }
+        }
+        let stock = |(model, manifest): (ModelId, Option<Arc<Manifest>>)| {
+            let own = if is_logged { log.for_model(model) } else { log.clone() };
+            let (manifest, deployment) =
+                (manifest.ok_or_else(|| no_manifest(model))?, own.extensions.deployment(model));
+            let (data, blobs, state) = (data.to_owned(), blobs.clone(), own.state.clone());
+            Ok((Stock { data, blobs, model, manifest, state, node, running: None }, deployment.clone()))
+        };
+        let stocks = Self::new(found.into_iter().map(stock).collect()).await?;
+        Ok(Self { logged: is_logged.then_some(log), ..stocks })
+    }
+
+    /// Any of them, for what they have in common: the disk and the node.
+    pub fn any(&self) -> &Stock {
+        &self.models[0].0
+    }
+
+    /// The blobs of the models that the task does not cover. Reads files.
+    pub fn others(&self) -> UsedBlobs {
+        let Stock { blobs, running, .. } = self.any();
+        let live = running.as_ref().map(|running| running.view.log().unscoped().replicated().borrow().clone());
+        let (models, log) = match live.or_else(|| self.logged.clone()) {
+            Some(log) => (log.state.models.keys().copied().collect::<Vec<_>>(), log),
+            None => (models_on_disk(blobs).into_iter().map(|(id, _)| id).collect(), Replicated::default()),
+        };
+        let others = models.into_iter().filter(|id| self.models.iter().all(|(stock, _)| stock.model != *id));
+        UsedBlobs::of(others, &log.extensions, blobs, None)
+    }
+
+    /// A step with a part of `stock`'s model, which it names if there are several.
+    pub fn labelled(&self, stock: &Stock, step: Step) -> Step {
+        match self.models.len() {
+            1 => step,
+            _ => Step { part: format!("{}: {}", stock.model_name(), step.part), ..step },
+        }
+    }
+}
+
+/// The models of a stopped node, the default first, each with its manifest if that is here.
+fn models_of(log: &Replicated, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
+    if let Some(default) = log.extensions.default_model(&log.state) {
+        let others = log.state.models.keys().copied().filter(|id| *id != default);
+        return [default].into_iter().chain(others).map(|id| (id, manifest_of(id, blobs, None))).collect();
+    }
+    let mut found = models_on_disk(blobs);
+    found.sort_by_cached_key(|(id, manifest)| {
+        let here = manifest.blobs().filter(|blob| blobs.has(&blob.id));
+        (here.map(|blob| blob.bytes).sum::<u64>(), *id)
+    });
+    found.into_iter().rev().map(|(id, manifest)| (id, Some(manifest))).collect()
+}
+
+/// The model that `asked` means: by the log's names, or by the beginning of its id. The default is the first of `models`.
+fn named(log: &Replicated, models: &[ModelId], asked: &str) -> Result<ModelId, String> {
+    let by_id: Vec<_> = models.iter().filter(|id| !asked.is_empty() && id.to_string().starts_with(asked)).collect();
+    match (log.extensions.find(&log.state, asked), &by_id[..]) {
+        (Some(model), _) | (None, &[&model]) => Ok(model),
+        _ if asked == "default" => Ok(models[0]),
+        _ => {
+            let name =
+                |id: &ModelId| log.state.models.get(id).map_or_else(|| id.to_string(), |model| model.name.clone());
+            let names: Vec<_> = models.iter().map(name).collect();
+            Err(format!("unknown model '{asked}'; this data folder has: {}", names.join(", ")))
+        }
+    }
+}
+
+fn no_manifest(id: ModelId) -> String {
+    format!(
+        "the manifest of the model {id} is missing or incomplete on this node; start the node, which fetches it from \
+         its peers"
+    )
+}

@@ -1,0 +1,108 @@
+//! What a node does for a registered model whether or not it is loaded: it knows the model's files and origin, and tells the
+//! mesh what it has of the weights and how much disk the model may use.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_store::ModelId;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::HostingHandles;
+use crate::base::system::run_blocking;
+use crate::catalog::registry::{ModelMeta, RegistryError};
+
+/// How often the disk is checked for changes.
+const PERIOD: Duration = Duration::from_secs(2);
+/// How often it is examined anyway: checkpoints and peers' copies come and go unnoticed.
+const RECHECK: Duration = Duration::from_secs(30);
+/// The first pause after the model's files could not be fetched.
+const RETRY: Duration = Duration::from_millis(100);
+
+impl HostingHandles {
+    /// Runs for as long as the view's model is registered.
+    pub(crate) async fn keep(self) {
+        if let Some(model) = self.view.model() {
+            tokio::join!(self.keep_files(model), self.keep_inventory(model), self.keep_disk_offer(model));
+        }
+        std::future::pending().await
+    }
+
+    async fn keep_files(&self, model: ModelId) {
+        let (mut log, mut pause) = (self.view.log().replicated(), RETRY);
+        let described = |log: &coel_store::Replicated| {
+            let source = log.state.models.get(&model).map(|registered| registered.source.clone());
+            (source, log.extensions.details.get(&model).map(|details| details.files.clone()))
+        };
+        loop {
+            let (seen, state) = (described(&log.borrow_and_update()), self.view.state());
+            let Some(registered) = state.models.get(&model) else { return };
+            let obtained = self.registry.obtain(model, registered, &self.view.sources(&state, model, None)).await;
+            let is_usable = obtained.is_ok();
+            match obtained {
+                Ok(meta) => {
+                    if let Some(location) = registered.source.as_ref().and_then(|source| source.parse().ok()) {
+                        self.cloud.serve_from(location, &meta.manifest);
+                    }
+                }
+                Err(RegistryError::Unusable(why)) => debug!(%model, why, "this node cannot run the model"),
+                Err(RegistryError::Fetch(error)) => {
+                    debug!(%model, %error, "the model's files have not arrived yet");
+                    sleep(pause).await;
+                    pause = PERIOD.min(2 * pause);
+                    continue;
+                }
+            }
+            // The purge of an earlier registration may overlap with this one.
+            let mut known = self.registry.subscribe();
+            let forgotten = async { known.wait_for(|known| !known.contains_key(&model)).await.is_ok() };
+            let changed = async { log.wait_for(|log| described(log) != seen).await.is_ok() };
+            tokio::select! {
+                true = forgotten, if is_usable => {}
+                is_running = changed => if !is_running { return },
+            }
+        }
+    }
+
+    async fn known(&self, model: ModelId) -> Option<Arc<ModelMeta>> {
+        self.registry.subscribe().wait_for(|known| known.contains_key(&model)).await.ok()?.get(&model).cloned()
+    }
+
+    /// Hosting takes the inventory of a loaded model, but does not notice when another model evicts its blobs.
+    async fn keep_inventory(&self, model: ModelId) {
+        let (disk, mut taken) = (self.disk(), None);
+        while let Some(meta) = self.known(model).await {
+            let log = self.view.log().replicated().borrow().clone();
+            let is_loaded = log.extensions.resident(&log.state, model).is_some();
+            let seen = (self.blobs.deletions(), (!is_loaded).then(|| self.blobs.usage().used_bytes));
+            let is_due = taken.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK);
+            if is_due && (!is_loaded || disk.has_others(Some(model))) {
+                let fetcher = self.fetcher.clone();
+                let (complete, holds) = run_blocking(move || fetcher.inventory(model, &meta.manifest)).await;
+                self.offer.set_inventory(model, complete, holds);
+                taken = Some((seen, Instant::now()));
+            }
+            sleep(PERIOD).await;
+        }
+    }
+
+    async fn keep_disk_offer(&self, model: ModelId) {
+        if self.limits.disk_bytes.is_none() {
+            return;
+        }
+        let (disk, mut extensions, mut offered) = (self.disk(), self.view.unscoped().log().extensions(), None);
+        loop {
+            let revision = extensions.borrow().revision;
+            let known = self.registry.subscribe().borrow().len();
+            let seen = (revision, known, self.blobs.usage().used_bytes, self.view.members_there().len());
+            if offered.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK) {
+                self.offer.set_disk(disk.offered_bytes(model).await);
+                offered = Some((seen, Instant::now()));
+            }
+            let changed = async { extensions.wait_for(|now| now.revision != revision).await.is_ok() };
+            if timeout(PERIOD, changed).await == Ok(false) {
+                return;
+            }
+        }
+    }
+}

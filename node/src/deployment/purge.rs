@@ -1,0 +1,174 @@
+//! Frees this node's disk of models that were removed, and reports that to the log.
+//!
+//! The log remembers a removal until every member has reported, so a node that was absent or was killed halfway finishes later.
+//! Manifests go last, because they say what else has to go. Blobs of registered models and running imports stay, and so does every
+//! file that a blob only refers to.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_store::{BlobId, Blobs, ModelId, Removed, Replicated, Update};
+use coel_transfer::fetch::Fetcher;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+use super::Deployments;
+use super::hosting::{PartStore, predictor};
+use crate::base::system::run_blocking;
+use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_of};
+use crate::catalog::cloud::CloudModels;
+use crate::catalog::imports::Imports;
+use crate::catalog::registry::{ModelRegistry, extra_files_path};
+
+/// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// Blobs that are deleted between two looks at the log.
+const BLOBS_PER_CHECK: usize = 256;
+
+/// What a purge needs of the node.
+#[derive(Clone)]
+pub(crate) struct PurgeHandles {
+    pub deployments: Deployments,
+    pub data: PathBuf,
+    pub registry: ModelRegistry,
+    pub blobs: Arc<Blobs>,
+    pub fetcher: Fetcher,
+    pub parts: PartStore,
+    pub cloud: CloudModels,
+    pub imports: Imports,
+}
+
+/// Runs until the node stops.
+pub(crate) async fn follow(node: PurgeHandles) {
+    tokio::join!(node.purge_removed(), node.drop_drafts());
+    // The log has stopped, and whatever stopped it ends the node.
+    std::future::pending().await
+}
+
+fn is_pending(log: &Replicated, model: ModelId, removal: u64) -> bool {
+    log.extensions.removed.get(&model).is_some_and(|removed| removed.number == removal)
+}
+
+impl PurgeHandles {
+    fn log(&self) -> Replicated {
+        self.deployments.view().log().replicated().borrow().clone()
+    }
+
+    async fn purge_removed(&self) {
+        let view = self.deployments.view();
+        let (mut log, node) = (view.log().replicated(), view.node());
+        let due = |log: &Replicated| -> Vec<(ModelId, Removed)> {
+            let removed = log.extensions.removed.iter().filter(|_| log.state.members.contains_key(&node));
+            removed.filter(|(_, removed)| removed.awaits(node)).map(|(id, removed)| (*id, removed.clone())).collect()
+        };
+        let numbers = |due: &[(ModelId, Removed)]| due.iter().map(|(_, removed)| removed.number).collect::<Vec<_>>();
+        let mut pause = RETRY_MIN;
+        loop {
+            let (removals, mut is_done) = (due(&self.log()), true);
+            for (model, removed) in &removals {
+                let Err(why) = self.purge(*model, removed).await else { continue };
+                is_done = false;
+                match pause < RETRY_MAX && 2 * pause >= RETRY_MAX {
+                    true => warn!(model = removed.name, why, "cannot free the disk of a removed model yet; retrying"),
+                    false => debug!(model = removed.name, why, "cannot free the disk of a removed model yet"),
+                }
+            }
+            let before = numbers(&removals);
+            let changed = async { log.wait_for(|log| numbers(&due(log)) != before).await.is_ok() };
+            pause = tokio::select! {
+                is_running = changed => if is_running { RETRY_MIN } else { return },
+                () = sleep(pause), if !is_done => RETRY_MAX.min(2 * pause),
+            };
+        }
+    }
+
+    async fn purge(&self, model: ModelId, removed: &Removed) -> Result<(), String> {
+        let view = self.deployments.view();
+        let stopped = async {
+            self.deployments.until_stopped(model).await;
+            self.parts.until_sliced().await;
+        };
+        timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
+        let _tracker = self.blobs.track();
+        // A log that is catching up may show a removal that a later import has undone.
+        view.update(Update::Sync).await.map_err(|error| error.to_string())?;
+        let (node, log, removal) = (self.clone(), self.log(), removed.number);
+        if !is_pending(&log, model, removal) {
+            return Ok(());
+        }
+        let deleted = run_blocking(move || node.delete(model, &log)).await;
+        // Also after a partial purge: if the model comes back, its files have to be fetched again.
+        self.registry.forget(model).await;
+        deleted?;
+        let freed = Update::Freed { model, node: view.node(), removal };
+        view.update(freed).await.map_err(|error| error.to_string())?;
+        info!(model = removed.name, "deleted a removed model from this node's disk");
+        Ok(())
+    }
+
+    fn delete(&self, model: ModelId, log: &Replicated) -> Result<(), String> {
+        let removed = &log.extensions.removed[&model];
+        let check_current = || {
+            let now = self.log();
+            let is_same =
+                is_pending(&now, model, removed.number) && now.state.models.keys().eq(log.state.models.keys());
+            is_same.then_some(()).ok_or("the mesh's models have changed")
+        };
+        let manifest = manifest_of(model, &self.blobs, Some(&self.registry));
+        let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
+        let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
+        let contents: BTreeSet<_> = weights.chain(layers).collect();
+        let manifests: BTreeSet<_> = removed.adapters.iter().copied().chain([BlobId(model.0)]).collect();
+        let used = UsedBlobs::of(log.state.models.keys().copied(), &log.extensions, &self.blobs, Some(&self.registry));
+        if let Some(other) = used.unknown.filter(|_| !contents.is_empty()) {
+            let name = &log.state.models[&other].name;
+            return Err(format!("it may share weights with '{name}', whose manifest has not reached this node"));
+        }
+        for blobs in [contents, manifests] {
+            let (mut busy, unused) = (0, blobs.into_iter().filter(|id| !used.has(id)).collect::<Vec<_>>());
+            for some in unused.chunks(BLOBS_PER_CHECK) {
+                check_current()?;
+                let kept = self.blobs.purge(some).map_err(|error| error.to_string())?;
+                some.iter().filter(|id| !kept.contains(id)).for_each(|id| self.fetcher.forget(id));
+                busy += kept.len();
+            }
+            if busy > 0 {
+                return Err(format!("an import, a download or a request is using {busy} of its blobs"));
+            }
+        }
+        check_current()?;
+        if let Some(manifest) = manifest {
+            self.cloud.forget_origin(&manifest);
+        }
+        for file in predictor::files_of(&self.data, model).into_iter().chain([extra_files_path(&self.data, model)]) {
+            match std::fs::remove_file(&file) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(format!("{}: {error}", file.display()));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the unfinished parts of interrupted pulls whenever a model is registered: another node has finished them.
+    async fn drop_drafts(&self) {
+        let mut state = self.deployments.view().log().state();
+        let mut known: BTreeSet<_> = state.borrow().models.keys().copied().collect();
+        while state.changed().await.is_ok() {
+            let models: BTreeSet<_> = state.borrow_and_update().models.keys().copied().collect();
+            if !models.is_subset(&known) {
+                self.imports.until_idle().await;
+                let blobs = self.blobs.clone();
+                if let Err(error) = run_blocking(move || blobs.discard_drafts()).await {
+                    warn!(%error, "cannot delete the files left by an interrupted pull");
+                }
+            }
+            known = models;
+        }
+    }
+}

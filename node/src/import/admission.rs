@@ -1,0 +1,133 @@
+//! Whether the mesh takes a checkpoint. Everything here is decided from its headers, before any weights are read.
+
+use std::sync::Arc;
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::folder::ModelFolder;
+use coel_store::{BlobId, Bounds, ModelId, Split};
+use tracing::warn;
+
+use super::Importer;
+use super::files::{self, Files};
+use crate::budget::{ModelSizes, Unmet};
+use crate::catalog::registry::{ModelMeta, RegistryError};
+use crate::mesh::updates::UpdateError;
+use crate::placement::models::Unloadable;
+
+/// Stands for the id of a new model, which is known only once all its weights are hashed.
+const NEW_MODEL: ModelId = ModelId([0; 32]);
+
+/// A registered model.
+#[derive(Clone)]
+pub(super) struct Known {
+    pub meta: Arc<ModelMeta>,
+    pub name: String,
+}
+
+impl Known {
+    /// Whether the files that describe the model are these.
+    pub fn has_files(&self, files: &Files) -> bool {
+        let manifest = &self.meta.manifest;
+        let is_listed = |name, bytes| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
+        files::hashed(files).count() == manifest.files.len()
+            && files::hashed(files).all(|(name, bytes)| is_listed(name, bytes))
+    }
+}
+
+/// What a checkpoint is to be called, and the models that it is compared with.
+pub(super) struct Application {
+    /// The name that the user gave.
+    pub asked: Option<String>,
+    /// The name if it is a new model.
+    pub called: String,
+    /// The one with that name first.
+    pub known: Vec<Known>,
+    /// Models whose manifest no member has any more. The checkpoint may bring one of them back.
+    lost: Vec<ModelId>,
+}
+
+impl Application {
+    pub async fn new(importer: &Importer, asked: Option<String>, called: String) -> Self {
+        let (mut known, mut lost) = (Vec::new(), Vec::new());
+        for (&id, model) in &importer.view.state().models {
+            let view = importer.view.for_model(id);
+            match importer.registry.obtain(id, model, &view.sources(&view.state(), id, None)).await {
+                Ok(meta) => known.push(Known { meta, name: model.name.clone() }),
+                // A checkpoint that this release can read is another model.
+                Err(RegistryError::Unusable(_)) => {}
+                Err(error) => {
+                    warn!(model = model.name, %error, "whether the checkpoint is this model is only known once it is sliced");
+                    lost.push(id);
+                }
+            }
+        }
+        known.sort_by_key(|model| model.name != called);
+        Self { asked, called, known, lost }
+    }
+
+    /// Refuses what could be registered neither as one of the `candidates` that it looks like, nor as a new model.
+    pub fn check_name(&self, importer: &Importer, candidates: &[Known]) -> Result<(), String> {
+        let log = importer.view.log().replicated().borrow().clone();
+        let check = |id: ModelId| {
+            let registered = log.state.models.get(&id).map(|model| &model.name);
+            log.extensions.check_registration(
+                &log.state,
+                id,
+                self.asked.as_ref().or(registered).unwrap_or(&self.called),
+            )
+        };
+        let is_default_taken = self.asked.is_none() && log.extensions.find(&log.state, &self.called).is_some();
+        let alike = candidates.iter().map(|model| model.meta.id);
+        let outcomes: Vec<_> = alike.chain([NEW_MODEL]).chain(self.lost.iter().copied()).map(check).collect();
+        match outcomes.into_iter().reduce(|first, next| if next.is_ok() { next } else { first }) {
+            Some(Err(_)) if is_default_taken && candidates.is_empty() => {
+                Err(format!("the mesh has another model or an alias called '{}'; give this one a --name", self.called))
+            }
+            Some(Err(refusal)) => Err(UpdateError::Refused(refusal).to_string()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a new model that the mesh could not run. `is_in_place` if this node reads it without keeping a copy.
+    pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
+        let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
+        let state = importer.view.state();
+        // Only the first model inherits what `coel model precision` was set to.
+        let wanted = if state.models.is_empty() { state.precisions } else { Bounds::AUTO };
+        match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
+            (Err(Unmet::TooPrecise(why)), _) => return Err(why),
+            (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
+            _ => {}
+        }
+        checkpoint.notices().iter().for_each(|notice| warn!("{notice}"));
+        match state.models.keys().all(|id| self.lost.contains(id)) {
+            true => check_sole(importer, &self.called, &sizes),
+            false => check_further(importer, &self.called, &sizes, is_in_place),
+        }
+    }
+}
+
+/// A mesh's only model may wait for nodes that join later, so it is refused only if this node could never take part.
+pub(super) fn check_sole(importer: &Importer, name: &str, sizes: &ModelSizes) -> Result<(), String> {
+    let is_useless = importer.view.state().members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
+    if importer.view.extensions().split == Split::Experts || is_useless {
+        sizes.check_memory(name, &importer.limits).map_err(|short| sizes.explain(&short))?;
+    }
+    Ok(())
+}
+
+/// A further model must fit the members with all others unloaded. Members that are down get the benefit of the doubt.
+pub(super) fn check_further(
+    importer: &Importer,
+    name: &str,
+    sizes: &ModelSizes,
+    is_in_place: bool,
+) -> Result<(), String> {
+    let mesh = importer.view.model_inputs();
+    match if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) } {
+        Err(Unloadable::Short(shortage)) if shortage.down.is_empty() => return Err(shortage.to_string()),
+        Err(doubt) => warn!(%doubt, "the mesh may not be able to load this model"),
+        Ok(()) => {}
+    }
+    Ok(())
+}

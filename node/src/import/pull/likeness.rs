@@ -1,0 +1,56 @@
+//! Compares a checkpoint in the cloud with blobs that are known, by reading samples of it.
+
+use std::collections::BTreeSet;
+
+use coel_model::weights::parts::Part;
+use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
+
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::import::cut::{are_parts_of, slices_in};
+
+/// Parts of which a chunk is compared with a registered model, at most.
+const COMPARED: usize = 16;
+/// The same for a folder of this machine, which costs no download.
+const COMPARED_LOCALLY: usize = 256;
+
+/// Whether a checkpoint looks like the model of `manifest`: it has the same parts, as long, and the samples are equal.
+pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -> Result<bool, String> {
+    let parts = checkpoint.parts();
+    if !are_parts_of(manifest, parts) {
+        return Ok(false);
+    }
+    let is_local = checkpoint.location().folder().is_some();
+    let exact = |part: &Part| Some(&slices_in(manifest, &part.kind)?.exact);
+    for part in parts.iter().step_by(parts.len().div_ceil(if is_local { COMPARED_LOCALLY } else { COMPARED })) {
+        if !has_chunk_of(checkpoint, part, exact(part).ok_or("the manifest contradicts itself")?).await? {
+            return Ok(false);
+        }
+    }
+    // A merged adapter changes only a few tensors of each layer, or the head, which random chunks often miss.
+    let trunk: Vec<_> = parts.iter().filter(|part| part.expert().is_none()).collect();
+    let is_sampled = |index: &usize| is_local || [trunk.len() / 2, trunk.len() - 1].contains(index);
+    for part in (0..trunk.len()).filter(is_sampled).map(|index| trunk[index]) {
+        let starts = part.tensors.iter().scan(part.header().len() as u64, |next, tensor| {
+            *next += tensor.bytes;
+            Some(((*next - tensor.bytes) / CHUNK_BYTES as u64) as u32)
+        });
+        for chunk in starts.collect::<BTreeSet<_>>() {
+            if !has_chunk(checkpoint, part, exact(part).ok_or("the manifest contradicts itself")?, chunk).await? {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Whether a chunk of the part, any one, is the same in the cloud.
+pub(super) async fn has_chunk_of(checkpoint: &CloudCheckpoint, part: &Part, exact: &BlobEntry) -> Result<bool, String> {
+    has_chunk(checkpoint, part, exact, rand::random_range(0..exact.chunks.len().max(1)) as u32).await
+}
+
+async fn has_chunk(checkpoint: &CloudCheckpoint, part: &Part, exact: &BlobEntry, chunk: u32) -> Result<bool, String> {
+    let Some(bytes) = exact.chunk_bytes(chunk) else { return Ok(true) };
+    let start = u64::from(chunk) * CHUNK_BYTES as u64;
+    let read = checkpoint.read_whole(part, start..start + bytes as u64).await.map_err(|error| error.to_string())?;
+    Ok(exact.chunk_matches(chunk, &read))
+}

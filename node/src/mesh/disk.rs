@@ -1,0 +1,211 @@
+//! Divides this node's `--disk` among the models of the mesh.
+//!
+//! The quota is node-wide. A model is offered what the others must keep here does not take, and gets it by evicting their
+//! [spare blobs](crate::catalog::inventory::eviction). Before one goes, its holder reads its own copy and promises to keep it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coel_gossip::PeerId;
+use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Replicated, Update};
+use coel_transfer::fetch::Fetcher;
+use futures::future::join_all;
+use tracing::info;
+
+use super::MeshView;
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::blob_users::UsedBlobs;
+use crate::catalog::inventory::eviction::{Evictable, Tenant, evictable};
+use crate::catalog::inventory::share::Share;
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
+use crate::config::Size;
+
+/// Offers change, and evictions free, in steps of this fraction of the budget. Each change costs a plan or a round of questions.
+const STEPS: u64 = 64;
+
+/// This node's disk, as all models share it. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Disk {
+    view: MeshView,
+    registry: ModelRegistry,
+    blobs: Arc<Blobs>,
+    fetcher: Fetcher,
+}
+
+/// The files of some models on this disk.
+#[derive(Default)]
+struct Occupied {
+    /// Of those that must stay.
+    kept_bytes: u64,
+    /// The others, the first to go first.
+    spare: Vec<Evictable>,
+}
+
+impl Disk {
+    pub fn new(view: MeshView, registry: ModelRegistry, blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
+        Self { view: view.unscoped(), registry, blobs, fetcher }
+    }
+
+    fn log(&self) -> Replicated {
+        self.view.log().replicated().borrow().clone()
+    }
+
+    /// Whether any model other than `own` is registered.
+    pub fn has_others(&self, own: Option<ModelId>) -> bool {
+        self.view.state().models.keys().any(|model| Some(*model) != own)
+    }
+
+    /// The blobs of the registered models other than `own`. Reads files.
+    pub fn used_by_others(&self, own: Option<ModelId>) -> UsedBlobs {
+        self.used_by(|_, model| Some(model) != own)
+    }
+
+    /// The blobs of the other models that run on this node. Reads files.
+    pub fn used_by_running(&self, own: ModelId) -> UsedBlobs {
+        self.used_by(|log, model| model != own && self.runs_here(log, model))
+    }
+
+    fn used_by(&self, counts: impl Fn(&Replicated, ModelId) -> bool) -> UsedBlobs {
+        let log = self.log();
+        let models = log.state.models.keys().copied().filter(|model| counts(&log, *model));
+        UsedBlobs::of(models, &log.extensions, &self.blobs, Some(&self.registry))
+    }
+
+    fn runs_here(&self, log: &Replicated, model: ModelId) -> bool {
+        log.extensions.resident(&log.state, model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
+    }
+
+    /// Waits until this node knows every model that is registered by now, or for as long as a proposal may take.
+    pub async fn catch_up(&self) {
+        let _ = self.view.update(Update::Sync).await;
+    }
+
+    /// The disk budget to offer for `model`.
+    pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
+        let budget = self.blobs.usage().budget_bytes?;
+        let kept_bytes = self.occupied(Some(model)).await.kept_bytes;
+        Some(budget.saturating_sub(kept_bytes.next_multiple_of((budget / STEPS).max(1))))
+    }
+
+    /// Bytes that a new model could take here, after evictions.
+    pub async fn space_bytes(&self) -> u64 {
+        let spare = self.occupied(None).await.spare;
+        self.blobs.space_bytes(spare.iter().map(|blob| blob.bytes).sum())
+    }
+
+    /// Evicts spare blobs of models other than `own` until the budget has room for `bytes`, or none is left.
+    pub async fn make_room(&self, own: Option<ModelId>, bytes: u64) {
+        let usage = self.blobs.usage();
+        let Some(budget) = usage.budget_bytes.filter(|budget| usage.used_bytes.saturating_add(bytes) > *budget) else {
+            return;
+        };
+        let wanted = bytes.saturating_add(budget / STEPS);
+        let (state, mut freed) = (self.view.state(), 0);
+        for blob in self.occupied(own).await.spare {
+            if self.blobs.usage().used_bytes.saturating_add(wanted) <= budget {
+                break;
+            }
+            for (node, copy) in &blob.copies {
+                let Some(peer) = state.members.get(node).and_then(|member| ids::peer_id(&member.peer)) else {
+                    continue;
+                };
+                if self.fetcher.verified_by(peer, &[*copy]).await.is_empty() {
+                    continue;
+                }
+                let (blobs, id) = (self.blobs.clone(), blob.id);
+                if run_blocking(move || !blobs.is_marked(&id) && blobs.discard_copy(&id).is_ok()).await {
+                    self.fetcher.forget(&id);
+                    freed += blob.bytes;
+                }
+                break;
+            }
+        }
+        if freed > 0 {
+            info!(freed = %Size(freed), "evicted weights of other models that peers have, to keep within --disk");
+        }
+    }
+
+    /// Asks each live member that is not leaving which of these blobs it has.
+    pub async fn held_by_peers(&self, blobs: &[BlobId]) -> BTreeMap<NodeId, BTreeSet<BlobId>> {
+        let asked = self.staying_peers().into_iter();
+        let asked = asked.map(|(node, peer)| async move { (node, self.fetcher.held_by(peer, blobs).await) });
+        join_all(asked).await.into_iter().collect()
+    }
+
+    fn staying_peers(&self) -> Vec<(NodeId, PeerId)> {
+        let state = self.view.state();
+        let there = self.view.members_there().into_iter();
+        let there = there.filter_map(|(peer, _)| Some((state.node_of(&ids::peer_key(peer))?, peer)));
+        there.filter(|(node, _)| !state.members[node].leaving).collect()
+    }
+
+    /// What the models other than `own` have here, without the blobs that they share with it.
+    async fn occupied(&self, own: Option<ModelId>) -> Occupied {
+        if self.blobs.usage().budget_bytes.is_none() || !self.has_others(own) {
+            return Occupied::default();
+        }
+        let disk = self.clone();
+        let (files, is_known) = run_blocking(move || {
+            let (theirs, shared) = (disk.used_by_others(own), disk.used_by(|_, model| Some(model) == own));
+            let files = disk.blobs.files().unwrap_or_default().into_iter();
+            let files: BTreeMap<_, _> = files.filter(|(id, _)| theirs.has(id) && !shared.has(id)).collect();
+            (files, theirs.unknown.is_none())
+        })
+        .await;
+        let (log, all_bytes) = (self.log(), files.values().sum::<u64>());
+        let models = log.state.models.keys().filter(|model| Some(**model) != own);
+        // A model that is not known here yet may need any of them.
+        let Some(metas) =
+            models.map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
+        else {
+            return Occupied { kept_bytes: all_bytes, spare: Vec::new() };
+        };
+        let parts = metas.iter().flat_map(|meta| {
+            let manifest = &meta.manifest;
+            manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values())
+        });
+        let asked = parts.flat_map(|slices| {
+            let here = slices.blobs().filter(|blob| files.contains_key(&blob.id));
+            here.flat_map(|blob| [blob.id, slices.exact.id])
+        });
+        let asked = Vec::from_iter(asked.collect::<BTreeSet<_>>());
+        let held = if asked.is_empty() { BTreeMap::new() } else { self.held_by_peers(&asked).await };
+        let disk = self.clone();
+        let mut spare = run_blocking(move || {
+            let log = disk.log();
+            let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta)).collect();
+            evictable(disk.view.node(), &tenants, &files, &held)
+        })
+        .await;
+        spare.retain(|blob| !self.blobs.is_pinned(&blob.id));
+        Occupied { kept_bytes: all_bytes - spare.iter().map(|blob| blob.bytes).sum::<u64>(), spare }
+    }
+
+    fn tenant<'a>(&self, log: &Replicated, meta: &'a ModelMeta) -> Tenant<'a> {
+        let (node, model, manifest) = (self.view.node(), meta.id, &*meta.manifest);
+        let (deployment, stores) = (log.extensions.deployment(model), self.view.offer().get().store_only);
+        let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
+        let mut assigned = Share::files(manifest);
+        // The log does not say at which precision a node holds the whole trunk.
+        if stores || deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
+            Precision::ALL.into_iter().for_each(|precision| assigned.add_trunk(manifest, precision));
+        }
+        let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
+        let stages =
+            deployment.stages.iter().chain(pending.into_iter().flat_map(|layout| &layout.stages)).chain(running);
+        for (_, stage) in stages.filter(|(slot, _)| slot.node == node) {
+            assigned.add_stage(manifest, meta.sizes.spec(), stage);
+        }
+        for (expert, replica) in log.extensions.placement(&log.state, model).iter().flat_map(|placed| placed.of(node)) {
+            assigned.add_experts([replica.precision].into_iter().chain(replica.ready).map(|at| (expert, at)));
+        }
+        let next = pending.into_iter().flat_map(|layout| &layout.replicas);
+        assigned.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
+        if stores {
+            assigned.add_experts(manifest.experts.keys().flat_map(|expert| Precision::ALL.map(|at| (*expert, at))));
+        }
+        let is_in_use = stores || self.runs_here(log, model);
+        Tenant { model, manifest, assigned, unloaded_at: (!is_in_use).then(|| log.extensions.unloaded_at(model)) }
+    }
+}
