@@ -5,12 +5,22 @@
 use std::path::{Path, PathBuf};
 
 use coel_testnet::mesh::Mesh;
+use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::support::{QUESTION, exclusive_turn, launcher, mesh, spec, turn};
+use crate::support::{Copy, QUESTION, coel_at, exclusive_turn, fixture, launcher, mesh, spec, turn};
 
 fn picture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("page").join(name)
+}
+
+/// Adds `fields` to the chat's next requests, and keeps the last request in `globalThis.sent`.
+async fn add_to_requests(browser: &mut Browser, fields: Value) {
+    let script = format!(
+        "globalThis.plainFetch ??= fetch; globalThis.fetch = (path, options) => plainFetch(path, path !== '/v1/chat/completions' \
+         ? options : {{ ...options, body: JSON.stringify(globalThis.sent = {{ ...JSON.parse(options.body), ...{fields} }}) }}); 0"
+    );
+    browser.value(&script).await;
 }
 
 #[tokio::test]
@@ -36,6 +46,8 @@ async fn a_mesh_is_seen_and_asked_in_a_browser() {
     while browser.value("document.activeElement.id").await != "question" {
         browser.press("Tab").await;
     }
+    // The chat samples, and the bundled model sometimes names another city.
+    add_to_requests(&mut browser, json!({ "temperature": 0 })).await;
     browser.write(QUESTION).await;
     browser.press("Enter").await;
     browser
@@ -61,6 +73,79 @@ async fn a_mesh_is_seen_and_asked_in_a_browser() {
     mesh.node(2).kill();
     browser.until("[...document.querySelectorAll('#events li')].some((event) => event.textContent.endsWith('node-3 is down'))").await;
     browser.until("document.querySelector('#health').textContent.includes('node-3 is down')").await;
+    assert_eq!(browser.complaints, [] as [&str; 0]);
+}
+
+const MARKDOWN: &str = "# Title\n\n- **bold** and `code`\n\n```\n<b>x</b>\n```\n\n<img src=x onerror=\"document.title=1\">\n\n\
+                        [a](javascript:x) [b](https://example.org/b) ![c](https://example.org/c)";
+
+#[tokio::test]
+async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
+    let _turn = turn().await;
+    let Some(mut browser) = Browser::start().await else { return };
+    let (mut mesh, other) = (Mesh::new(launcher()).unwrap(), Copy::new());
+    mesh.create(coel_testnet::node::NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
+    let data = mesh.nodes()[0].data();
+    other.edit("config.json", |config| config["max_position_embeddings"] = json!(4096));
+    for (dir, name) in [(fixture(), "first"), (other.dir(), "<i>second")] {
+        coel_at(&data, ["model", "import", dir.to_str().unwrap(), "--name", name]).await.printed();
+    }
+    coel_at(&data, ["model", "unload", "<i>second"]).await.printed();
+    browser.resize(1280, 900, "light").await;
+    browser.open(&mesh.nodes()[0].api().unwrap()).await;
+    let states = |wanted: &str| {
+        format!(
+            "[...document.querySelectorAll('#models :is(b, .state)')].map((e) => e.textContent).join(' ') === '{wanted}'"
+        )
+    };
+    browser.until(&states("<i>second unloaded first loaded")).await;
+    assert_eq!(browser.value("document.querySelector('#picker').selectedOptions[0].text").await, "first");
+
+    let pick = "picker.selectedIndex = 0; picker.dispatchEvent(new Event('change')); picker.value";
+    let picked = browser.value(pick).await;
+    browser.until("document.querySelector('#health').textContent.startsWith('Not loaded.')").await;
+    // The node's own view of the picked model replaces that of the default one.
+    browser.until("document.querySelector('#model').textContent === '<i>second'").await;
+    add_to_requests(&mut browser, json!({ "guided_choice": [MARKDOWN], "max_tokens": 400 })).await;
+    browser.value("document.querySelector('#question').focus()").await;
+    browser.write("**plain**").await;
+    browser.press("Enter").await;
+    browser.until("document.querySelector('#chat .note')?.textContent.includes('tokens/s')").await;
+    browser.until("!document.querySelector('#chat [aria-busy]')").await;
+    assert_eq!(browser.value("sent.model").await, picked);
+    assert_eq!(browser.value("document.querySelector('#chat .user').innerHTML").await, "**plain**");
+    let link = |name| {
+        let url = format!("https://example.org/{name}");
+        format!("<a href=\"{url}\" title=\"{url}\" target=\"_blank\" rel=\"noopener noreferrer\">{name}</a>")
+    };
+    let html = format!(
+        "<h3>Title</h3><ul><li><strong>bold</strong> and <code>code</code></li></ul><pre>&lt;b&gt;x&lt;/b&gt;\n</pre>\
+         <p>&lt;img src=x onerror=\"document.title=1\"&gt;\n</p><p><span>a</span> {} {}</p>",
+        link("b"),
+        link("c")
+    );
+    assert_eq!(browser.value("document.querySelector('#chat .assistant').innerHTML").await, html);
+    browser.until(&states("<i>second loaded first loaded")).await;
+    browser.screenshot(&picture("models.png")).await;
+    browser.resize(375, 700, "dark").await;
+    browser.until("document.documentElement.scrollWidth === 375").await;
+    browser.screenshot(&picture("models-phone.png")).await;
+
+    coel_at(&data, ["model", "rm", "<i>second"]).await.printed();
+    browser.until(&states("first loaded")).await;
+    browser.until("picker.hidden && document.querySelector('#model').textContent === 'first'").await;
+
+    // A download of the bundled model is over too soon to be seen, so the page is given one.
+    let loading = json!({
+        "id": "1", "name": "big", "state": "loading", "aliases": [], "nodes": ["a"], "bytes_held": 1024, "bytes_assigned": 4096,
+    });
+    let part =
+        json!({ "all": [loading], "importing": { "source": "org/new", "what": "downloading", "done": 1, "total": 2 } });
+    let script = format!(
+        "import('/page/models.js').then((models) => (models.showModels({part}), \
+         [...document.querySelectorAll('#models progress')].map((bar) => [bar.position, bar.nextSibling.textContent])))"
+    );
+    assert_eq!(browser.value(&script).await, json!([[0.25, "1.0 KiB of 4.0 KiB"], [0.5, "downloading"]]));
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }
 

@@ -3,19 +3,25 @@
 //! The invariants: the page asks nobody but the node it came from, and runs no script but its own, whatever peers call themselves
 //! ([`POLICY`]); and a look at the mesh ends with the server at once. How the mesh is shown is left to the files in `page/`.
 
+mod markdown;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{RawQuery, Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Extension, Router};
 use futures::{StreamExt, stream};
+use serde_json::json;
 
+use super::body;
+use super::error::ApiError;
+use super::fields::Fields;
 use super::routes::App;
 use super::stream::UNBUFFERED;
 use crate::service::{Audience, Overview};
@@ -23,9 +29,11 @@ use crate::service::{Audience, Overview};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 const MESH: &str = "/v1/coel/mesh";
+/// The longest reply that is shown as Markdown.
+const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// Each file with its text.
-const FILES: [(&str, &str); 12] = [
+const FILES: [(&str, &str); 14] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -37,11 +45,14 @@ const FILES: [(&str, &str); 12] = [
     ("route.js", include_str!("page/route.js")),
     ("experts.js", include_str!("page/experts.js")),
     ("events.js", include_str!("page/events.js")),
+    ("models.js", include_str!("page/models.js")),
+    ("markdown.js", include_str!("page/markdown.js")),
     ("chat.js", include_str!("page/chat.js")),
 ];
 
 pub(super) fn routes() -> Router<App> {
     let page = Router::new().route("/", get(async || file("index.html", FILES[0].1))).route(MESH, get(mesh));
+    let page = page.route("/v1/coel/markdown", post(parse_markdown));
     FILES.iter().fold(page, |page, (name, text)| page.route(&format!("/page/{name}"), get(async || file(name, text))))
 }
 
@@ -69,9 +80,27 @@ fn file(name: &str, text: &'static str) -> Response {
     (headers, text).into_response()
 }
 
-/// The overview, and then what changes of it.
-async fn mesh(State(app): State<App>, Extension(audience): Extension<Audience>) -> Response {
-    let seen = (app.service.overview(), Arc::<Overview>::default());
+async fn parse_markdown(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
+    let (nodes, _turn) = body::read(request, &app.turns, |body| {
+        let text = Fields::parse(body)?.string("text")?.ok_or_else(|| ApiError::field("text", "`text` is required"))?;
+        if text.len() > MARKDOWN_BYTES_MAX {
+            return Err(ApiError::field("text", format!("`text` is longer than {MARKDOWN_BYTES_MAX} bytes")));
+        }
+        Ok(json!({ "nodes": markdown::parse(&text) }).to_string())
+    })
+    .await?;
+    Ok(([(CONTENT_TYPE, "application/json")], nodes).into_response())
+}
+
+/// The overview of the default model or of `?model=ID`, and then what changes of it.
+async fn mesh(State(app): State<App>, Extension(audience): Extension<Audience>, RawQuery(query): RawQuery) -> Response {
+    let model = query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("model="));
+    // Without the key, the answer must not show which models exist.
+    let overviews = match model.filter(|_| audience == Audience::KeyHolders) {
+        Some(model) => app.service.overview_of(model),
+        None => app.service.overview(),
+    };
+    let seen = (overviews, Arc::<Overview>::default());
     let news = stream::unfold(seen, move |(mut overviews, mut seen)| async move {
         loop {
             let now = overviews.borrow_and_update().clone();

@@ -14,13 +14,14 @@ mod speeds;
 pub mod stats;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coel_store::{NodeId, State};
+use coel_store::{ModelId, NodeId, State};
 use tokio::sync::{Notify, watch};
 
 use crate::base::ids;
+use crate::deployment::Deployments;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
 use coel_api::service::Overview;
@@ -40,9 +41,14 @@ const EXPERTS_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default)]
 pub struct Dashboard(Arc<Shown>);
 
+type Channel = watch::Sender<Arc<Overview>>;
+
 #[derive(Debug, Default)]
 struct Shown {
-    overview: watch::Sender<Arc<Overview>>,
+    /// About whichever model is the default.
+    overview: Channel,
+    /// About the models that were picked.
+    picked: Mutex<BTreeMap<ModelId, Channel>>,
     opened: Notify,
 }
 
@@ -54,19 +60,40 @@ impl Dashboard {
         receiver
     }
 
-    fn is_watched(&self) -> bool {
-        self.0.overview.receiver_count() > 0
+    /// Like [`Self::watch`], about `model`. The channel closes when the model is removed.
+    pub(crate) fn watch_model(&self, model: ModelId) -> watch::Receiver<Arc<Overview>> {
+        let receiver = self.picked().entry(model).or_default().subscribe();
+        self.0.opened.notify_one();
+        receiver
     }
 
-    fn show(&self, overview: Overview) {
-        self.0.overview.send_if_modified(|shown| {
-            let has_news = **shown != overview;
-            if has_news {
-                *shown = Arc::new(overview);
-            }
-            has_news
-        });
+    fn picked(&self) -> MutexGuard<'_, BTreeMap<ModelId, Channel>> {
+        self.0.picked.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Waits until the next update is due.
+    async fn pause(&self) {
+        tokio::select! {
+            () = tokio::time::sleep(PERIOD) => {}
+            () = self.0.opened.notified() => {}
+        }
+    }
+}
+
+fn is_watched(channel: &Channel) -> bool {
+    channel.receiver_count() > 0
+}
+
+/// Without an overview the channel is emptied, so that the next viewer sees no old figures.
+fn show(channel: &Channel, overview: Option<Overview>) {
+    let overview = overview.unwrap_or_default();
+    channel.send_if_modified(|shown| {
+        let has_news = **shown != overview;
+        if has_news {
+            *shown = Arc::new(overview);
+        }
+        has_news
+    });
 }
 
 /// What the members have said of themselves.
@@ -113,35 +140,71 @@ impl Answers {
     }
 }
 
-/// Looks at the mesh, and shows it to whoever watches, until the node stops.
-pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
-    let view = &status.view;
-    let (mut history, mut answers) = (History::default(), Answers::default());
-    loop {
-        let is_watched = dashboard.is_watched();
-        answers.renew(&own, view, is_watched).await;
+/// What the dashboard remembers about one model.
+#[derive(Default)]
+struct Page {
+    history: History,
+    answers: Answers,
+}
+
+impl Page {
+    /// Records what has happened, and returns the overview if it `is_watched`.
+    async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
+        let (Self { history, answers }, view) = (self, &status.view);
+        answers.renew(own, view, is_watched).await;
         let (state, leader) = (view.state(), view.leader());
-        let machines = machines(view, &state, &answers);
+        let machines = machines(view, &state, answers);
         if view.is_caught_up(&state) {
             let stages =
                 state.placement.as_ref().map(|placement| view.extensions().deployment(placement.model).stages.clone());
             history.note(Seen::new(state.clone(), leader, &machines).with_stages(stages.unwrap_or_default()), now_ms());
         }
-        if is_watched {
+        is_watched.then(|| {
             let (readiness, warnings) = (status.readiness.now(), status.warnings(&state));
             let experts = answers.parts(&state);
             let (details, extensions) = (PlacementDetails::of(view), view.extensions());
             let (node, deployment) = (view.node(), status.deployment());
             let facts = Facts { node, state, leader, readiness, warnings, machines, details, extensions, deployment };
-            dashboard.show(parts::overview(&facts, experts, &history));
-        } else {
-            // Old figures are not shown to the next who looks.
-            dashboard.show(Overview::default());
+            parts::overview(&facts, experts, history)
+        })
+    }
+}
+
+/// Looks at the mesh, and shows it to whoever watches, until the node stops.
+pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
+    let (mut page, channel) = (Page::default(), &dashboard.0.overview);
+    loop {
+        show(channel, page.update(&status, &own, is_watched(channel)).await);
+        dashboard.pause().await;
+    }
+}
+
+/// Like [`follow`], for each of the node's models.
+pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own: OwnStats, deployments: Deployments) {
+    let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
+    loop {
+        let default = deployments.default();
+        let mut all = deployments.all();
+        all.retain(|deployment| deployment.model != default.model);
+        all.insert(0, default);
+        // The events from before the first model continue on its page.
+        if let Some(before) = pages.remove(&None) {
+            pages.entry(all[0].model).or_insert(before);
         }
-        tokio::select! {
-            () = tokio::time::sleep(PERIOD) => {}
-            () = dashboard.0.opened.notified(), if !is_watched => {}
+        pages.retain(|model, _| all.iter().any(|deployment| deployment.model == *model));
+        dashboard.picked().retain(|model, channel| is_watched(channel) && deployments.get(*model).is_some());
+        for (index, deployment) in all.iter().enumerate() {
+            let picked = deployment.model.and_then(|model| dashboard.picked().get(&model).cloned());
+            let channels: Vec<_> = picked.iter().chain((index == 0).then_some(&dashboard.0.overview)).collect();
+            let (page, status) = (pages.entry(deployment.model).or_default(), status.scoped(deployment));
+            let mut overview =
+                page.update(&status, &own.scoped(deployment), channels.iter().copied().any(is_watched)).await;
+            if let Some(overview) = &mut overview {
+                parts::put_models(overview, &deployments.summaries(), status.readiness.imports.progress().as_ref());
+            }
+            channels.into_iter().for_each(|channel| show(channel, overview.clone()));
         }
+        dashboard.pause().await;
     }
 }
 

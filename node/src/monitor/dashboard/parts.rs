@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `health` | which node speaks, who leads, whether requests are served, the replica and precision settings |
 //! | `words` | the names of model, machines and devices, warnings, what is waited for, `moves` with names; for key holders only |
+//! | `models` | every model with its state and progress, and the import that runs on this node; for key holders only |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens a second, round trips |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
@@ -11,7 +12,7 @@
 //! | `event/N` | what happened |
 //! | `moves` | the latest placement changes with their causes, with node ids instead of names |
 //!
-//! The invariant: only `words` holds text that people or machines chose.
+//! The invariant: only `words` and `models` hold text that people or machines chose.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ use serde_json::json;
 use super::history::History;
 use super::stats::{ExpertStats, NodeStats, Tier};
 use crate::budget::Offer;
+use crate::catalog::imports::ImportProgress;
+use crate::deployment::ModelSummary;
 use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
 use crate::placement::model_to_serve;
 use coel_api::service::{Audience, Overview, Readiness};
@@ -120,6 +123,11 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
         overview.put(format!("event/{number}"), Audience::Anyone, entry);
     }
     overview
+}
+
+/// Adds the `models` part.
+pub(super) fn put_models(overview: &mut Overview, all: &[ModelSummary], importing: Option<&ImportProgress>) {
+    overview.put("models", Audience::KeyHolders, &json!({ "all": all, "importing": importing }));
 }
 
 /// The parts about experts. They are long, and follow from the log and from what the nodes said of experts alone.

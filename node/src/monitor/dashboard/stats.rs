@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{Incoming, Protocol};
 use coel_model::serve::ledger::Ledger;
-use coel_store::{ExpertId, NodeId, cbor};
+use coel_store::{ExpertId, ModelId, NodeId, cbor};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -18,13 +18,15 @@ use tokio::time::timeout;
 use crate::base::ids;
 use crate::base::metrics::Metrics;
 use crate::deployment::hosting::Loaded;
+use crate::deployment::{Deployment, Deployments};
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, now_ms, questions};
 use crate::monitor::status::total_ledger;
+use crate::placement::model_to_serve;
 
 /// Longest answer: two bytes for each of 500 experts in a thousand layers.
 const BYTES_MAX: usize = 1 << 20;
-/// The protocol of this module. A question that is not empty asks for [`ExpertStats`] too.
+/// The protocol of this module. A question has a byte that is 1 to ask for [`ExpertStats`] too, and then a model id. Both are optional.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/stats/1", BYTES_MAX as u32 + 64);
 /// Who takes longer is shown with what it said before.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -108,6 +110,12 @@ pub struct OwnStats {
 }
 
 impl OwnStats {
+    /// The same for one model.
+    pub(super) fn scoped(&self, deployment: &Deployment) -> Self {
+        let Deployment { view, loaded, traffic, .. } = deployment.clone();
+        Self { view, loaded, traffic, metrics: self.metrics.clone() }
+    }
+
     /// The stats now.
     pub async fn now(&self, with_experts: bool) -> NodeStats {
         let ledger = total_ledger(&self.loaded);
@@ -141,16 +149,35 @@ impl OwnStats {
 
 /// Tells members this node's stats, until the swarm stops.
 pub async fn serve(incoming: Incoming, own: OwnStats) {
+    serve_from(incoming, move |_| own.clone()).await;
+}
+
+/// Like [`serve`], about the model that a question names, or else the default one.
+pub(crate) async fn serve_models(incoming: Incoming, own: OwnStats, deployments: Deployments) {
+    serve_from(incoming, move |model| {
+        match model.map_or_else(|| Some(deployments.default()), |id| deployments.get(id)) {
+            Some(deployment) => own.scoped(&deployment),
+            None => own.clone(),
+        }
+    })
+    .await;
+}
+
+async fn serve_from(
+    incoming: Incoming,
+    stats_of: impl Fn(Option<ModelId>) -> OwnStats + Clone + Send + Sync + 'static,
+) {
     let answer = move |question: Bytes| {
-        let own = own.clone();
-        async move { cbor::to_vec(&own.now(!question.is_empty()).await).expect("numbers are plain data") }
+        let own = stats_of(question.get(1..).and_then(|id| id.try_into().ok()).map(ModelId));
+        async move { cbor::to_vec(&own.now(question.first() == Some(&1)).await).expect("numbers are plain data") }
     };
     questions::serve(incoming, answer).await;
 }
 
 /// The stats of this node, and of each member that answers in time.
 pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
-    let question = Bytes::from_static(if with_experts { &[1] } else { &[] });
+    let model = model_to_serve(&own.view.state()).map(|(id, _)| id.0);
+    let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
     let answers = questions::ask(&own.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
     let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));
     answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()

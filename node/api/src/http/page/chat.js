@@ -1,5 +1,7 @@
 // A conversation over the API that every client uses.
 
+import { markdownView } from "./markdown.js";
+import { chosenModel, picker } from "./models.js";
 import { layerRange } from "./route.js";
 import { ask, events } from "./stream.js";
 import { count, element, inline, printable } from "./text.js";
@@ -33,18 +35,20 @@ anew.addEventListener("click", () => {
 
 async function answer(text) {
   const turns = conversation;
-  const [asked, said, note] = [element("p", { class: "user" }, printable(text)), element("p", { class: "assistant" }), element("p", { class: "note" }, "…")];
+  const model = chosenModel();
+  const waiting = model && model.state !== "loaded" ? `Loading ${model.name} …` : "…";
+  const [asked, said, note] = [element("p", { class: "user" }, printable(text)), element("div", { class: "assistant" }), element("p", { class: "note" }, waiting)];
   log.append(asked, said, note);
   log.setAttribute("aria-busy", "true");
   log.scrollTop = log.scrollHeight;
   question.value = "";
   [send.textContent, anew.hidden, running] = ["Stop", false, new AbortController()];
   const { signal } = running;
-  const [appendThought, appendContent] = [appender(), appender()];
+  const [appendThought, showReply] = [appender(), markdownView(said, scrolling)];
   let written = "";
   try {
     const messages = [...turns, { role: "user", content: text }];
-    const body = JSON.stringify({ messages, stream: true, stream_options: { include_usage: true } });
+    const body = JSON.stringify({ model: model?.id, messages, stream: true, stream_options: { include_usage: true } });
     const response = await ask("/v1/chat/completions", { method: "POST", headers: { "content-type": "application/json" }, body, signal });
     if (!response.ok) {
       const said = await response.json().catch(() => undefined);
@@ -61,18 +65,18 @@ async function answer(text) {
       const { content, reasoning_content: thought } = choice?.delta ?? {};
       if (!content && !thought) continue;
       began ??= performance.now();
-      const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
+      note.textContent = "…";
       if (thought) {
-        if (!thoughts) said.before((thoughts = element("details", {}, element("summary", {}, "Reasoning"))));
-        appendThought(thoughts, thought);
+        scrolling(() => {
+          if (!thoughts) said.before((thoughts = element("details", {}, element("summary", {}, "Reasoning"))));
+          appendThought(thoughts, thought);
+        });
       }
-      if (content) appendContent(said, content);
-      written += content ?? "";
-      if (isAtEnd) log.scrollTop = log.scrollHeight;
+      if (content) showReply((written += content));
     }
     if (!finish) throw new TypeError("the stream broke off");
     turns.push({ role: "user", content: text }, { role: "assistant", content: written });
-    note.textContent = summary(usage, performance.now() - began, finish);
+    note.textContent = (model && !picker.hidden ? `${model.name}: ` : "") + summary(usage, performance.now() - began, finish);
   } catch (error) {
     const stopped = signal.aborted;
     note.textContent = stopped ? "Stopped." : error instanceof TypeError ? "Lost the connection to this node. Is it still running?" : printable(error.message);
@@ -80,9 +84,17 @@ async function answer(text) {
     if (written) turns.push({ role: "user", content: text }, { role: "assistant", content: written });
     else if (!stopped && !question.value) question.value = text;
   }
+  await showReply(written);
   log.removeAttribute("aria-busy");
   log.scrollTop = log.scrollHeight;
   [send.textContent, running] = ["Send", undefined];
+}
+
+/** Runs `change`, and keeps the end of the log in view if it was. */
+function scrolling(change) {
+  const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
+  change();
+  if (isAtEnd) log.scrollTop = log.scrollHeight;
 }
 
 /** Appends the pieces of one text as `printable`. A CR at the end of a piece may turn out to be half of a line break. */

@@ -42,6 +42,7 @@ export function read(parts) {
     ...parts.health,
     deployment: parts.deployment ?? { layers: 0, stages: [], entry_only: [], route: [] },
     words,
+    models: parts.models,
     name,
     machines: [...machines.values()],
     layers,

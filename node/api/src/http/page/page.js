@@ -5,6 +5,7 @@ import { showEvents } from "./events.js";
 import { showExperts } from "./experts.js";
 import { showMachines } from "./machines.js";
 import { read } from "./mesh.js";
+import { chosenModel, pickedId, picker, showModels } from "./models.js";
 import { showRoute } from "./route.js";
 import { ask, events, setKey } from "./stream.js";
 import { count, element, inline, list, prose, renew } from "./text.js";
@@ -12,6 +13,13 @@ import { count, element, inline, list, prose, renew } from "./text.js";
 /** Heartbeats come more often, so that silence means a broken connection. */
 const SILENCE_MS = 20_000;
 const PAUSE_MS = 1_000;
+
+/** What a model that takes requests is doing, when it is not serving them at once. */
+const IDLE = {
+  unloaded: "Not loaded. The next request loads it.",
+  loading: "Loading. Requests wait until it is ready.",
+  unloading: "Unloading once its requests have ended.",
+};
 
 const find = (what) => document.querySelector(what);
 let mesh, selected;
@@ -21,7 +29,10 @@ function show() {
   const { words } = mesh;
   find("#model").textContent = words.model ?? "";
   document.title = words.names[mesh.self] ? `${words.names[mesh.self]} – coel` : "coel";
-  say(mesh.ready ? "good" : "bad", health());
+  showModels(mesh.models);
+  const idle = mesh.ready && IDLE[chosenModel()?.state];
+  if (idle) say("", [idle]);
+  else say(mesh.ready ? "good" : "bad", health());
   renew(find("#warnings"), ...words.warnings.map((warning) => element("li", {}, ...prose(warning))));
   showRoute(mesh, selected);
   showMachines(mesh, selected, select);
@@ -59,6 +70,7 @@ function say(how, words) {
   renew(find("#health"), ...words);
 }
 
+/** Follows the picked model until the connection ends. Returns true if that is because another one was picked. */
 async function follow() {
   let parts = {};
   const connection = new AbortController();
@@ -69,9 +81,12 @@ async function follow() {
   };
   const hide = () => document.hidden && connection.abort();
   document.addEventListener("visibilitychange", hide);
+  const model = pickedId();
+  const repick = () => connection.abort();
+  picker.addEventListener("change", repick);
   try {
     heard();
-    const response = await ask("/v1/coel/mesh", { signal: connection.signal });
+    const response = await ask(`/v1/coel/mesh${model ? `?model=${model}` : ""}`, { signal: connection.signal });
     if (!response.ok) {
       find("#key").hidden = response.status !== 401;
       return say("bad", [inline((await response.json()).error.message)]);
@@ -92,7 +107,9 @@ async function follow() {
   } finally {
     clearTimeout(silence);
     document.removeEventListener("visibilitychange", hide);
+    picker.removeEventListener("change", repick);
   }
+  if (pickedId() !== model) return true;
   if (document.hidden) return;
   document.body.classList.add("stale");
   say("bad", ["This node is not responding. Reconnecting …"]);
@@ -115,7 +132,7 @@ find("#key").addEventListener("submit", (event) => {
 });
 
 for (;;) {
-  await follow();
+  if (await follow()) continue;
   await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
   // A page that nobody sees asks for nothing.
   while (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));

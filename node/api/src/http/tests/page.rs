@@ -47,7 +47,7 @@ async fn the_page_brings_all_it_names_and_may_ask_nobody_else() {
         assert!(kind == "image/svg+xml" || !text.split(['"', '\'', '(']).any(is_foreign), "{path}");
         assert!(!text.contains("innerHTML") && !text.contains("eval("), "{path}");
     }
-    assert_eq!(files.len(), 12, "{files:?}");
+    assert_eq!(files.len(), 14, "{files:?}");
     assert_eq!(server.get("/page/routes.rs").await.status(), 401);
 }
 
@@ -72,6 +72,19 @@ async fn changes_are_told_to_each_as_far_as_they_may_know() {
     assert_eq!([next(&mut owner).await, next(&mut stranger).await], [None, None]);
     drop((owner, stranger));
     tokio::time::timeout(HANG, task).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn markdown_is_parsed_for_key_holders_within_a_limit() {
+    const MARKDOWN: &str = "/v1/coel/markdown";
+    let server = Server::start(Script::default()).await;
+    let parsed: Value = server.post(MARKDOWN, &json!({"text": "*a* <b>"})).await.json().await.unwrap();
+    assert_eq!(parsed, json!({"nodes": [{"tag": "p", "children": [{"tag": "em", "children": ["a"]}, " <b>"]}]}));
+    for refused in [json!({}), json!({"text": 1}), json!({"text": "a".repeat(300_000)})] {
+        assert_eq!(server.post(MARKDOWN, &refused).await.status(), 400);
+    }
+    let guarded = Server::guarded(Script::default(), Some("s3cret-key")).await;
+    assert_eq!(guarded.post(MARKDOWN, &json!({"text": "a"})).await.status(), 401);
 }
 
 #[tokio::test]

@@ -1,0 +1,6 @@
+// ESLint's recommended rules for the dashboard; see `javascript` in this folder.
+
+import js from "@eslint/js";
+import globals from "globals";
+
+export default [js.configs.recommended, { languageOptions: { globals: globals.browser } }];
