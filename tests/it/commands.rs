@@ -145,9 +145,9 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
 
     let other = Copy::new();
     other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
-    for wanted in ["other", other.dir().to_str().unwrap()] {
-        coel_at(data, ["run", wanted, QUESTION]).await.refused(1, &["this mesh serves", "--data"]);
-    }
+    coel_at(data, ["run", "other", QUESTION]).await.refused(1, &["'other'", "fixture", "ORG/NAME"]);
+    let second = coel_at(data, ["run", other.dir().to_str().unwrap(), QUESTION]).await;
+    assert!(second.printed() == PARIS && second.stderr.contains("name no model go to fixture"), "{second:#?}");
 
     let both = coel_at(data, ["chat", &format!("{QUESTION}\n\nAnswer:")]).await;
     for args in [["chat", "--stdin", "Answer:"], ["run", model, "Answer:"]] {

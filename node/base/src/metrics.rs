@@ -1,5 +1,7 @@
 //! What a node counts, for `/metrics` and `coel status`.
 
+mod models;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::OnceLock;
@@ -13,6 +15,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
+
+pub use models::ModelFigures;
+use models::ModelMetrics;
 
 /// Precision as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -143,6 +148,7 @@ pub struct Metrics {
     pub load: LoadMetrics,
     /// Replicas changed in the whole mesh since it was created.
     moves: Family<ByCause, Counter>,
+    models: ModelMetrics,
 }
 
 impl Default for Metrics {
@@ -196,6 +202,7 @@ impl Default for Metrics {
             gate: GateMetrics::register(&mut registry),
             load: LoadMetrics::register(&mut registry),
             moves: Family::default(),
+            models: ModelMetrics::register(&mut registry),
         };
         for (name, help, counter) in [
             ("rows_local", "(row, expert) pairs computed by this home", &metrics.rows_local),
@@ -341,6 +348,11 @@ impl Metrics {
             let total = totals.get(cause).copied().unwrap_or(0);
             self.moves.get_or_create(&ByCause { cause: cause.name() }).inner().store(total, Ordering::Relaxed);
         }
+    }
+
+    /// Sets the series of each registered model, and removes those of any other.
+    pub fn note_models(&self, models: &[ModelFigures]) {
+        self.models.set(models);
     }
 
     /// Sets where the count of bytes received from the cloud is read.

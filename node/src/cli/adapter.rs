@@ -1,4 +1,4 @@
-//! `coel adapter`: the LoRA adapters of the mesh's model.
+//! `coel adapter`: the LoRA adapters of the mesh's models.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,8 +10,9 @@ use serde_json::json;
 
 use super::console::{note, single_line};
 use super::folders::open_headers;
-use super::{ClientArgs, Failure, print};
+use super::{ClientArgs, Failure, Output, ScopedArgs, paths, print};
 use crate::config::Size;
+use crate::control::Scope;
 use crate::control::adapters::{self, Published};
 use crate::deployment::adapters::{AdapterStatus, VersionStatus};
 use crate::mesh::now_ms;
@@ -22,12 +23,12 @@ const ID_CHARS: usize = 12;
 /// `coel adapter`.
 #[derive(Debug, Subcommand)]
 pub enum AdapterCommand {
-    /// List adapters and their versions.
+    /// List adapters and their versions. Without --model, those of every model.
     Ls {
         /// Only this adapter.
         name: Option<String>,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Publish an adapter in PEFT's format, as a new version if the name exists.
     Import {
@@ -37,7 +38,7 @@ pub enum AdapterCommand {
         #[arg(long, value_parser = adapter_name)]
         name: Option<String>,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Write an adapter to a folder in PEFT's format.
     #[command(group = ArgGroup::new("destination").required(true).args(["dir", "out"]))]
@@ -53,21 +54,21 @@ pub enum AdapterCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Return to the previous version of an adapter, or to any other. No version is deleted.
     Rollback {
         /// NAME for the version before the current one, or NAME@VERSION.
         adapter: String,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Remove an adapter or one of its versions from the mesh. Requests in progress finish with it.
     Rm {
         /// NAME for all its versions, or NAME@VERSION.
         adapter: String,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Combine adapters into one, by averaging their weight updates.
     Merge(Merge),
@@ -89,8 +90,9 @@ pub struct Merge {
     /// Replace an adapter that is already in --out.
     #[arg(long, requires = "out")]
     force: bool,
-    /// Merge folders for this model without a node. Only its configuration is read.
-    #[arg(long, value_name = "MODEL", conflicts_with = "name")]
+    /// One of the mesh's models [default: the default model], or a checkpoint, to merge folders without a node. Only its
+    /// configuration is read.
+    #[arg(long, value_name = "MODEL")]
     model: Option<PathBuf>,
     /// One weight for each adapter [default: 1 each].
     #[arg(long, value_name = "W,W", value_delimiter = ',', allow_hyphen_values = true)]
@@ -112,7 +114,7 @@ fn adapter_name(text: &str) -> Result<String, AdapterError> {
 impl AdapterCommand {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Ls { name, client } => list(&adapters::list(&client.data.dir, name.as_deref()).await?, &client),
+            Self::Ls { name, client } => list(&adapters::list(client.scope(), name.as_deref()).await?, client.output),
             Self::Import { dir, name, client } => {
                 let found = std::path::absolute(peft::locate(&dir)?)?;
                 let name = name.map_or_else(|| name_of(&found), Ok)?;
@@ -120,14 +122,14 @@ impl AdapterCommand {
                     note(format_args!("Reading {}.", found.display()));
                 }
                 // Not `found`: the argument may name one of several weight files.
-                let adapter = peft::import(&dir, &adapters::model_spec(&client.data.dir).await?)?;
-                print_current(&adapters::publish(&client.data.dir, &name, &adapter).await?, &client)
+                let adapter = peft::import(&dir, &adapters::model_spec(client.scope()).await?)?;
+                print_current(&adapters::publish(client.scope(), &name, &adapter).await?, client.output)
             }
             Self::Export { adapter, dir, out, force, client } => {
-                let (dir, data) = (dir.or(out).expect("clap requires one"), &client.data.dir);
+                let (dir, scope) = (dir.or(out).expect("clap requires one"), client.scope());
                 peft::check_destination(&dir, force)?;
-                let weights = adapters::download(data, &adapter).await?;
-                peft::export(&weights, &adapters::model_spec(data).await?, &dir, force)?;
+                let weights = adapters::download(scope, &adapter).await?;
+                peft::export(&weights, &adapters::model_spec(scope.of_adapter(&adapter).0).await?, &dir, force)?;
                 if client.output.json {
                     let dir = dir.to_string_lossy();
                     return print::json(&json!({ "adapter": adapter, "dir": dir, "parameters": weights.parameters() }));
@@ -136,10 +138,10 @@ impl AdapterCommand {
                 Ok(())
             }
             Self::Rollback { adapter, client } => {
-                print_current(&adapters::roll_back(&client.data.dir, &adapter).await?, &client)
+                print_current(&adapters::roll_back(client.scope(), &adapter).await?, client.output)
             }
             Self::Rm { adapter, client } => {
-                let current = adapters::remove(&client.data.dir, &adapter).await?;
+                let current = adapters::remove(client.scope(), &adapter).await?;
                 current.iter().for_each(warn);
                 match current {
                     _ if client.output.json => return print::json(&json!({ "removed": adapter, "current": current })),
@@ -169,13 +171,20 @@ impl Merge {
             return Err(Failure::usage(format!("--weights has {} values for {count} adapters", self.weights.len())));
         }
         self.out.as_ref().map_or(Ok(()), |dir| peft::check_destination(dir, self.force))?;
-        let (spec, published) = match &self.model {
-            Some(model) => (open_headers(model).await?.spec().clone(), Vec::new()),
-            None => (adapters::model_spec(data).await?, adapters::list(data, None).await?),
+        let model = self.model.as_deref().map(Path::to_string_lossy);
+        let scope = Scope { data, model: model.as_deref() };
+        let checkpoint = match &self.model {
+            Some(model) if self.name.is_none() && (paths::is_local(model) || !has_model(scope).await) => Some(model),
+            _ => None,
         };
+        let (spec, published) = match checkpoint {
+            Some(model) => (open_headers(model).await?.spec().clone(), Vec::new()),
+            None => (adapters::model_spec(scope).await?, scope.status().await?.extra.adapters),
+        };
+        let mesh = checkpoint.is_none().then_some(scope);
         let mut inputs = Vec::new();
         for source in &self.adapters {
-            inputs.push(self.read(source, &spec, &published).await?);
+            inputs.push(Self::read(source, &spec, mesh, &published).await?);
         }
         let weights = self.weights.iter().copied().chain(std::iter::repeat(1.0));
         let mut options = MergeOptions::default();
@@ -194,9 +203,9 @@ impl Merge {
             report["dir"] = dir.to_string_lossy().into();
         }
         if let Some(name) = &self.name {
-            let published = adapters::publish(data, name, adapter).await?;
+            let published = adapters::publish(scope, name, adapter).await?;
             if !self.client.output.json {
-                return print_current(&published, &self.client);
+                return print_current(&published, self.client.output);
             }
             report["published"] = json!(published);
         }
@@ -204,13 +213,20 @@ impl Merge {
     }
 
     /// One input: from the mesh if `source` names one of the `published` adapters or is no path, and otherwise from a folder.
-    async fn read(&self, source: &Path, spec: &ModelSpec, published: &[AdapterStatus]) -> Result<Adapter, Failure> {
+    async fn read(
+        source: &Path,
+        spec: &ModelSpec,
+        mesh: Option<Scope<'_>>,
+        published: &[AdapterStatus],
+    ) -> Result<Adapter, Failure> {
         let reference = source.to_string_lossy();
         let is_named =
             |id: &String| reference.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'));
         let is_published = published.iter().any(|adapter| is_named(&adapter.name) || is_named(&adapter.model));
-        if self.model.is_none() && (is_published || (!reference.contains('/') && !source.exists())) {
-            return Ok(adapters::download(&self.client.data.dir, &reference).await?);
+        if let Some(scope) = mesh
+            && (is_published || (!reference.contains('/') && !source.exists()))
+        {
+            return Ok(adapters::download(scope, &reference).await?);
         }
         peft::import(source, spec).map_err(|error| match error {
             // These name the path already.
@@ -220,21 +236,26 @@ impl Merge {
     }
 }
 
+/// Whether a node runs, and its mesh has the scope's model. An older node would accept any name.
+async fn has_model(scope: Scope<'_>) -> bool {
+    scope.status().await.is_ok_and(|status| status.extra.selected_model.is_some())
+}
+
 fn warn(published: &Published) {
     published.warnings.iter().for_each(|warning| note(format_args!("Warning: {warning}.")));
 }
 
-fn print_current(published: &Published, client: &ClientArgs) -> Result<(), Failure> {
+fn print_current(published: &Published, output: Output) -> Result<(), Failure> {
     warn(published);
-    if client.output.json {
+    if output.json {
         return print::json(published);
     }
     writeln!(std::io::stdout(), "{}  version {}  {}", single_line(&published.model), published.version, published.id)?;
     Ok(())
 }
 
-fn list(adapters: &[AdapterStatus], client: &ClientArgs) -> Result<(), Failure> {
-    if client.output.json {
+fn list(adapters: &[AdapterStatus], output: Output) -> Result<(), Failure> {
+    if output.json {
         return print::json(&adapters);
     }
     if adapters.is_empty() {

@@ -16,10 +16,9 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::console::{ReplyText, note};
-use super::provision::{served_model, status};
 use super::{Failure, interruptible, stdin, until_ctrl_c};
 use crate::config::NodeArgs;
-use crate::control::adapters;
+use crate::control::{ControlError, Scope, adapters};
 use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use failover::Failover;
 use input::{Line, LineEditor};
@@ -52,10 +51,11 @@ pub struct ChatArgs {
     fallback: Vec<Node>,
 }
 
-/// Chats with the model of the node on `data`.
-pub async fn chat(data: &Path, args: ChatArgs, api_key: Option<String>) -> Result<(), Failure> {
-    let status = match interruptible(async { Ok(status(data).await) }).await? {
-        Err(error) if !args.fallback.is_empty() => {
+/// Chats with the scope's model.
+pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> Result<(), Failure> {
+    let data = scope.data;
+    let status = match interruptible(async { Ok(scope.status().await) }).await? {
+        Err(error) if !args.fallback.is_empty() && !matches!(error, ControlError::Refused(_)) => {
             note(format_args!("({error}. Using --fallback.)"));
             None
         }
@@ -66,10 +66,13 @@ pub async fn chat(data: &Path, args: ChatArgs, api_key: Option<String>) -> Resul
     if let Some(max_tokens) = args.max_tokens {
         request["max_tokens"] = max_tokens.into();
     }
-    let (mut model_name, mut local) = ("the mesh's model".to_owned(), None);
+    let (mut model_name, mut local) = (scope.model.unwrap_or("the mesh's default model").to_owned(), None);
+    if let Some(model) = scope.model {
+        request["model"] = model.into();
+    }
     if let Some(status) = &status {
         let no_model = || Failure::new("no model is registered in this mesh; start one with `coel run MODEL`");
-        let model = served_model(status).ok_or_else(no_model)?;
+        let model = status.selected_model().ok_or_else(no_model)?;
         (model_name, request["model"]) = (model.name.clone(), model.id.as_str().into());
         local = Some(Node {
             name: format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name)),
@@ -79,10 +82,10 @@ pub async fn chat(data: &Path, args: ChatArgs, api_key: Option<String>) -> Resul
     match (&args.adapter, &status) {
         // By the id of its version, so that a node which takes over continues with the same weights.
         (Some(adapter), Some(_)) => {
-            (model_name, request["model"]) = (adapter.clone(), adapters::pinned_id(data, adapter).await?.into())
+            (model_name, request["model"]) = (adapter.clone(), adapters::pinned_id(scope, adapter).await?.into())
         }
         (Some(adapter), None) if adapter.contains(':') => request["model"] = adapter.as_str().into(),
-        (Some(adapter), None) => request["model"] = format!("default:{adapter}").into(),
+        (Some(adapter), None) => request["model"] = format!("{}:{adapter}", scope.model.unwrap_or("default")).into(),
         (None, _) => {}
     }
     let api = ChatApi::new(api_key.or_else(|| NodeArgs::api_key_on(data)))?;

@@ -12,11 +12,9 @@ use qrcode::{EcLevel, QrCode};
 
 use super::console::{note, single_line};
 use super::paths;
-use super::provision::served_model;
-use super::{ClientArgs, Failure, print, until_interrupted};
+use super::{ClientArgs, Failure, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, ask, ask_with_environment};
-use crate::monitor::status::{Extended, FullStatus};
 use coel_api::service::ModelInfo;
 
 /// How often `coel status --watch` looks.
@@ -90,11 +88,11 @@ pub async fn kick(node: String, data: DataArgs) -> Result<(), Failure> {
 }
 
 /// `coel status`; again and again if `watch`, until Ctrl-C ends the process or the node is gone.
-pub async fn status(client: ClientArgs, watch: bool) -> Result<(), Failure> {
+pub async fn status(client: ScopedArgs, watch: bool) -> Result<(), Failure> {
     let mut period = tokio::time::interval(WATCH_PERIOD);
     loop {
         period.tick().await;
-        let status: FullStatus = ask(&client.data.dir, &Request::Status, |_, _, _| ()).await?;
+        let status = client.scope().status().await?;
         let mut text = Vec::new();
         match (client.output.json, watch) {
             (true, _) => print::json(&status)?,
@@ -153,29 +151,5 @@ fn print_model(model: &ModelInfo, client: &ClientArgs) -> Result<(), Failure> {
         return print::json(model);
     }
     writeln!(std::io::stdout(), "{}  {}", single_line(&model.name), model.id)?;
-    Ok(())
-}
-
-/// `coel model ls`.
-pub async fn models(client: ClientArgs) -> Result<(), Failure> {
-    let status: FullStatus = ask(&client.data.dir, &Request::Status, |_, _, _| ()).await?;
-    let source_type = |model: &ModelInfo| {
-        status.extra.placement.source_type.as_deref().filter(|_| served_model(&status) == Some(model))
-    };
-    if client.output.json {
-        let listed = |model| Extended { base: model, extra: print::Source { source_type: source_type(model) } };
-        return print::json(&status.models.iter().map(listed).collect::<Vec<_>>());
-    }
-    let placed = |model: &ModelInfo| {
-        if status.model.as_ref() == Some(model) { "placed" } else { "registered" }
-    };
-    let mut header = vec!["model", "state", "id"];
-    header.extend(status.extra.placement.source_type.as_ref().map(|_| "weights"));
-    let rows = status.models.iter().map(|model| {
-        let mut row = vec![model.name.clone(), placed(model).into(), model.id.clone()];
-        row.extend(header.get(3).map(|_| source_type(model).unwrap_or("-").to_owned()));
-        row
-    });
-    writeln!(std::io::stdout(), "{}", print::table(&header, header.len(), rows))?;
     Ok(())
 }

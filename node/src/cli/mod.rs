@@ -10,6 +10,7 @@ pub mod console;
 mod doctor;
 mod folders;
 mod local;
+mod models;
 pub mod paths;
 mod plan;
 pub(crate) mod policies;
@@ -39,6 +40,7 @@ use coel_model::weights::input::fault::without_errno;
 
 use crate::base::system::end_on_closed_pipe;
 use crate::config::{DataArgs, StartArgs, spelling};
+use crate::control::Scope;
 use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
 /// One Mixture-of-Experts language model, served by the machines you already have.
@@ -57,7 +59,7 @@ enum Command {
     /// Download a model if needed, serve it, and chat with it.
     ///
     /// Uses the node that runs on the data folder. If there is none, starts one for the duration of this command, and creates a
-    /// mesh if the folder is empty. To keep serving, use `coel up --model MODEL`.
+    /// mesh if the folder is empty. A mesh keeps the models that it already has. To keep serving, use `coel up --model MODEL`.
     Run(Box<run::Run>),
     /// Start a node.
     ///
@@ -121,10 +123,10 @@ enum Command {
         #[arg(long)]
         yes: bool,
     },
-    /// Show nodes, placement and readiness.
+    /// Show nodes, models, placement and readiness.
     Status {
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
         /// Refresh every second.
         #[arg(long)]
         watch: bool,
@@ -138,8 +140,11 @@ enum Command {
     Service(service::Service),
     /// Compare the current placement with a new plan, or plan for machines that you describe.
     Plan(plan::Plan),
-    /// Chat with the model of the running node.
+    /// Chat with a model of the running node.
     Chat {
+        /// Name, id or alias of one of the mesh's models [default: the default model].
+        #[arg(long, value_name = "MODEL")]
+        model: Option<String>,
         #[command(flatten)]
         chat: chat::ChatArgs,
         #[command(flatten)]
@@ -148,7 +153,7 @@ enum Command {
         #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
         api_key: Option<String>,
     },
-    /// Register and inspect models.
+    /// Add, load, remove and inspect models.
     #[command(subcommand)]
     Model(Model),
     /// List, import, export, merge, roll back and remove LoRA adapters.
@@ -157,7 +162,7 @@ enum Command {
     /// List, fetch, verify, clean up and export the weights on this node.
     #[command(subcommand)]
     Weights(weights::Weights),
-    /// Fine-tune a LoRA adapter for the mesh's model, or for a local one.
+    /// Fine-tune a LoRA adapter for one of the mesh's models, or for a local one.
     ///
     /// The adapter is accepted if validation loss improves and general-text perplexity stays within a bound. After Ctrl-C or a
     /// crash, the same command resumes from the last checkpoint.
@@ -220,7 +225,7 @@ enum Model {
         #[arg(long)]
         name: Option<String>,
     },
-    /// Register the model stored on this node's disk, after the placement log was lost.
+    /// Register the models stored on this node's disk, after the placement log was lost.
     Restore {
         #[command(flatten)]
         client: ClientArgs,
@@ -228,12 +233,24 @@ enum Model {
         #[arg(long)]
         name: Option<String>,
     },
-    /// List registered models.
+    /// List the mesh's models, with their state and their shares of the nodes' memory.
     Ls {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show or set the mesh's expert precision. By default it uses the highest that fits.
+    /// Load a model and wait until it serves. Unloads the least recently used unpinned models if memory is short.
+    Load(models::Load),
+    /// Unpin a model and free its memory once its requests have finished. The next request loads it again.
+    Unload(models::Named),
+    /// Remove a model and its adapters from the mesh once its requests have finished, and delete its weights on every node.
+    ///
+    /// An imported checkpoint, the Hugging Face cache, and weights that another model uses are never deleted.
+    Rm(models::Named),
+    /// Show or set the model that serves requests which name none.
+    Default(models::SetDefault),
+    /// List, set or remove other names for models.
+    Alias(models::Alias),
+    /// Show or set a model's expert precision. By default it uses the highest that fits.
     Precision(settings::Precision),
     /// Show or set how many nodes hold each expert, as far as memory allows.
     Replicas(settings::Replicas),
@@ -264,6 +281,24 @@ struct ClientArgs {
     data: DataArgs,
     #[command(flatten)]
     output: Output,
+}
+
+/// [`ClientArgs`] of a command that concerns one model.
+#[derive(Debug, clap::Args)]
+struct ScopedArgs {
+    /// Name, id or alias of one of the mesh's models [default: the default model].
+    #[arg(long, value_name = "MODEL")]
+    model: Option<String>,
+    #[command(flatten)]
+    data: DataArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl ScopedArgs {
+    fn scope(&self) -> Scope<'_> {
+        Scope { data: &self.data.dir, model: self.model.as_deref() }
+    }
 }
 
 /// A command that failed: the message, and the exit code.
@@ -339,11 +374,18 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Doctor(doctor) => block_on(doctor.run()),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),
-        Command::Chat { chat, data, api_key } => block_on(chat::chat(&data.dir, chat, api_key)),
+        Command::Chat { model, chat, data, api_key } => {
+            block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
+        }
         Command::Model(Model::Import { dir, client, name }) => block_on(client::import(dir, client, name)),
         Command::Model(Model::Pull { location, client, name }) => block_on(client::pull(location, client, name)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
-        Command::Model(Model::Ls { client }) => block_on(client::models(client)),
+        Command::Model(Model::Ls { client }) => block_on(models::list(client)),
+        Command::Model(Model::Load(load)) => block_on(load.run()),
+        Command::Model(Model::Unload(named)) => block_on(named.unload()),
+        Command::Model(Model::Rm(named)) => block_on(named.remove()),
+        Command::Model(Model::Default(default)) => block_on(default.run()),
+        Command::Model(Model::Alias(alias)) => block_on(alias.run()),
         Command::Model(Model::Precision(precision)) => block_on(precision.run()),
         Command::Model(Model::Replicas(replicas)) => block_on(replicas.run()),
         Command::Model(Model::Inspect(inspect)) => inspect.run(),

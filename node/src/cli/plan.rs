@@ -17,8 +17,8 @@ use super::{ClientArgs, Failure, print};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
-use crate::control::{Request, ask, ask_plan};
-use crate::monitor::status::{Extended, FullPlan, Status};
+use crate::control::{Request, Scope, ask_plan};
+use crate::monitor::status::{Extended, FullPlan, ModelState};
 use crate::placement::{Machine, PipelinePlan, Proposal};
 
 /// Machines for which a plan is made at most.
@@ -38,8 +38,10 @@ pub struct Plan {
     /// Plan for the machines that this file describes, instead of the mesh.
     #[arg(long, value_name = "FILE", requires = "model")]
     nodes: Option<PathBuf>,
+    /// Name, id or alias of one of the mesh's models [default: the default model].
+    ///
     /// With --nodes: a model directory, a Hub name, or a URL as for `coel model pull`. Only headers are read.
-    #[arg(long, value_name = "MODEL", requires = "nodes")]
+    #[arg(long, value_name = "MODEL")]
     model: Option<String>,
     /// Plan as if the mesh had this `--split`: auto, experts or layers [default: the mesh's setting, or auto with --nodes].
     #[arg(long, value_name = "HOW")]
@@ -118,11 +120,16 @@ impl Plan {
             let file = self.trace.map(|trace| FileForNode::new(&trace, &self.client.data.dir)).transpose()?;
             let trace = file.as_ref().map(|file| file.path.clone());
             let request = Request::Plan { trace, answers };
-            let mut plan: Extended<FullPlan, Stages> = ask_plan(&self.client.data.dir, &request, self.split).await?;
+            let scope = Scope { data: &self.client.data.dir, model: self.model.as_deref() };
+            let mut plan: Extended<FullPlan, Stages> = ask_plan(scope, &request, self.split).await?;
             if self.client.output.json {
                 return print::json(&plan);
             }
-            let labels = ask::<Status>(&self.client.data.dir, &Request::Status, |_, _, _| ()).await?.labels();
+            let status = scope.status().await?;
+            if status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
+                note("The model is not loaded. This plan gives it the whole budget of every node that is up.");
+            }
+            let labels = status.labels();
             print::relabel_plan(&mut plan.base.base, &mut plan.extra.pipeline, &labels);
             plan.base.extra.relabel(&labels);
             show(&plan, &plan.extra.pipeline)?;

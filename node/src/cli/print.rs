@@ -1,5 +1,6 @@
 //! Tables and JSON on stdout, progress on stderr.
 
+pub mod models;
 mod plan;
 mod stages;
 
@@ -17,7 +18,7 @@ use super::Failure;
 use super::console::{abridged, cell, message, note, printable, printable_json, single_line};
 use crate::config::Size;
 use crate::mesh::now_ms;
-use crate::monitor::status::{FullStatus, NodeStatus, PlacementDetails, StatusDetails};
+use crate::monitor::status::{FullStatus, ModelState, NodeStatus, PlacementDetails, StatusDetails};
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
 
@@ -98,11 +99,12 @@ pub fn status(out: &mut impl Write, status: &FullStatus) -> Result<(), Failure> 
 }
 
 fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Failure> {
-    let StatusDetails { own, placement: details, deployment, adapters } = &status.extra;
+    let StatusDetails { own, placement: details, deployment, adapters, model_details, removals, .. } = &status.extra;
     let name_of = |id| status.nodes.iter().find(|node| node.node_id == id).map_or("?", |node| node.name.as_str());
-    let model = status.model.as_ref().or(status.models.first()).map_or("none", |model| model.name.as_str());
+    let model = status.selected_model().map_or("none", |model| model.name.as_str());
+    let is_unloaded = status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded);
     writeln!(out, "mesh      {}", status.mesh)?;
-    writeln!(out, "model     {}", single_line(model))?;
+    writeln!(out, "model     {}{}", single_line(model), if is_unloaded { " (unloaded)" } else { "" })?;
     source_type(out, details.source_type.as_deref())?;
     for adapter in adapters {
         let loaded: u64 = adapter.versions.iter().map(|version| version.loaded_bytes).sum();
@@ -112,7 +114,9 @@ fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Fai
     let leader = status.leader.map_or_else(|| "none (no quorum?)".to_owned(), |node| node.to_string());
     writeln!(out, "log       leader {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
     stages::summary(out, deployment, status.node_id, name_of)?;
-    if status.is_dense() && !deployment.stages.is_empty() {
+    if is_unloaded {
+        writeln!(out, "experts   none while the model is unloaded")?;
+    } else if status.is_dense() && !deployment.stages.is_empty() {
         writeln!(
             out,
             "experts   none: the model is dense, with at least {} replica(s) of each layer",
@@ -142,7 +146,10 @@ fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Fai
             Size(ledger.trunk_bytes),
             Size(experts),
             Size(ledger.kv_bytes_reserved),
-            own.kv_tokens.map(|tokens| format!(" ({tokens} tokens)")).unwrap_or_default(),
+            own.kv_tokens
+                .filter(|_| model_details.len() <= 1)
+                .map(|tokens| format!(" ({tokens} tokens)"))
+                .unwrap_or_default(),
             Size(ledger.buffer_bytes),
             if own.adapter_bytes > 0 { format!(", adapters {}", Size(own.adapter_bytes)) } else { String::new() },
             Size(ledger.total() + own.adapter_bytes),
@@ -185,6 +192,10 @@ fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Fai
         writeln!(out, "precision {set}{}", if details.precision_frozen { ", frozen" } else { "" })?;
     }
     load_and_moves(out, details, now_ms())?;
+    models::removals(out, removals)?;
+    if model_details.len() > 1 {
+        models::list(out, model_details, false)?;
+    }
     stages::list(out, deployment)?;
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -305,10 +316,15 @@ impl Progress {
         Self { bar: ProgressBar::hidden(), started: Instant::now(), what: String::new(), line: Instant::now() }
     }
 
+    /// Prints a line above the bar.
+    pub fn note(&self, text: &str) {
+        self.bar.suspend(|| note(single_line(text)));
+    }
+
     /// `done` of `total` of `what`.
     pub fn set(&mut self, what: &str, done: u64, total: u64) {
         if coel_cloud::Wait::is_message(what) {
-            return self.bar.suspend(|| note(single_line(what)));
+            return self.note(what);
         }
         let label = bar_label(what.rsplit_once(", ").map_or(what, |(label, _unit)| label));
         if !std::io::stderr().is_terminal() {

@@ -1,6 +1,6 @@
 //! Gets a running node to serve the model that `coel run` or `coel up --model` names.
 //!
-//! Invariant: a model that the mesh serves is neither downloaded nor imported again.
+//! Invariants: a model that the mesh has is neither downloaded nor imported again, and the mesh keeps its default model.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,18 @@ use tokio::time::sleep;
 use super::console::note;
 use super::paths;
 use super::print::Progress;
-use super::{Failure, client, interruptible, until_interrupted};
-use crate::control::{ControlError, Request, ask};
-use crate::monitor::status::{FullStatus, Status};
+use super::{Failure, client, interruptible, models, until_interrupted};
+use crate::control::models::ModelRequest;
+use crate::control::{ControlError, Request, Scope, ask};
+use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
 
+const SOURCES: &str = "a checkpoint folder, a GGUF file, a Hugging Face name (ORG/NAME) or a URL";
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a node that has just started may take to hear from the leader. Elections take up to 3 s.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause before a load that has failed is tried again.
+const LOAD_RETRY: Duration = Duration::from_secs(5);
 /// Time without progress after which the reason is shown.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 /// Time without progress after which waiting ends, if the node reports a problem. The leader may still replan.
@@ -33,11 +37,11 @@ pub enum WantedModel {
     /// An absolute path.
     Folder(PathBuf),
     Remote(Location),
-    /// Neither of these, so it can only be the name of the served model.
+    /// Neither of these, so it can only be a name in the mesh.
     Name(String),
 }
 
-/// Whether the wanted model is the served one, judging by names alone.
+/// Whether the wanted model is a registered one, judging by names alone.
 #[derive(Debug, PartialEq)]
 enum Match {
     Same,
@@ -96,54 +100,76 @@ impl fmt::Display for WantedModel {
     }
 }
 
-/// The status of the node on `data`.
-pub async fn status(data: &Path) -> Result<FullStatus, ControlError> {
-    ask(data, &Request::Status, |_, _, _| ()).await
-}
-
-/// The model that the mesh serves, or is about to.
-pub fn served_model(status: &Status) -> Option<&ModelInfo> {
-    status.model.as_ref().or(status.models.first())
-}
-
 /// Registers `wanted` unless the mesh has it, and waits until the node serves it.
 ///
 /// Unless it `gives_up`, it waits for as long as it takes: nodes that join later may bring the missing memory.
-pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<(), Failure> {
+pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let status = interruptible(settled_status(data)).await?;
-    let ready = || interruptible(wait_until_ready(data, gives_up));
-    let Some(served) = served_model(&status) else {
-        let model = register(data, wanted).await?;
-        announce(&model, &ready().await?);
-        return Ok(());
+    let model = match status.models.is_empty() {
+        true => register(data, wanted).await?,
+        false => find_or_add(data, wanted, &status, gives_up).await?,
     };
-    let found = wanted.compare(served);
-    if found == Match::Different {
-        return Err(Failure::new(format!(
-            "this mesh serves '{}', and a mesh serves one model only. To run '{wanted}', use another data folder: --data DIR",
-            served.name
-        )));
+    let is_removed = async || Scope::from(data).status().await.is_ok_and(|status| !status.models.contains(&model));
+    match interruptible(wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false)).await {
+        Ok(status) => announce(&model, &status),
+        // That must not stop a long-running node.
+        Err(_) if !gives_up && is_removed().await => note(format_args!("{} was removed from the mesh.", model.name)),
+        Err(failure) => return Err(failure),
     }
-    let ready = ready().await?;
-    // A pull compares files and samples of the weights, and transfers nothing once the node knows what it holds.
-    match wanted {
-        WantedModel::Folder(folder) => {
-            send(data, &Request::Pull { location: folder.clone().into(), name: None }).await?;
+    Ok(model)
+}
+
+/// The wanted model in a mesh that has some.
+async fn find_or_add(
+    data: &Path,
+    wanted: &WantedModel,
+    status: &FullStatus,
+    gives_up: bool,
+) -> Result<ModelInfo, Failure> {
+    let matching = |found| status.models.iter().filter(move |model| wanted.compare(model) == found);
+    let text = wanted.to_string();
+    let aliased = status.extra.model_details.iter().find(|model| model.aliases.contains(&text));
+    let aliased = status.models.iter().find(|model| aliased.is_some_and(|aliased| aliased.id == model.id));
+    // A node of an older release has one model, and would accept any name for it.
+    let is_older = status.extra.selected_model.is_none();
+    let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, |status| status.leader.is_some()));
+    match (wanted, aliased.or_else(|| matching(Match::Same).next())) {
+        (WantedModel::Name(name), _) if !is_older => named(data, name).await,
+        (_, Some(model)) => Ok(model.clone()),
+        (WantedModel::Name(name), None) => Err(unknown_model(name)),
+        (WantedModel::Folder(folder), None) if is_older => client::pull_model(folder.clone().into(), data, None).await,
+        (WantedModel::Folder(folder), None) => {
+            let identify =
+                async { Ok(models::ask(data.into(), ModelRequest::Identify { dir: folder.clone() }).await?) };
+            if let Some(model) = interruptible(identify).await? {
+                return Ok(model);
+            }
+            until_leader().await?;
+            register(data, wanted).await
         }
-        WantedModel::Remote(location) if found == Match::Unknown => {
-            note(format_args!("This mesh serves '{}'; checking whether {wanted} is the same model.", served.name));
-            match client::pull_model(location.clone(), data, None).await {
-                // An unreachable source must not stop a long-running node that has its weights.
-                Err(failure) if !gives_up && !failure.message.contains("this mesh serves") => {
-                    note(format_args!("Cannot check that: {}", failure.message));
+        (WantedModel::Remote(location), None) => {
+            until_leader().await?;
+            // A pull compares files and samples of the weights, and transfers nothing that the mesh has.
+            note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
+            match (client::pull_model(location.clone(), data, None).await, matching(Match::Unknown).next()) {
+                // An unreachable source must not stop a long-running node that may have its weights.
+                (Err(failure), Some(model)) if !gives_up => {
+                    note(format_args!("Cannot pull {wanted}: {}", failure.message));
+                    Ok(status.selected_model().unwrap_or(model).clone())
                 }
-                checked => drop(checked?),
+                (pulled, _) => pulled,
             }
         }
-        WantedModel::Remote(_) | WantedModel::Name(_) => {}
     }
-    announce(served, &ready);
-    Ok(())
+}
+
+/// The model with this name, id or alias.
+async fn named(data: &Path, name: &str) -> Result<ModelInfo, Failure> {
+    match Scope::new(data, name).status().await {
+        Ok(status) => status.extra.selected_model.ok_or_else(|| unknown_model(name)),
+        Err(ControlError::Refused(why)) => Err(Failure::new(format!("{why}\nTo add a model, give {SOURCES}"))),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn announce(model: &ModelInfo, status: &FullStatus) {
@@ -154,6 +180,9 @@ fn announce(model: &ModelInfo, status: &FullStatus) {
         .map(|tokens| format!(", with a KV cache of {tokens} tokens"))
         .unwrap_or_default();
     note(format_args!("Serving {} at {}/v1{kv}", model.name, status.api));
+    if let Some(default) = status.extra.model_details.iter().find(|other| other.default && other.id != model.id) {
+        note(format_args!("Requests that name no model go to {}; `coel model default` changes that.", default.name));
+    }
 }
 
 async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failure> {
@@ -177,30 +206,49 @@ async fn send(data: &Path, request: &Request) -> Result<ModelInfo, Failure> {
 }
 
 fn unknown_model(name: &str) -> Failure {
-    Failure::usage(format!(
-        "unknown model '{name}': expected a checkpoint folder, a GGUF file, a Hugging Face name (ORG/NAME) or a URL"
-    ))
+    Failure::usage(format!("unknown model '{name}': expected {SOURCES}"))
 }
 
 /// The status once the node can tell whether the mesh has a model.
 async fn settled_status(data: &Path) -> Result<FullStatus, Failure> {
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
-        let status = status(data).await?;
-        if served_model(&status).is_some() || status.leader.is_some() || Instant::now() > deadline {
+        let status = Scope::from(data).status().await?;
+        if !status.models.is_empty() || status.leader.is_some() || Instant::now() > deadline {
             return Ok(status);
         }
         sleep(POLL_PERIOD).await;
     }
 }
 
-async fn wait_until_ready(data: &Path, gives_up: bool) -> Result<FullStatus, Failure> {
+/// Waits until the node serves the scope's model, or its status `is_enough`. A model that the scope names is loaded if it is not.
+async fn wait_until_ready(
+    scope: Scope<'_>,
+    gives_up: bool,
+    is_enough: impl Fn(&FullStatus) -> bool,
+) -> Result<FullStatus, Failure> {
+    let mut load_failure = None;
     let mut progress = Progress::new();
     let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
     loop {
-        let status = status(data).await?;
+        let status = scope.status().await?;
+        let is_unloaded = |model: &ModelSummary| !matches!(model.state, ModelState::Loading | ModelState::Loaded);
+        if scope.model.is_some() && status.selected_summary().is_some_and(is_unloaded) {
+            match models::ask::<ModelSummary>(scope, ModelRequest::Load { pin: None }).await {
+                Ok(_) => return Ok(scope.status().await?),
+                Err(ControlError::Refused(why)) if !gives_up => {
+                    if load_failure.as_ref() != Some(&why) {
+                        note(format_args!("Not ready yet: {why}"));
+                    }
+                    load_failure = Some(why);
+                    sleep(LOAD_RETRY).await;
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
         let readiness = &status.readiness;
-        if readiness.ready {
+        if readiness.ready || is_enough(&status) {
             return Ok(status);
         }
         let now = Some((readiness.bytes_held, readiness.coverage));

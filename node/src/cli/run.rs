@@ -7,11 +7,12 @@ use super::provision::{self, WantedModel};
 use super::up::{self, Lifetime};
 use super::{Failure, interruptible};
 use crate::config::{DataArgs, StartArgs};
+use crate::control::Scope;
 
 /// `coel run`.
 #[derive(Debug, Args)]
 pub struct Run {
-    /// A checkpoint folder, a GGUF file, a Hugging Face name such as ORG/NAME[@REVISION][:Q4_K_M], or another location that `coel model pull` accepts.
+    /// A checkpoint folder, a GGUF file, a Hugging Face name such as ORG/NAME[@REVISION][:Q4_K_M], another location that `coel model pull` accepts, or the name of one of the mesh's models.
     model: String,
     #[command(flatten)]
     chat: ChatArgs,
@@ -28,8 +29,8 @@ impl Run {
         let mut startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let data = &startup.config.data.clone();
         let work = async {
-            provision::provide(data, &wanted, true).await?;
-            chat::chat(data, self.chat, api_key).await
+            let model = provision::provide(data, &wanted, true).await?;
+            chat::chat(Scope::new(data, &model.id), self.chat, api_key).await
         };
         up::block_on(async {
             if interruptible(up::uses_running_node(data, &flags)).await? {

@@ -1,16 +1,15 @@
-//! `coel model precision` and `coel model replicas`, which show or change settings of the whole mesh.
+//! `coel model precision` and `coel model replicas`, which show or change settings in the mesh's log.
 
 use std::io::Write;
-use std::path::Path;
 
 use coel_store::{Bounds, Extensions, Preference};
 use serde::Serialize;
 use serde_json::json;
 
 use super::console::note;
-use super::{ClientArgs, Failure, print};
+use super::{ClientArgs, Failure, ScopedArgs, print};
 use crate::control::settings::{MeshSettings, SettingsRequest};
-use crate::control::{Request, ask, ask_settings};
+use crate::control::{Request, Scope, ask_settings};
 use crate::monitor::status::Status;
 
 /// The arguments of `coel model precision`.
@@ -31,7 +30,7 @@ pub struct Precision {
     #[arg(long, conflicts_with_all = ["bounds", "prefer"])]
     unfreeze: bool,
     #[command(flatten)]
-    client: ClientArgs,
+    client: ScopedArgs,
 }
 
 /// What `coel model precision --json` prints.
@@ -44,20 +43,20 @@ struct PrecisionSettings {
 
 impl Precision {
     pub async fn run(self) -> Result<(), Failure> {
-        let data = &self.client.data.dir;
-        let Status { precisions, preference, .. } = ask(data, &Request::Status, |_, _, _| ()).await?;
+        let scope = self.client.scope();
+        let Status { precisions, preference, .. } = scope.status().await?.base;
         let sets_bounds = self.bounds.is_some() || self.prefer.is_some();
         let frozen = match self.freeze || self.unfreeze {
-            true => send(data, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen,
+            true => send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen,
             // It is not printed then, and a node that is still catching up cannot tell.
             false if sets_bounds && !self.client.output.json => false,
             // A node of an older release cannot be frozen.
-            false => ask_settings(data, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen),
+            false => ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen),
         };
         let mut settings = PrecisionSettings { bounds: precisions, preference, frozen };
         if sets_bounds {
             let (bounds, preference) = (self.bounds.unwrap_or(precisions), self.prefer.unwrap_or_default());
-            ask::<()>(data, &Request::Precision { bounds, preference }, |_, _, _| ()).await?;
+            scope.converse::<()>(&Request::Precision { bounds, preference }, drop).await?;
             settings = PrecisionSettings { bounds, preference, frozen };
         }
         if self.client.output.json {
@@ -77,7 +76,7 @@ impl Precision {
 /// The arguments of `coel model replicas`.
 #[derive(Debug, clap::Args)]
 pub struct Replicas {
-    /// Copies of each expert and stage, from 1 to 16. A new mesh has 2.
+    /// Copies of each expert and stage of every model, from 1 to 16. A new mesh has 2.
     #[arg(value_name = "N", value_parser = replica_count, allow_negative_numbers = true)]
     count: Option<u8>,
     #[command(flatten)]
@@ -87,7 +86,7 @@ pub struct Replicas {
 impl Replicas {
     pub async fn run(self) -> Result<(), Failure> {
         let request = self.count.map_or(SettingsRequest::Settings, |count| SettingsRequest::Replicas { count });
-        let MeshSettings { replicas, nodes, .. } = send(&self.client.data.dir, request).await?;
+        let MeshSettings { replicas, nodes, .. } = send(self.client.data.dir.as_path().into(), request).await?;
         if self.client.output.json {
             print::json(&json!({ "replicas": replicas, "nodes": nodes }))?;
         } else {
@@ -103,8 +102,8 @@ impl Replicas {
     }
 }
 
-async fn send(data: &Path, request: SettingsRequest) -> Result<MeshSettings, Failure> {
-    let settings = ask_settings(data, request).await?;
+async fn send(scope: Scope<'_>, request: SettingsRequest) -> Result<MeshSettings, Failure> {
+    let settings = ask_settings(scope, request).await?;
     settings.ok_or_else(|| Failure::new("the node runs an older release without this setting; restart it to upgrade"))
 }
 

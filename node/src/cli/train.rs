@@ -1,4 +1,4 @@
-//! `coel train`: fine-tunes an adapter for the mesh's model, or for a model on this machine.
+//! `coel train`: fine-tunes an adapter for a model of the mesh, or for one on this machine.
 
 mod args;
 mod display;
@@ -20,8 +20,8 @@ use super::console::{note, single_line};
 use super::folders::model_dir;
 use super::print::Progress;
 use super::{Failure, block_on};
-use crate::control::adapters;
 use crate::control::training::Mesh;
+use crate::control::{Scope, adapters};
 
 /// Stages that may be lost in a row, with no checkpoint in between, before the command gives up.
 const LOSSES_MAX: usize = 3;
@@ -109,7 +109,9 @@ impl Train {
         match (&self.name, &self.model, &self.out) {
             (Some(name), ..) => {
                 coel_adapters::check_name(name).map_err(Failure::usage)?;
-                Ok(Target::Mesh { mesh: Mesh::connect(&self.data.dir).map_err(with_causes)?, name: name.clone() })
+                let model = self.model.as_deref().map(Path::to_string_lossy);
+                let scope = Scope { data: &self.data.dir, model: model.as_deref() };
+                Ok(Target::Mesh { mesh: Mesh::connect(scope).map_err(with_causes)?, name: name.clone() })
             }
             (None, Some(model), Some(out)) => {
                 peft::check_destination(out, self.overwrite).map_err(|error| match error {
@@ -137,7 +139,11 @@ impl Train {
         let (name, path) = (from.split_once('@').map_or(from, |(name, _version)| name), clean(from)?);
         let is_name = coel_adapters::check_name(name).is_ok();
         if is_name && (matches!(target, Target::Mesh { .. }) || !path.exists()) {
-            match wait(adapters::download(&self.data.dir, from)) {
+            let scope = match target {
+                Target::Mesh { mesh, .. } => mesh.scope(),
+                Target::Local { .. } => self.data.dir.as_path().into(),
+            };
+            match wait(adapters::download(scope, from)) {
                 Ok(adapter) => return Ok((adapter, self.node_work_dir(name))),
                 Err(_) if path.exists() => {}
                 Err(failure) => {
@@ -200,8 +206,8 @@ impl Train {
                 peft::export(&adapter, target.spec(), &refused, true)?;
                 Destination::Refused(refused.clone())
             }
-            Target::Mesh { name, .. } => {
-                let published = wait(adapters::publish(&self.data.dir, name, &adapter)).map_err(|failure| {
+            Target::Mesh { mesh, name } => {
+                let published = wait(adapters::publish(mesh.scope(), name, &adapter)).map_err(|failure| {
                     Failure::new(format!(
                         "{}. The adapter is saved; run the same command again to publish it",
                         failure.message

@@ -16,7 +16,7 @@ use super::provision::{self, WantedModel};
 use super::{Failure, interruptible};
 use crate::config::spelling::unquote;
 use crate::config::{DataArgs, FILE_NAME, Limits, NodeArgs, Settings, Size, StartArgs, Startup};
-use crate::control::{ControlError, NodeFile};
+use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Origin, RunError, Shutdown};
 
@@ -34,7 +34,7 @@ pub struct Up {
     pub new: bool,
     /// Serve this model: a checkpoint folder, a GGUF file, or a Hugging Face name such as ORG/NAME[@REVISION][:Q4_K_M].
     ///
-    /// Downloads it unless the mesh has it. Creates a mesh if the data folder is empty, and uses the running node if there is one.
+    /// Downloads it unless the mesh has it, and loads it. Other models stay, and so does the default. Creates a mesh if the data folder is empty, and uses the running node if there is one.
     #[arg(long, env = "COEL_MODEL", value_name = "MODEL")]
     pub model: Option<String>,
     /// Fail unless the data folder already belongs to a mesh. Keeps a service from starting afresh before its disk is mounted.
@@ -79,7 +79,7 @@ impl Up {
             }));
         };
         let (model, data) = (WantedModel::parse(&model)?, &startup.config.data);
-        let provide = |gives_up| provision::provide(data, &model, gives_up);
+        let provide = async |gives_up| provision::provide(data, &model, gives_up).await.map(drop);
         block_on(async {
             if !self.new && uses_running_node(data, &flags).await? {
                 return provide(true).await;
@@ -141,7 +141,7 @@ pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<()
 pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Failure> {
     let deadline = Instant::now() + OTHER_START_TIMEOUT;
     loop {
-        match provision::status(data).await {
+        match Scope::from(data).status().await {
             Ok(_) => break,
             Err(ControlError::NotRunning(_)) => match runtime::lock(data) {
                 Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),

@@ -7,7 +7,7 @@
 mod which;
 
 use std::io::{ErrorKind, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
@@ -21,14 +21,12 @@ use super::console::note;
 use super::paths;
 use super::print::LINE_PERIOD;
 use super::stand_in::StandIn;
-use super::{ClientArgs, Failure, print, until_interrupted};
+use super::{Failure, ScopedArgs, print, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
-use crate::control::weights::{
-    Did, FetchFrom, FullListing, Group, Listing, Report, Step, Stock, Talk, Task, run_deployed,
-};
-use crate::control::{ControlError, Reply, Request, converse};
+use crate::control::weights::{Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, run_stopped};
+use crate::control::{ControlError, Reply, Request, Scope};
 use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
 use which::Which;
@@ -50,7 +48,7 @@ pub enum Weights {
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Download weights to this node and verify those present. Defaults to the weights assigned to it.
     Fetch {
@@ -74,17 +72,17 @@ pub enum Weights {
         #[arg(long)]
         no_cloud: bool,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
-    /// Verify the hashes of the weights on this node's disk.
+    /// Verify the hashes of the weights on this node's disk. Without --model, those of every model.
     Verify {
         /// Replace damaged or missing slices, from local exact weights, peers or the cloud.
         #[arg(long)]
         repair: bool,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
-    /// Delete weights that are not assigned to this node. The last copy in the mesh is kept.
+    /// Delete weights that are not assigned to this node. The last copy in the mesh is kept. Without --model, covers every model.
     Gc {
         /// Stop deleting once at most this much is left.
         #[arg(long, value_name = "SIZE")]
@@ -93,7 +91,7 @@ pub enum Weights {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Export the model as a Hugging Face checkpoint, with the original tensor bytes.
     Export {
@@ -103,7 +101,7 @@ pub enum Weights {
         #[arg(long, value_name = "SIZE", default_value = "5GB")]
         shard: Size,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
     /// Send weights to another node in advance. Defaults to the weights assigned to that node.
     Push {
@@ -118,17 +116,17 @@ pub enum Weights {
         #[arg(long, value_name = "PRECISION")]
         precision: Option<Precision>,
         #[command(flatten)]
-        client: ClientArgs,
+        client: ScopedArgs,
     },
 }
 
 /// The parts that `which` names, or `rest` if it names none.
-async fn select(which: &Which, rest: Selection, client: &ClientArgs) -> Result<Selection, Failure> {
+async fn select(which: &Which, rest: Selection, client: &ScopedArgs) -> Result<Selection, Failure> {
     if let Some(named) = which.expand() {
         return Ok(if which.is_any() { named } else { rest });
     }
     let task = Task::Ls { which: Selection::All, missing: false, node: None };
-    let listing: Listing = see_to(&client.data.dir, task, &mut Screen::new(false)).await?;
+    let listing: Listing = see_to(client.scope(), task, &mut Screen::new(false)).await?;
     which.within(&Extent::of_parts(listing.slices.iter().map(|row| row.part.as_str()))).map_err(Failure::new)
 }
 
@@ -143,7 +141,7 @@ impl Weights {
             Self::Ls { which, missing, node, client } => {
                 let each = which.is_any();
                 let task = Task::Ls { which: select(&which, Selection::All, &client).await?, missing, node };
-                let listing: FullListing = see_to(&client.data.dir, task, &mut Screen::new(false)).await?;
+                let listing: FullListing = see_to(client.scope(), task, &mut Screen::new(false)).await?;
                 return if client.output.json { print::json(&listing) } else { list(&listing.labelled(), each) };
             }
             Self::Fetch { which, all, precision, from, cloud, no_cloud, client } => {
@@ -183,7 +181,7 @@ impl Weights {
             }
         };
         let mut screen = Screen::new(client.output.json);
-        let seen_to = see_to(&client.data.dir, task, &mut screen).await;
+        let seen_to = see_to(client.scope(), task, &mut screen).await;
         let report: Report = seen_to.inspect_err(|failure| screen.fail(failure))?;
         screen.end(&report)?;
         match report.fault {
@@ -194,11 +192,11 @@ impl Weights {
 }
 
 /// Has the task done, until Ctrl-C.
-async fn see_to<T: DeserializeOwned>(data: &Path, task: Task, screen: &mut Screen) -> Result<T, Failure> {
+async fn see_to<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
     let work = async {
         let request = Request::Weights { task: task.clone() };
-        match converse(data, &request, |reply| screen.show(&reply)).await {
-            Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => alone(data, task, screen).await,
+        match scope.converse(&request, |reply| screen.show(&reply)).await {
+            Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => alone(scope, task, screen).await,
             answer => Ok(answer?),
         }
     };
@@ -210,7 +208,7 @@ fn needs_no_peers(task: &Task) -> bool {
 }
 
 /// Does the task on the folder of a node that does not run.
-async fn alone(data: &Path, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
+async fn alone(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
     let failed = |message| Failure { message, code: 1 };
     let denied = |error| failed(format!("{}: {error}; run this as the node's user", data.display()));
     // Nothing may be created in a folder that is no node's.
@@ -237,11 +235,8 @@ async fn alone(data: &Path, task: Task, screen: &mut Screen) -> Result<Value, Fa
             (Some(lock), None)
         }
     };
-    let (stock, deployment) =
-        Stock::open_deployed(stand_in.as_ref().map_or(data, StandIn::path)).await.map_err(failed)?;
-    let stock = Stock { data: data.to_owned(), ..stock };
     let (talk, mut heard) = Talk::new();
-    let work = run_deployed(&stock, deployment, task, &talk);
+    let work = run_stopped(stand_in.as_ref().map_or(data, StandIn::path), data, model, task, &talk);
     tokio::pin!(work);
     let done = loop {
         tokio::select! {

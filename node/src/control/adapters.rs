@@ -26,7 +26,7 @@ pub(super) enum AdapterRequest {
     /// Replies with a list of [`AdapterStatus`](crate::deployment::adapters::AdapterStatus).
     #[serde(rename = "adapter_list")]
     List { only: Option<String> },
-    /// Replies with the bytes of the served model's `config.json`.
+    /// Replies with the bytes of the model's `config.json`.
     #[serde(rename = "adapter_model")]
     Model,
     /// Replies with the model id that selects exactly this version in the API.
@@ -73,6 +73,19 @@ pub(super) async fn handle(
         AdapterRequest::RollBack { reference } => json!(registry.roll_back(&reference).await?),
         AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await?),
     })
+}
+
+/// The adapters of all `models`.
+pub(super) async fn list_all(models: &[CommandHandles]) -> Result<Value, String> {
+    let mut all = Vec::new();
+    for model in models {
+        let extensions = model.view.extensions();
+        if model.view.model().is_none_or(|id| !extensions.deployment(id).adapters.is_empty()) {
+            let registry = model.status.loaded.adapters().registry().map_err(|error| error.to_string())?;
+            all.extend(registry.list(None).await?);
+        }
+    }
+    Ok(json!(all))
 }
 
 /// Checks and stores an adapter one layer at a time, then publishes it.

@@ -3,45 +3,38 @@
 //! Invariant: a command that is refused has changed nothing, and says why and what to do.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use coel_cloud::Waits;
-use coel_model::tools::trace::RouteTrace;
 use coel_store::{
-    BlobId, Bounds, Command, ExpertId, Invite, NodeId, NodeLabels, Precision, Preference, Refusal, Split, State,
-    TokenHash,
+    BlobId, Bounds, Command, ExpertId, Invite, NodeId, NodeLabels, Precision, Preference, Refusal, State, TokenHash,
 };
 use data_encoding::HEXLOWER;
 use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::warn;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::handover::Handover;
-use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, settings, weights};
+use super::adapters::AdapterRequest;
+use super::leave::{leave, resident};
+use super::plan::plan;
+use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, models, settings, weights};
 use crate::base::lifecycle::Lifecycle;
-use crate::base::system::run_blocking;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::PartStore;
+use crate::deployment::{Deployment, Deployments};
 use crate::import::pull::pull;
 use crate::import::restore::restore;
 use crate::import::{Importer, import};
 use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
-use crate::mesh::leader::planning_context;
 use crate::mesh::members::{Departure, FAREWELL};
-use crate::mesh::reports::{OwnMeasurements, gather};
+use crate::mesh::reports::OwnMeasurements;
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
-use crate::monitor::status::{Extended, StatusView};
-use crate::placement::{MeshFacts, Proposal, Unplaceable, model_to_serve};
+use crate::monitor::status::StatusView;
+use crate::placement::models::Unloadable;
+use crate::placement::{Unplaceable, model_to_serve};
 use crate::training::Training;
-
-/// How long `leave` waits for others to take over what this node holds: a download of all of it.
-const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
-/// How long `leave` waits for answers that are being written here. Longer ones are cut off, and their clients are told.
-const ANSWERS_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Pause before the mesh is asked again to let this node go.
 const ASKED_AGAIN: Duration = Duration::from_millis(500);
@@ -69,40 +62,82 @@ pub struct CommandHandles {
     pub lifecycle: Lifecycle,
 }
 
-/// Answers one conversation.
-pub async fn converse(conversation: Conversation, node: CommandHandles) {
-    converse_with(conversation, node, None).await;
+impl CommandHandles {
+    /// The same handles for one model.
+    pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
+        Self {
+            view: deployment.view.clone(),
+            measurements: deployment.measurements(),
+            status: self.status.scoped(deployment),
+            importer: Importer { offer: deployment.offer.clone(), ..self.importer.clone() },
+            ..self.clone()
+        }
+    }
+
+    /// The handles for the model that a request names. A node without `deployments` has only these.
+    fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> Result<Self, String> {
+        deployments.map_or_else(|| Ok(self.clone()), |deployments| Ok(self.scoped(&deployments.find(asked)?)))
+    }
+
+    /// The handles for each registered model.
+    pub(super) fn of_each_model(&self, deployments: Option<&Deployments>) -> Vec<Self> {
+        let each = |deployments: &Deployments| deployments.all().iter().map(|one| self.scoped(one)).collect();
+        deployments.map_or_else(|| vec![self.clone()], each)
+    }
 }
 
-/// Like [`converse`], on a node that also assists `coel train`.
+/// Answers one conversation.
+pub async fn converse(conversation: Conversation, node: CommandHandles) {
+    converse_with(conversation, node, None, None).await;
+}
+
+/// Like [`converse`], on a node that has several models and assists `coel train`. `node` is then not scoped to a model.
 pub(crate) async fn converse_with(
     mut conversation: Conversation,
     mut node: CommandHandles,
+    deployments: Option<Deployments>,
     training: Option<Training>,
 ) {
-    let request = match conversation.read(Incoming::parse).await {
-        Some(Incoming::Request(request)) => request,
-        Some(Incoming::Training) => return super::training::converse(conversation, training).await,
-        Some(Incoming::Settings(request)) => {
-            let reply = settings::handle(&node.view, request).await.and_then(|settings| json(&settings));
-            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
-        }
-        Some(Incoming::Adapter(request)) => {
-            let reply = adapters::handle(&mut conversation, &node, request).await;
-            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
-        }
-        None => return,
-    };
+    let Some(incoming) = conversation.read(Incoming::parse).await else { return };
     if let Some(variables) = conversation.environment() {
         node.importer.cloud = node.importer.cloud.for_command(variables);
     }
+    let (deployments, asked) = (deployments.as_ref(), conversation.model.clone());
+    let scoped = || node.of_model(deployments, asked.as_deref());
+    let request = match incoming {
+        Incoming::Request(request) => request,
+        Incoming::Training => return super::training::converse(conversation, training).await,
+        Incoming::Settings(request) => {
+            let reply = async { json(&settings::handle(&scoped()?.view, request).await?) }.await;
+            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+        }
+        Incoming::Adapter(request) => {
+            let reply = match request {
+                AdapterRequest::List { only: None } if asked.is_none() && node.view.state().models.len() > 1 => {
+                    adapters::list_all(&node.of_each_model(deployments)).await
+                }
+                request => async { adapters::handle(&mut conversation, &scoped()?, request).await }.await,
+            };
+            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+        }
+        Incoming::Model(request) => {
+            let reply = match deployments {
+                Some(deployments) => models::handle(&mut conversation, &node.importer, deployments, request).await,
+                None => Err("this node does not support several models".into()),
+            };
+            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+        }
+    };
     let is_change =
         !matches!(request, Request::Status | Request::Clocks | Request::Invites | Request::Plan { .. } | Request::Stop);
     if is_change && let Err(duplicate) = node.view.gossip().confirmed().await {
         return conversation.say(&Reply::Failed(duplicate.to_string())).await;
     }
     let answer = match request {
-        Request::Status => json(&node.status.full()),
+        Request::Status => match deployments {
+            Some(all) => all.find(asked.as_deref()).and_then(|one| json(&node.status.full_for(all, &one))),
+            None => json(&node.status.full()),
+        },
         Request::Invite { uses, ttl_s } => invite(&node.view, uses, ttl_s).await.and_then(|line| json(&line)),
         Request::Clocks => json(&clock_offsets(&node.view).await),
         Request::Invites => json(&invites(&node.view.state(), now_ms())),
@@ -118,25 +153,17 @@ pub(crate) async fn converse_with(
         }
         Request::Restore { name } => restore(&node.importer, name).await.and_then(|model| json(&model)),
         Request::Plan { trace, answers } => {
-            let reports = Arc::new(gather(&node.measurements).await);
-            let facts = MeshFacts { reports, ..node.view.facts() };
-            let (context, split) = (planning_context(&node.view), conversation.split);
-            let planned = run_blocking(move || {
-                let trace = trace.map(|file| RouteTrace::read(&file)).transpose().map_err(|error| error.to_string())?;
-                Proposal::with_stages(&facts, &context, trace.as_ref(), answers, split)
-            });
-            planned.await.and_then(|(proposal, pipeline)| {
-                json(&Extended { base: node.status.plan(proposal), extra: serde_json::json!({ "pipeline": pipeline }) })
-            })
+            let split = conversation.split;
+            async { plan(&scoped()?, trace, answers, split).await }.await
         }
-        Request::Place { replicas } => place(&node.view, replicas).await.and_then(|()| json(&())),
-        Request::Weights { task } => see_to_weights(&mut conversation, &node, task).await,
+        Request::Place { replicas } => async { json(&place(&scoped()?.view, replicas).await?) }.await,
+        Request::Weights { task } => see_to_weights(&mut conversation, &node, deployments, task).await,
         Request::Forget { node: name } => forget(&node.view, &name).await.and_then(|()| json(&())),
         Request::Kick { node: name } => kick(&node.view, &name).await.and_then(|()| json(&())),
         Request::Precision { bounds, preference } => {
-            precision(&node.view, bounds, preference).await.and_then(|()| json(&()))
+            async { json(&precision(&scoped()?.view, bounds, preference).await?) }.await
         }
-        Request::Leave => match leave(&node).await {
+        Request::Leave => match leave(&node, deployments).await {
             Ok(()) => {
                 node.lifecycle.set_left();
                 conversation.say(&Reply::Done(Value::Null)).await;
@@ -178,10 +205,18 @@ where
 async fn see_to_weights(
     conversation: &mut Conversation,
     node: &CommandHandles,
+    deployments: Option<&Deployments>,
     task: weights::Task,
 ) -> Result<Value, String> {
     let (talk, said) = weights::Talk::new();
-    let work = async { weights::run(&weights::Stock::of(node).await?, task, &talk).await };
+    let asked = conversation.model.clone();
+    let work = async {
+        match (deployments, asked) {
+            (None, _) => weights::run(&weights::Stock::of(node).await?, task, &talk).await,
+            (Some(deployments), None) => weights::run_all(node, deployments, task, &talk).await,
+            (Some(_), asked) => weights::run_only(&node.of_model(deployments, asked.as_deref())?, task, &talk).await,
+        }
+    };
     while_heard(conversation, said, node.importer.cloud.waits(), work).await
 }
 
@@ -211,7 +246,7 @@ fn json(value: &impl serde::Serialize) -> Result<Value, String> {
     serde_json::to_value(value).map_err(|error| error.to_string())
 }
 
-async fn propose(view: &MeshView, command: Command) -> Result<(), String> {
+pub(super) async fn propose(view: &MeshView, command: Command) -> Result<(), String> {
     view.propose_for_person(command).await.map(drop).map_err(|error| error.to_string())
 }
 
@@ -230,26 +265,8 @@ async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Resul
 }
 
 /// Refuses at once what no majority can agree on.
-fn check_quorum(view: &MeshView) -> Result<(), String> {
+pub(super) fn check_quorum(view: &MeshView) -> Result<(), String> {
     view.quorum_lost().map_or(Ok(()), Err)
-}
-
-/// Refuses a handover while the placement is frozen for a member on another release.
-fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
-    let (state, extensions) = (view.state(), view.extensions());
-    let holds = |&node: &NodeId| {
-        let placement = state.placement.as_ref();
-        placement.is_some_and(|placement| {
-            Handover { node, placement, deployment: extensions.deployment(placement.model) }.is_assigned()
-        })
-    };
-    match view.other_releases().into_keys().find(holds) {
-        Some(node) => Err(format!(
-            "layers and experts cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
-            state.labels().of(node)
-        )),
-        None => Ok(()),
-    }
 }
 
 /// Removes a member that is down for good.
@@ -382,11 +399,11 @@ async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> Result<String, String
 }
 
 /// What is `asked` about the mesh, as soon as the facts for it are there.
-async fn once_known(view: &MeshView, asked: impl Fn(&MeshFacts) -> Result<(), Unplaceable>) -> Result<(), String> {
+pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     let mut changes = view.changes();
     loop {
-        let missing = match asked(&view.facts()) {
+        let missing = match asked() {
             Ok(()) => return Ok(()),
             Err(Unplaceable::Short(why)) => return Err(why),
             Err(Unplaceable::NotYet(missing)) => missing,
@@ -398,6 +415,14 @@ async fn once_known(view: &MeshView, asked: impl Fn(&MeshFacts) -> Result<(), Un
     }
 }
 
+/// The same verdict in the terms of one model's planner.
+pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
+    match why {
+        Unloadable::NotYet(missing) => Unplaceable::NotYet(missing),
+        short => Unplaceable::Short(short.to_string()),
+    }
+}
+
 /// Says at which precisions the mesh is to hold experts. Refused where not every expert would fit.
 async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> Result<(), String> {
     check_quorum(view)?;
@@ -406,13 +431,17 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     if let Some(model) = view.facts().model {
         model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
     }
-    once_known(view, |facts| view.context().can_hold(facts, bounds)).await?;
+    // A model's present share says nothing about what it could be given.
+    match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
+        Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
+        None => once_known(view, || view.context().can_hold(&view.facts(), bounds)).await?,
+    }
     propose(view, Command::Precisions { bounds, preference }).await
 }
 
 /// Has the mesh let a node go. A member that has just come can take over its vote in a moment, and a leader that has just been elected knows by
 /// then who is up.
-async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
+pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     loop {
         match view.propose(command.clone()).await {
@@ -422,85 +451,6 @@ async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
             answer => return answer.map(drop).map_err(|error| error.to_string()),
         }
     }
-}
-
-/// Waits until this node is assigned nothing, and other nodes run its layers.
-async fn handed_over(view: &MeshView, ran_stage: bool) {
-    let (node, mut changes, mut updates) = (view.node(), view.changes(), view.log().extensions());
-    let mut awaits_layers = ran_stage;
-    loop {
-        let (state, extensions) = (view.state(), view.extensions());
-        let Some(placement) = &state.placement else { return };
-        let deployment = extensions.deployment(placement.model);
-        let handover = Handover { node, placement, deployment };
-        // Nodes that are too small for the whole trunk depend on this one's, and will fetch their stages from it.
-        awaits_layers |= deployment.stages_of(node).next().is_some()
-            || (extensions.split != Split::Experts
-                && placement.trunk_ready.contains(&node)
-                && view.too_small_for_trunk().difference(&view.down()).next().is_some());
-        let layers = view.model_meta(placement.model).map(|meta| meta.config.num_hidden_layers);
-        let is_covered = || layers.is_some_and(|layers| handover.is_covered(layers, &view.down()));
-        if !handover.is_assigned() && (!awaits_layers || is_covered()) {
-            return;
-        }
-        let is_running = tokio::select! {
-            is_running = changes.changed() => is_running,
-            updated = updates.changed() => updated.is_ok(),
-        };
-        if !is_running {
-            // The node is stopping, and the next proposal says so.
-            return;
-        }
-    }
-}
-
-/// Hands over what this node holds, then leaves. Refused before anything changes where the others could not take it.
-async fn leave(handles: &CommandHandles) -> Result<(), String> {
-    let (view, log) = (&handles.view, handles.view.log());
-    let node = view.node();
-    if !view.is_caught_up(&view.state()) {
-        return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
-    }
-    if view.state().members.keys().all(|member| *member == node) {
-        let data = handles.importer.data.display();
-        return Err(format!(
-            "this is the last node of the mesh. Stop it; `coel join INVITE` takes it to another mesh, with its weights. To end the mesh for \
-             good, delete {data}/log"
-        ));
-    }
-    let _departure = handles.departure.lock().await;
-    check_quorum(view)?;
-    check_not_upgrading(view)?;
-    once_known(view, |facts| view.context().can_spare(facts, node)).await?;
-    if let Ok(adapters) = handles.status.loaded.adapters().registry() {
-        adapters.hand_over().await?;
-    }
-    let ran_stage = view.extensions().deployments.values().any(|model| model.stages_of(node).next().is_some());
-    propose(view, Command::Leaving { node, leaving: true }).await?;
-    if timeout(HANDOVER_DEADLINE, handed_over(view, ran_stage)).await.is_err() {
-        return Err("the other nodes did not take over this node's layers and experts in time, so it stays. `coel \
-                    status` shows why"
-            .into());
-    }
-    // Other nodes compute for the answers being written here meanwhile. Once this node is no member, none does.
-    handles.answers.close();
-    if timeout(ANSWERS_DEADLINE, handles.answers.idle()).await.is_err() {
-        warn!("leaving while requests are still running");
-    }
-    handles.lifecycle.set_leaving(true);
-    match let_go(view, &Command::Leave { node }).await {
-        Err(why) if view.state().members.contains_key(&node) => {
-            handles.lifecycle.set_leaving(false);
-            handles.answers.open();
-            return Err(why);
-        }
-        // Done; or done, and the answer was lost.
-        _ => {}
-    }
-    // A voter that stops before its vote has passed on could take the quorum with it. If it is stopped all the same, it goes on with this when
-    // it is started again.
-    log.vote_passed_on().await;
-    Ok(())
 }
 
 #[cfg(test)]

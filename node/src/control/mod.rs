@@ -2,12 +2,17 @@
 //!
 //! One request per connection; the node answers with any number of [`Reply::Progress`] lines and one last [`Reply::Done`] or
 //! [`Reply::Failed`]. A request that reads from the cloud carries the command's variables for it, which may hold secrets and are never
-//! stored or logged. The socket's file permissions (owner only) are its access control. [`commands`] carries requests out.
+//! stored or logged. A request that concerns one model may name it in a `model` field; otherwise it means the default one. The socket's
+//! file permissions (owner only) are its access control. [`commands`] carries requests out.
 
 pub(crate) mod adapters;
 pub mod commands;
 pub(crate) mod data_folder;
 mod handover;
+mod leave;
+pub(crate) mod models;
+mod plan;
+mod scope;
 pub mod settings;
 pub(crate) mod training;
 pub mod weights;
@@ -24,6 +29,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
 use adapters::AdapterRequest;
+use models::ModelRequest;
+pub(crate) use scope::Scope;
 use settings::{MeshSettings, SettingsRequest};
 
 /// Longest request line.
@@ -186,12 +193,12 @@ pub(crate) async fn ask_with_environment<T: DeserializeOwned>(
     request: &Request,
     progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
-    exchange(data, Line { request, environment: Some(&Environment::of_process()) }, on_progress(progress)).await
+    exchange(data.into(), Line { request, environment: Some(&Environment::of_process()) }, on_progress(progress)).await
 }
 
 /// Asks for a plan as if the mesh had this `split`. Older nodes ignore the field.
 pub(crate) async fn ask_plan<T: DeserializeOwned>(
-    data: &Path,
+    scope: Scope<'_>,
     request: &Request,
     split: Option<Split>,
 ) -> Result<T, ControlError> {
@@ -202,15 +209,18 @@ pub(crate) async fn ask_plan<T: DeserializeOwned>(
         #[serde(skip_serializing_if = "Option::is_none")]
         split: Option<Split>,
     }
-    exchange(data, PlanLine { request, split }, drop).await
+    exchange(scope, PlanLine { request, split }, drop).await
 }
 
-/// Reads or changes a mesh setting through the node on `data`.
+/// Reads or changes a mesh setting.
 ///
 /// # Errors
 /// [`ControlError`]; `Ok(None)` if the node runs a release without these settings.
-pub(crate) async fn ask_settings(data: &Path, request: SettingsRequest) -> Result<Option<MeshSettings>, ControlError> {
-    match exchange(data, request, drop).await {
+pub(crate) async fn ask_settings(
+    scope: Scope<'_>,
+    request: SettingsRequest,
+) -> Result<Option<MeshSettings>, ControlError> {
+    match exchange(scope, request, drop).await {
         Err(ControlError::Refused(reason)) if reason.starts_with("not a request: unknown variant") => Ok(None),
         reply => reply.map(Some),
     }
@@ -233,14 +243,12 @@ pub async fn converse<T: DeserializeOwned>(
     request: &Request,
     heard: impl FnMut(Reply),
 ) -> Result<T, ControlError> {
-    let names_source =
-        matches!(request, Request::Weights { task: weights::Task::Fetch { from: weights::FetchFrom::Cloud(_), .. } });
-    let environment = names_source.then(Environment::of_process);
-    exchange(data, Line { request, environment: environment.as_ref() }, heard).await
+    Scope::from(data).converse(request, heard).await
 }
 
-/// Connects to the node on `data`, and sends the request line.
-async fn connect(data: &Path, request: impl Serialize) -> Result<(NodeFile, UnixStream), ControlError> {
+/// Connects to the node, and sends the request line.
+async fn connect(scope: Scope<'_>, request: impl Serialize) -> Result<(NodeFile, UnixStream), ControlError> {
+    let data = scope.data;
     let not_running = || ControlError::NotRunning(data.to_owned());
     let broken = |error: &dyn std::fmt::Display| ControlError::Broken(error.to_string());
     let node = NodeFile::read(data).ok_or_else(not_running)?;
@@ -248,19 +256,18 @@ async fn connect(data: &Path, request: impl Serialize) -> Result<(NodeFile, Unix
         ErrorKind::PermissionDenied => ControlError::Denied(data.to_owned()),
         _ => not_running(),
     })?;
-    let mut line = serde_json::to_vec(&request).map_err(|error| broken(&error))?;
-    line.push(b'\n');
+    let line = scope.line(request).map_err(|error| broken(&error))?;
     stream.write_all(&line).await.map_err(|error| broken(&error))?;
     Ok((node, stream))
 }
 
 async fn exchange<T: DeserializeOwned>(
-    data: &Path,
+    scope: Scope<'_>,
     request: impl Serialize,
     mut heard: impl FnMut(Reply),
 ) -> Result<T, ControlError> {
     let broken = |error: &dyn std::fmt::Display| ControlError::Broken(error.to_string());
-    let (node, stream) = connect(data, request).await?;
+    let (node, stream) = connect(scope, request).await?;
     let mut lines = BufReader::new(stream).lines();
     while let Some(line) = lines.next_line().await.map_err(|error| broken(&error))? {
         match serde_json::from_str(&line).map_err(|error| broken(&error))? {
@@ -282,6 +289,7 @@ enum Incoming {
     Settings(SettingsRequest),
     Training,
     Adapter(AdapterRequest),
+    Model(ModelRequest),
 }
 
 impl Incoming {
@@ -298,6 +306,9 @@ impl Incoming {
             Ok(Tag { r#do }) if r#do.starts_with(AdapterRequest::TAG_PREFIX) => {
                 serde_json::from_str(line).map(Self::Adapter)
             }
+            Ok(Tag { r#do }) if r#do.starts_with(ModelRequest::TAG_PREFIX) => {
+                serde_json::from_str(line).map(Self::Model)
+            }
             Ok(Tag { r#do }) if r#do == training::TAG => Ok(Self::Training),
             _ => serde_json::from_str(line).map(Self::Request),
         }
@@ -311,6 +322,8 @@ pub struct Conversation {
     environment: Option<Environment>,
     /// The `--split` of `coel plan`.
     split: Option<Split>,
+    /// The model that the request names.
+    model: Option<String>,
 }
 
 impl Conversation {
@@ -323,8 +336,14 @@ impl Conversation {
     async fn read<T>(&mut self, parse: fn(&str) -> serde_json::Result<T>) -> Option<T> {
         let mut line = String::new();
         let read = BufReader::new((&mut self.stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await;
-        match (read, parse(&line)) {
-            (Ok(_), Ok(request)) => {
+        #[derive(Deserialize)]
+        struct Named {
+            model: Option<String>,
+        }
+        // A malformed name must not select the default model.
+        match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
+            (Ok(_), Ok((request, Named { model }))) => {
+                self.model = model;
                 #[derive(Deserialize)]
                 struct Variables {
                     environment: Environment,
@@ -393,7 +412,7 @@ impl Listener {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     self.is_told = false;
-                    return Conversation { stream, environment: None, split: None };
+                    return Conversation { stream, environment: None, split: None, model: None };
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut self.is_told, true) {
@@ -476,7 +495,7 @@ mod tests {
     async fn a_node_without_settings_requests_is_recognized() {
         let data = tempfile::tempdir().unwrap();
         let older = node(data.path(), vec![]).await;
-        assert_eq!(ask_settings(data.path(), SettingsRequest::Settings).await.unwrap(), None);
+        assert_eq!(ask_settings(data.path().into(), SettingsRequest::Settings).await.unwrap(), None);
         assert_eq!(older.await.unwrap(), None);
     }
 

@@ -55,7 +55,8 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
         }
         SettingsRequest::Settings => {}
         SettingsRequest::Replicas { count } => {
-            if !has_stages(view) {
+            // The setting applies to every model.
+            if !has_stages(view) && view.unscoped().state().models.len() <= 1 {
                 check_has_experts(view, "it is not split by layers, so every node with enough memory holds all of it")?;
             }
             commit(view, Update::Replicas(count), |now| now.replicas == Some(count)).await?;

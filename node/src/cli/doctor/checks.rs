@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::reach::{Endpoint, Reply, Transport};
 use crate::base::system::Allowance;
 use crate::config::Size;
-use crate::monitor::status::{DeploymentStatus, NodeStatus, StageStatus, Status};
+use crate::monitor::status::{DeploymentStatus, ModelSummary, NodeStatus, StageStatus, Status};
 
 /// With less free disk than this, a node soon takes no more weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;
@@ -179,6 +179,18 @@ pub fn mesh(status: &Status) -> Vec<Finding> {
     status.warnings.iter().map(|warning| fine(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
 }
 
+/// Looks at one of several models. One that is unloaded is no problem, unless it cannot be loaded.
+pub fn model(model: &ModelSummary) -> Finding {
+    let check = format!("model {}", model.name);
+    match &model.problem {
+        Some(problem) => {
+            let remedy = "Give it what it lacks, or remove it with `coel model rm`";
+            wrong(check, format!("{}: {problem}", model.state), remedy)
+        }
+        None => fine(check, model.state.to_string()),
+    }
+}
+
 /// Compares this machine's clock with those of the peers that told theirs.
 pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<Finding> {
     let off = |(node, &offset): (&NodeId, &i64)| {
@@ -204,6 +216,8 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
 /// Why peers may be there and hold no experts.
 #[derive(Debug, Default)]
 pub struct Idle {
+    /// All models, unless the mesh is devoted to one. The other fields then describe only the default.
+    pub models: Option<Vec<ModelSummary>>,
     /// A model is placed.
     pub is_placed: bool,
     /// The placed model has no experts.
@@ -252,6 +266,13 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
     }
     if peer.store_only {
         return fine(check, found + ", storage only");
+    }
+    if let Some(models) = &idle.models {
+        let hosted = models.iter().filter(|model| model.shares.iter().any(|share| share.node == peer.node_id));
+        return match &hosted.map(|model| model.name.as_str()).collect::<Vec<_>>()[..] {
+            [] => fine(check, found + ", no model needs its memory now"),
+            names => fine(check, format!("{found}, gives memory to {}", names.join(", "))),
+        };
     }
     let stage = |stage: &StageStatus| format!(", layers {} {}", stage.hop.layers_text(), stage.state.name());
     let stages: String = idle.deployment.stages_of(peer.node_id).map(stage).collect();
@@ -419,6 +440,18 @@ mod tests {
         check(&small, &both, &placed(), "budget is 1.0 GiB", Some("more memory"));
         let slow = Idle { slow: BTreeMap::from([(NodeId(2), (0.08, 0.003))]), ..placed() };
         check(&small, &both, &slow, "80.0 ms there, and 3.0 ms on the others", Some("faster link"));
+    }
+
+    #[test]
+    fn among_several_models_only_one_that_cannot_run_is_a_problem() {
+        let shares = serde_json::from_value(json!([{"node": 2, "name": "cellar", "bytes": GIB}])).unwrap();
+        let small = ModelSummary { name: "small".into(), shares, ..ModelSummary::default() };
+        let large = ModelSummary { name: "large".into(), problem: Some("needs 9 GiB".into()), ..Default::default() };
+        assert_eq!(model(&small).remedy, None);
+        assert!(model(&large).to_string().starts_with("✗ model large: unloaded: needs 9 GiB."), "{}", model(&large));
+        let among = |models| Idle { models: Some(models), is_placed: true, ..Idle::default() };
+        check(&member("up", 0), &[], &among(vec![large.clone(), small]), "up, gives memory to small", None);
+        check(&member("up", 0), &[], &among(vec![large]), "no model needs its memory", None);
     }
 
     #[test]

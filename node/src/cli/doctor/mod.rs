@@ -19,7 +19,7 @@ use super::{ClientArgs, Failure, print};
 use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
 use crate::config::{Config, NodeConfig, StartArgs};
 use crate::control::{ControlError, Request, ask};
-use crate::monitor::status::{FullStatus, Status};
+use crate::monitor::status::{FullStatus, ModelState, Status};
 use crate::placement::Proposal;
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, knock};
@@ -141,8 +141,20 @@ async fn mesh(config: &Config, status: &FullStatus) -> Vec<Finding> {
     }));
     let replies = replies.await;
     let (is_placed, deployment) = (status.model.is_some(), status.extra.deployment.clone());
-    let mut idle = Idle { is_placed, is_dense: status.is_dense(), deployment, slow: Default::default() };
-    if idle.is_placed && !idle.is_dense && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0) {
+    let models = &status.extra.model_details;
+    let is_sole = models.len() <= 1 && models.iter().all(|model| model.state != ModelState::Unloaded);
+    let mut idle = Idle {
+        models: (!is_sole).then(|| models.clone()),
+        is_placed,
+        is_dense: status.is_dense(),
+        deployment,
+        slow: Default::default(),
+    };
+    if is_sole
+        && idle.is_placed
+        && !idle.is_dense
+        && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0)
+    {
         let plan = Request::Plan { trace: None, answers: None };
         if let Ok(proposal) = ask::<Proposal>(&config.data, &plan, |_, _, _| ()).await {
             let others_s = proposal.others_answer_s();
@@ -152,5 +164,6 @@ async fn mesh(config: &Config, status: &FullStatus) -> Vec<Finding> {
     let offsets = ask::<BTreeMap<NodeId, i64>>(&config.data, &Request::Clocks, |_, _, _| ()).await;
     let clocks = checks::clocks(&status.nodes, &offsets.unwrap_or_default());
     let peers = peers.iter().zip(&replies).map(|(peer, replies)| checks::peer(peer, replies, &idle));
-    checks::mesh(status).into_iter().chain(clocks).chain(peers).collect()
+    let models = idle.models.iter().flatten().map(checks::model);
+    checks::mesh(status).into_iter().chain(models).chain(clocks).chain(peers).collect()
 }

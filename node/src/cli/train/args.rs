@@ -22,13 +22,14 @@ pub(in crate::cli) struct Train {
     /// Files or folders with chats, prompts and completions (JSON lines or a JSON array), or plain text; `-` is stdin.
     #[arg(value_name = "DATA", required = true)]
     pub(super) files: Vec<PathBuf>,
-    /// Train the mesh's model, and publish the adapter under this name.
-    #[arg(long, conflicts_with_all = ["model", "out", "overwrite"])]
+    /// Train a model of the mesh, and publish the adapter under this name.
+    #[arg(long, conflicts_with_all = ["out", "overwrite"])]
     pub(super) name: Option<String>,
-    /// Train without a node: a checkpoint folder, slices from `coel model slice`, or a Hub name.
-    #[arg(long, value_name = "MODEL", requires = "out")]
+    /// With --name: one of the mesh's models [default: the default model]. With --out: a checkpoint folder, slices from
+    /// `coel model slice`, or a Hub name.
+    #[arg(long, value_name = "MODEL")]
     pub(super) model: Option<PathBuf>,
-    /// With --model: the folder for the adapter, in PEFT's format.
+    /// Train --model without a node, and write the adapter to this folder in PEFT's format.
     #[arg(long, value_name = "DIR", requires = "model")]
     pub(super) out: Option<PathBuf>,
     /// Replace an adapter that is already in --out.
@@ -50,7 +51,7 @@ pub(in crate::cli) struct Train {
     /// `cpu`, `cuda` or `cuda:N`. In a mesh, nodes that do not serve on CUDA use their CPU.
     #[arg(long, default_value = "cpu")]
     device: String,
-    /// Memory limit: for this process with --model, otherwise for each stage [default: half of the machine's; on a node, its
+    /// Memory limit: for this process with --out, otherwise for each stage [default: half of the machine's; on a node, its
     /// --train-memory].
     #[arg(long, value_name = "SIZE")]
     pub(super) memory: Option<Size>,

@@ -1,7 +1,6 @@
-//! The command's end of the adapter requests. Every function takes the data folder of a running node.
+//! The command's end of the adapter requests.
 
 use std::collections::VecDeque;
-use std::path::Path;
 
 use coel_adapters::stored::Manifest;
 use coel_adapters::{Adapter, AdapterError};
@@ -12,40 +11,45 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 use super::{AdapterRequest, Published};
-use crate::control::{ControlError, Reply, connect};
+use crate::control::{ControlError, Reply, Scope, connect};
 use crate::deployment::adapters::AdapterStatus;
 
-/// Every adapter, or the one that `only` names.
-pub(crate) async fn list(data: &Path, only: Option<&str>) -> Result<Vec<AdapterStatus>, ControlError> {
-    ask(data, AdapterRequest::List { only: only.map(str::to_owned) }).await
+/// The adapter that `only` names, or else all of the scope's model. If the scope names none, those of every model.
+pub(crate) async fn list(scope: Scope<'_>, only: Option<&str>) -> Result<Vec<AdapterStatus>, ControlError> {
+    let (scope, only) =
+        only.map(|only| scope.of_adapter(only)).map_or((scope, None), |(scope, only)| (scope, Some(only)));
+    ask(scope, AdapterRequest::List { only: only.map(str::to_owned) }).await
 }
 
-/// The model that the mesh serves.
-pub(crate) async fn model_spec(data: &Path) -> Result<ModelSpec, ControlError> {
-    ModelSpec::from_bytes(&ask::<Vec<u8>>(data, AdapterRequest::Model).await?).map_err(broken)
+/// The configuration of the scope's model.
+pub(crate) async fn model_spec(scope: Scope<'_>) -> Result<ModelSpec, ControlError> {
+    ModelSpec::from_bytes(&ask::<Vec<u8>>(scope, AdapterRequest::Model).await?).map_err(broken)
 }
 
 /// The model id that selects exactly the version that `reference` stands for now.
-pub(crate) async fn pinned_id(data: &Path, reference: &str) -> Result<String, ControlError> {
-    ask(data, AdapterRequest::Resolve { reference: reference.into() }).await
+pub(crate) async fn pinned_id(scope: Scope<'_>, reference: &str) -> Result<String, ControlError> {
+    let (scope, reference) = scope.of_adapter(reference);
+    ask(scope, AdapterRequest::Resolve { reference: reference.into() }).await
 }
 
 /// Makes the version that `reference` names current, or else the one before the current one.
-pub(crate) async fn roll_back(data: &Path, reference: &str) -> Result<Published, ControlError> {
-    ask(data, AdapterRequest::RollBack { reference: reference.into() }).await
+pub(crate) async fn roll_back(scope: Scope<'_>, reference: &str) -> Result<Published, ControlError> {
+    let (scope, reference) = scope.of_adapter(reference);
+    ask(scope, AdapterRequest::RollBack { reference: reference.into() }).await
 }
 
 /// Removes `NAME@VERSION` or all of `NAME`. Returns the current version, if any is left.
-pub(crate) async fn remove(data: &Path, reference: &str) -> Result<Option<Published>, ControlError> {
-    ask(data, AdapterRequest::Remove { reference: reference.into() }).await
+pub(crate) async fn remove(scope: Scope<'_>, reference: &str) -> Result<Option<Published>, ControlError> {
+    let (scope, reference) = scope.of_adapter(reference);
+    ask(scope, AdapterRequest::Remove { reference: reference.into() }).await
 }
 
 /// Makes `adapter` the current version of `name`. Returns once it is in the log and, if possible, on a second node.
-pub(crate) async fn publish(data: &Path, name: &str, adapter: &Adapter) -> Result<Published, ControlError> {
+pub(crate) async fn publish(scope: Scope<'_>, name: &str, adapter: &Adapter) -> Result<Published, ControlError> {
     let (manifest, layers) = adapter.encode();
     let manifest = manifest.encode();
     let request = AdapterRequest::Publish { name: name.into(), manifest_bytes: manifest.len() as u64 };
-    let mut call = Call::open(data, request).await?;
+    let mut call = Call::open(scope, request).await?;
     for blob in [manifest].into_iter().chain(layers) {
         call.announced().await?;
         call.0.write_all(&blob).await.map_err(broken)?;
@@ -54,8 +58,9 @@ pub(crate) async fn publish(data: &Path, name: &str, adapter: &Adapter) -> Resul
 }
 
 /// All layers of `NAME` or `NAME@VERSION`.
-pub(crate) async fn download(data: &Path, reference: &str) -> Result<Adapter, ControlError> {
-    let mut call = Call::open(data, AdapterRequest::Download { reference: reference.into() }).await?;
+pub(crate) async fn download(scope: Scope<'_>, reference: &str) -> Result<Adapter, ControlError> {
+    let (scope, reference) = scope.of_adapter(reference);
+    let mut call = Call::open(scope, AdapterRequest::Download { reference: reference.into() }).await?;
     let manifest = Manifest::decode(&call.blob().await?).map_err(broken)?;
     let mut blobs = VecDeque::new();
     for _ in &manifest.layers {
@@ -65,8 +70,8 @@ pub(crate) async fn download(data: &Path, reference: &str) -> Result<Adapter, Co
     manifest.load(.., |_| Ok::<_, AdapterError>(blobs.pop_front().unwrap_or_default())).map_err(broken)
 }
 
-async fn ask<T: DeserializeOwned>(data: &Path, request: AdapterRequest) -> Result<T, ControlError> {
-    Call::open(data, request).await?.result().await
+async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: AdapterRequest) -> Result<T, ControlError> {
+    Call::open(scope, request).await?.result().await
 }
 
 /// A request that has been sent.
@@ -79,8 +84,8 @@ enum Line {
 }
 
 impl Call {
-    async fn open(data: &Path, request: AdapterRequest) -> Result<Self, ControlError> {
-        Ok(Self(BufReader::new(connect(data, request).await?.1)))
+    async fn open(scope: Scope<'_>, request: AdapterRequest) -> Result<Self, ControlError> {
+        Ok(Self(BufReader::new(connect(scope, request).await?.1)))
     }
 
     async fn line(&mut self) -> Result<Line, ControlError> {

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::TAG;
 use crate::base::ids;
-use crate::control::{ControlError, NodeFile, Reply};
+use crate::control::{ControlError, NodeFile, Reply, Scope};
 use crate::training::entry::{Ask, ModelFiles, Plan};
 use crate::training::lower_priority;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
@@ -31,7 +31,7 @@ const OPEN_PAUSE: Duration = Duration::from_secs(1);
 /// Sees what is being prepared, the bytes that are ready, and all bytes.
 type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
-/// The model of the node on a data folder.
+/// A model of the node on a data folder.
 pub(crate) struct Mesh {
     /// As in `/v1/models`.
     pub name: String,
@@ -57,14 +57,19 @@ pub(crate) struct MeshRoute {
 
 impl Mesh {
     /// Reads the model's configuration and tokenizer, but no weights.
-    pub fn connect(data: &Path) -> anyhow::Result<Self> {
-        let mut connection = Connection::open(data, &Ask::Model)?;
+    pub fn connect(Scope { data, model }: Scope<'_>) -> anyhow::Result<Self> {
+        let mut connection = Connection::open(data, &model.map_or(Ask::Model, |model| Ask::NamedModel(model.into())))?;
         let ModelFiles { id, name, files } = connection.recv_value(&mut |_, _| ())?;
         let files: BTreeMap<_, _> = files.into_iter().map(|(name, bytes)| (name, bytes.into_vec())).collect();
         let spec = ModelSpec::from_bytes(files.get("config.json").context("the model has no config.json")?)?;
         let text = TextModel::from_files(spec.config(), &files)?;
         let (data, run) = (data.to_owned(), rand::random());
         Ok(Self { name, id: id.to_string(), spec, text, model: id, data, run, _connection: connection })
+    }
+
+    /// This model, even if another one becomes the default.
+    pub fn scope(&self) -> Scope<'_> {
+        Scope::new(&self.data, &self.id)
     }
 
     /// Chooses nodes and has them prepare their layers. Without a `precision`, weights are used as they are served. The calling

@@ -3,16 +3,13 @@
 //! `coel status`, `coel plan`, the metrics and the dashboard all report these.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use coel_store::{Cause, Extensions, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveStatus, budget_bytes};
 use crate::base::ids;
-use crate::base::metrics::{LoadMetrics, Metrics};
 use crate::config::Size;
-use crate::deployment::hosting::Loaded;
 use crate::mesh::MeshView;
 use crate::placement::model_to_serve;
 
@@ -137,34 +134,6 @@ impl PlacementDetails {
 fn has_shed_memory(extensions: &Extensions, node: NodeId) -> bool {
     let mut causes = extensions.moves.iter().filter(|one| one.node == node).map(|one| one.cause);
     causes.rfind(|cause| matches!(cause, Cause::MemoryPressure | Cause::LoadEnded)) == Some(Cause::MemoryPressure)
-}
-
-/// Updates the metrics on outside load, mesh settings, stages and moves.
-pub(crate) fn update_metrics(view: &MeshView, loaded: &Loaded, metrics: &Metrics) {
-    let details = PlacementDetails::of(view);
-    let LoadMetrics {
-        memory_headroom, compute_headroom, allowance_bytes, busy, critical, replicas_wanted, frozen, ..
-    } = &metrics.load;
-    if let Some(status) = view.gossip().status() {
-        memory_headroom.set(f64::from(status.memory) / 255.0);
-        compute_headroom.set(f64::from(status.compute) / 255.0);
-    }
-    if let Some(own) = details.allowance(view.node()) {
-        allowance_bytes.set(own.memory_bytes as i64);
-        busy.set(own.busy.into());
-        critical.set(own.critical.into());
-    }
-    replicas_wanted.set(details.replicas_wanted as i64);
-    frozen.set(details.precision_frozen.into());
-    let released = loaded.released();
-    metrics.load.paged_bytes.inner().store(released.paged_bytes, Ordering::Relaxed);
-    metrics.load.prefix_cache_bytes.inner().store(released.prefix_cache_bytes, Ordering::Relaxed);
-    let extensions = view.extensions();
-    metrics.note_moves(&extensions.move_totals);
-    let deployment = model_to_serve(&view.state()).map(|(model, _)| extensions.deployment(model));
-    metrics.layers.set(loaded.stages().iter().map(|(_, model)| model.engine.layers().len() as i64).sum());
-    metrics.stages.set(deployment.map_or(0, |deployment| deployment.stages.len() as i64));
-    metrics.layout_pending.set(deployment.is_some_and(|deployment| deployment.pending.is_some()).into());
 }
 
 #[cfg(test)]

@@ -44,7 +44,11 @@ pub(crate) fn budget_bytes(offer: &Offer, devices: Option<&Arc<StageOffer>>, cou
 
 /// The sum of all engines' ledgers; `None` while there is no engine.
 pub(crate) fn total_ledger(loaded: &Loaded) -> Option<Ledger> {
-    loaded.engines().iter().map(|model| model.engine.memory()).reduce(|sum, one| Ledger {
+    sum_ledgers(loaded.engines().iter().map(|model| model.engine.memory()))
+}
+
+pub(super) fn sum_ledgers(ledgers: impl Iterator<Item = Ledger>) -> Option<Ledger> {
+    ledgers.reduce(|sum, one| Ledger {
         trunk_bytes: sum.trunk_bytes + one.trunk_bytes,
         expert_bytes: sum.expert_bytes + one.expert_bytes,
         disk_cache_bytes_reserved: sum.disk_cache_bytes_reserved + one.disk_cache_bytes_reserved,

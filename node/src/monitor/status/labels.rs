@@ -16,6 +16,8 @@ impl FullStatus {
         labels.relabel(self.base.node_id, &mut self.base.name);
         self.base.nodes.iter_mut().for_each(|node| labels.relabel(node.node_id, &mut node.name));
         self.extra.deployment.hops_mut().for_each(|hop| labels.relabel(hop.node, &mut hop.name));
+        let shares = self.extra.model_details.iter_mut().flat_map(|model| &mut model.shares);
+        shares.for_each(|share| labels.relabel(share.node, &mut share.name));
         self.extra.placement.relabel(&labels);
         self
     }

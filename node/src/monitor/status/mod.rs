@@ -9,6 +9,8 @@ mod devices;
 mod extended;
 mod labels;
 mod lag;
+mod metrics;
+mod models;
 mod moves;
 mod paging;
 mod report;
@@ -24,12 +26,14 @@ use serde::{Deserialize, Serialize};
 pub use crate::compat::in_status::*;
 pub use crate::deployment::adapters::{AdapterStatus, VersionStatus};
 pub use crate::deployment::readiness::ReadinessView;
+pub use crate::deployment::{ModelShare, ModelState, ModelSummary};
 pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
-pub(crate) use details::update_metrics;
 pub use details::{NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
 pub use extended::Extended;
+pub(crate) use metrics::{update_metrics, update_node_metrics};
+pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
 pub use report::StatusView;
 
@@ -55,9 +59,18 @@ pub struct StatusDetails {
     /// Stages and the route.
     #[serde(default)]
     pub deployment: DeploymentStatus,
-    /// The adapters of the served model.
+    /// The adapters of the selected model.
     #[serde(default)]
     pub adapters: Vec<AdapterStatus>,
+    /// The model that the rest of the document describes: the default one, unless the request named another.
+    #[serde(default)]
+    pub selected_model: Option<ModelInfo>,
+    /// Every registered model, by name.
+    #[serde(default)]
+    pub model_details: Vec<ModelSummary>,
+    /// Removed models whose weights some members have not yet deleted.
+    #[serde(default)]
+    pub removals: Vec<RemovalStatus>,
 }
 
 /// A node's own figures that [`OwnStatus`] does not have.

@@ -58,7 +58,7 @@ pub struct StatusView {
 }
 
 impl StatusView {
-    /// The whole status document, now.
+    /// The status document of the view's model, now.
     pub(crate) fn full(&self) -> FullStatus {
         let (deployment, devices) = (self.deployment(), devices(&self.loaded));
         let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
@@ -77,7 +77,15 @@ impl StatusView {
         let adapters = self.loaded.adapters().registry().map(|adapters| adapters.statuses()).unwrap_or_default();
         Extended {
             base,
-            extra: StatusDetails { own, placement: PlacementDetails::of(&self.view), deployment, adapters },
+            extra: StatusDetails {
+                own,
+                placement: PlacementDetails::of(&self.view),
+                deployment,
+                adapters,
+                selected_model: None,
+                model_details: Vec::new(),
+                removals: Vec::new(),
+            },
         }
     }
 
@@ -314,7 +322,7 @@ impl StatusView {
 }
 
 /// Equal states encode to equal bytes.
-fn state_hash(state: &State) -> String {
+pub(super) fn state_hash(state: &State) -> String {
     let encoded = cbor::to_vec(state).expect("the state is plain data");
     blake3::hash(&encoded).to_hex().to_string()
 }

@@ -1,0 +1,135 @@
+//! Metrics with one series for each registered model.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, PoisonError};
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
+
+/// The values of the `state` label.
+const STATES: [&str; 5] = ["unloaded", "loading", "loaded", "unloading", "removing"];
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ByModel {
+    model: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ByState {
+    model: String,
+    state: &'static str,
+}
+
+/// One model's figures on this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ModelFigures {
+    pub name: String,
+    /// `unloaded`, `loading`, `loaded`, `unloading` or `removing`.
+    pub state: &'static str,
+    pub share_bytes: u64,
+    pub memory_bytes: u64,
+    pub requests_running: u64,
+    /// Requests that wait for the model to be loaded.
+    pub requests_waiting: u64,
+    pub requests: u64,
+    pub loads: u64,
+}
+
+/// The series of all models.
+#[derive(Debug, Default)]
+pub(super) struct ModelMetrics {
+    state: Family<ByState, Gauge>,
+    share_bytes: Family<ByModel, Gauge>,
+    memory_bytes: Family<ByModel, Gauge>,
+    requests_running: Family<ByModel, Gauge>,
+    requests_waiting: Family<ByModel, Gauge>,
+    requests: Family<ByModel, Counter>,
+    loads: Family<ByModel, Counter>,
+    /// The models that have series.
+    names: Mutex<BTreeSet<String>>,
+}
+
+impl ModelMetrics {
+    pub fn register(registry: &mut Registry) -> Self {
+        let own = Self::default();
+        let help = "1 for the model's state: unloaded, loading, loaded, unloading or removing";
+        registry.register("model_state", help, own.state.clone());
+        for (name, help, family) in [
+            ("model_share", "The model's share of this node's memory budget", &own.share_bytes),
+            ("model_memory", "Reserved for the model on this node", &own.memory_bytes),
+        ] {
+            registry.register_with_unit(name, help, Unit::Bytes, family.clone());
+        }
+        for (name, help, family) in [
+            ("model_requests_running", "This node's admitted requests for the model", &own.requests_running),
+            ("model_requests_waiting", "This node's requests that wait for the model to load", &own.requests_waiting),
+        ] {
+            registry.register(name, help, family.clone());
+        }
+        for (name, help, family) in [
+            ("model_requests", "Requests admitted for the model on this node", &own.requests),
+            ("model_loads", "Loads of the model since this node started", &own.loads),
+        ] {
+            registry.register(name, help, family.clone());
+        }
+        own
+    }
+
+    pub fn set(&self, models: &[ModelFigures]) {
+        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let gauges = [&self.share_bytes, &self.memory_bytes, &self.requests_running, &self.requests_waiting];
+        let counters = [&self.requests, &self.loads];
+        let current: BTreeSet<_> = models.iter().map(|model| model.name.clone()).collect();
+        for model in names.difference(&current) {
+            let label = ByModel { model: model.clone() };
+            gauges.iter().for_each(|family| _ = family.remove(&label));
+            counters.iter().for_each(|family| _ = family.remove(&label));
+            STATES.into_iter().for_each(|state| _ = self.state.remove(&ByState { model: model.clone(), state }));
+        }
+        *names = current;
+        for model in models {
+            let label = ByModel { model: model.name.clone() };
+            let values = [model.share_bytes, model.memory_bytes, model.requests_running, model.requests_waiting];
+            for (family, value) in gauges.iter().zip(values) {
+                family.get_or_create(&label).set(i64::try_from(value).unwrap_or(i64::MAX));
+            }
+            for (family, count) in counters.iter().zip([model.requests, model.loads]) {
+                family.get_or_create(&label).inner().store(count, Ordering::Relaxed);
+            }
+            for state in STATES {
+                self.state
+                    .get_or_create(&ByState { model: model.name.clone(), state })
+                    .set((state == model.state).into());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::Metrics;
+
+    #[test]
+    fn series_follow_their_model_and_vanish_with_it() {
+        let metrics = Metrics::default();
+        let model = |name: &str, state| ModelFigures { name: name.into(), state, loads: 2, ..ModelFigures::default() };
+        metrics.note_models(&[model("gone", "loaded"), model("a\"b", "loading")]);
+        metrics.note_models(&[ModelFigures { share_bytes: 7, ..model("a\"b", "loaded") }]);
+        let text = metrics.text();
+        for line in [
+            r#"coel_model_state{model="a\"b",state="loaded"} 1"#,
+            r#"coel_model_state{model="a\"b",state="loading"} 0"#,
+            r#"coel_model_share_bytes{model="a\"b"} 7"#,
+            r#"coel_model_loads_total{model="a\"b"} 2"#,
+        ] {
+            assert!(text.contains(line), "{line} not in\n{text}");
+        }
+        assert!(!text.contains("gone"), "{text}");
+    }
+}

@@ -1,0 +1,183 @@
+//! `coel model ls`, `load`, `unload`, `rm`, `default` and `alias`.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::Path;
+
+use clap::Args;
+use serde::de::DeserializeOwned;
+
+use super::console::{note, single_line};
+use super::print::{self, Progress};
+use super::{ClientArgs, Failure, until_ctrl_c};
+use crate::control::models::{self, ModelRequest, Removed};
+use crate::control::{ControlError, Scope};
+use crate::monitor::status::ModelSummary;
+
+const NO_MODELS: &str = "has no models; add one with `coel model pull` or `coel model import`";
+
+/// A command that acts on one model.
+#[derive(Debug, Args)]
+pub struct Named {
+    /// Name or id of a model, as shown by `coel model ls`.
+    model: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// `coel model load`.
+#[derive(Debug, Args)]
+pub struct Load {
+    #[command(flatten)]
+    named: Named,
+    /// Keep it loaded: no other model evicts it.
+    #[arg(long)]
+    pin: bool,
+    /// Let other models evict it again.
+    #[arg(long, conflicts_with = "pin")]
+    unpin: bool,
+}
+
+/// `coel model default`.
+#[derive(Debug, Args)]
+pub struct SetDefault {
+    /// Name, id or alias of the new default model.
+    model: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// `coel model alias`.
+#[derive(Debug, Args)]
+pub struct Alias {
+    /// The other name, which requests and commands then accept. Without MODEL, shows what it stands for.
+    alias: Option<String>,
+    /// Name or id of the model that it stands for.
+    model: Option<String>,
+    /// Remove the alias. The model stays.
+    #[arg(long, requires = "alias", conflicts_with = "model")]
+    rm: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Sends a request, and shows its progress.
+pub async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ModelRequest) -> Result<T, ControlError> {
+    let mut progress = Progress::new();
+    let show = |what: &str, done, total| if total == 0 { progress.note(what) } else { progress.set(what, done, total) };
+    models::ask(scope, &request, show).await
+}
+
+/// Like [`ask`], until Ctrl-C.
+async fn send<T: DeserializeOwned>(scope: Scope<'_>, request: ModelRequest) -> Result<T, Failure> {
+    let interrupted = || Failure::new("interrupted. The mesh may still complete the change; see `coel model ls`");
+    Ok(until_ctrl_c(ask(scope, request)).await.ok_or_else(interrupted)??)
+}
+
+async fn summaries(data: &Path) -> Result<Vec<ModelSummary>, Failure> {
+    Ok(Scope::from(data).status().await?.model_list())
+}
+
+/// `coel model ls`.
+pub async fn list(client: ClientArgs) -> Result<(), Failure> {
+    let status = Scope::from(&*client.data.dir).status().await?;
+    if client.output.json {
+        return print::json(&status.model_list());
+    }
+    let (status, mut out) = (status.labelled(), std::io::stdout());
+    match &status.model_list()[..] {
+        [] => note(format_args!("The mesh {NO_MODELS}.")),
+        models => print::models::list(&mut out, models, true)?,
+    }
+    Ok(print::models::removals(&mut out, &status.extra.removals)?)
+}
+
+impl Named {
+    async fn send<T: DeserializeOwned>(&self, request: ModelRequest) -> Result<T, Failure> {
+        send(Scope::new(&self.client.data.dir, &self.model), request).await
+    }
+
+    /// `coel model unload`.
+    pub async fn unload(self) -> Result<(), Failure> {
+        let model: ModelSummary = self.send(ModelRequest::Unload).await?;
+        if self.client.output.json {
+            return print::json(&model);
+        }
+        note(format_args!("Unloaded {}.", single_line(&model.name)));
+        Ok(())
+    }
+
+    /// `coel model rm`.
+    pub async fn remove(self) -> Result<(), Failure> {
+        let removed: Removed = self.send(ModelRequest::Remove).await?;
+        if self.client.output.json {
+            return print::json(&removed);
+        }
+        note(format_args!("Removed {}.", single_line(&removed.name)));
+        if !removed.absent.is_empty() {
+            let absent = removed.absent.join(", ");
+            note(format_args!(
+                "These nodes still have to delete their copies, and will when they are up: {}.",
+                single_line(&absent)
+            ));
+        }
+        if let Some(default) = &removed.new_default {
+            note(format_args!("The default model is now {}.", single_line(default)));
+        }
+        Ok(())
+    }
+}
+
+impl Load {
+    pub async fn run(self) -> Result<(), Failure> {
+        let pin = (self.pin || self.unpin).then_some(self.pin);
+        let model: ModelSummary = self.named.send(ModelRequest::Load { pin }).await?;
+        if self.named.client.output.json {
+            return print::json(&model);
+        }
+        note(format_args!("{} is loaded{}.", single_line(&model.name), if model.pinned { " and pinned" } else { "" }));
+        Ok(())
+    }
+}
+
+impl SetDefault {
+    pub async fn run(self) -> Result<(), Failure> {
+        let data = &self.client.data.dir;
+        let model: ModelSummary = match &self.model {
+            Some(model) => send(Scope::new(data, model), ModelRequest::Default).await?,
+            None => {
+                let default = summaries(data).await?.into_iter().find(|model| model.default);
+                default.ok_or_else(|| Failure::new(format!("the mesh {NO_MODELS}")))?
+            }
+        };
+        if self.client.output.json {
+            return print::json(&model);
+        }
+        Ok(writeln!(std::io::stdout(), "{}", single_line(&model.name))?)
+    }
+}
+
+impl Alias {
+    pub async fn run(self) -> Result<(), Failure> {
+        let Self { alias, model, rm, client } = self;
+        let (data, is_change) = (&*client.data.dir, rm || model.is_some());
+        if let Some(alias) = alias.clone().filter(|_| is_change) {
+            let request = if rm { ModelRequest::Unalias { alias } } else { ModelRequest::Alias { alias } };
+            send::<()>(Scope { data, model: model.as_deref() }, request).await?;
+        }
+        let models = summaries(data).await?;
+        let each = models.iter().flat_map(|model| model.aliases.iter().map(move |alias| (alias, &model.name)));
+        let shown: BTreeMap<_, _> = each.filter(|(one, _)| alias.as_ref().is_none_or(|alias| alias == *one)).collect();
+        match &alias {
+            Some(alias) if !is_change && shown.is_empty() => return Err(Failure::new(models::unknown_alias(alias))),
+            _ if client.output.json => return print::json(&shown),
+            Some(alias) if rm => note(format_args!("Removed the alias {}.", single_line(alias))),
+            _ if shown.is_empty() => note("The mesh has no aliases. `coel model alias ALIAS MODEL` adds one."),
+            _ => {
+                let rows = shown.into_iter().map(|(alias, model)| vec![alias.clone(), model.clone()]);
+                writeln!(std::io::stdout(), "{}", print::table(&["alias", "model"], 2, rows))?;
+            }
+        }
+        Ok(())
+    }
+}

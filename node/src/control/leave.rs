@@ -1,0 +1,153 @@
+//! `coel leave` on the node: hands over its part of every model, then leaves the mesh.
+
+use std::time::Duration;
+
+use coel_store::{Command, NodeId, Resident, Split};
+use futures::future::join_all;
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
+use super::handover::Handover;
+use super::weights;
+use crate::deployment::Deployments;
+use crate::mesh::MeshView;
+use crate::placement::model_to_serve;
+
+/// How long `leave` waits for others to take over what this node holds: a download of all of it.
+const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
+/// How long `leave` waits for answers that are being written here. Longer ones are cut off, and their clients are told.
+const ANSWERS_DEADLINE: Duration = Duration::from_secs(60);
+
+/// The residency of the view's model, if that is loaded.
+pub(super) fn resident(view: &MeshView) -> Option<Resident> {
+    let log = view.log().replicated().borrow().clone();
+    log.extensions.resident(&log.state, model_to_serve(&log.state)?.0)
+}
+
+/// Refuses a handover while the placement is frozen for a member on another release.
+fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
+    let (state, extensions) = (view.state(), view.extensions());
+    let holds = |&node: &NodeId| {
+        let placement = state.placement.as_ref();
+        placement.is_some_and(|placement| {
+            Handover { node, placement, deployment: extensions.deployment(placement.model) }.is_assigned()
+        })
+    };
+    match view.other_releases().into_keys().find(holds) {
+        Some(node) => Err(format!(
+            "layers and experts cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
+            state.labels().of(node)
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Whether the view's model needs another node to take over this one's layers, even if it is not split by them.
+fn depends_on_layers_here(view: &MeshView) -> bool {
+    let node = view.node();
+    // With shares, this may be the only node that runs the model.
+    let has_share = resident(view).is_some_and(|resident| resident.share(node).is_some_and(|bytes| bytes > 0));
+    has_share || view.extensions().deployments.values().any(|model| model.stages_of(node).next().is_some())
+}
+
+/// Waits until this node is assigned nothing of the view's model and other nodes run its layers, or until that is unloaded.
+async fn handed_over(view: &MeshView, ran_layers: bool) {
+    let (node, mut changes, mut updates) = (view.node(), view.changes(), view.log().extensions());
+    let mut awaits_layers = ran_layers;
+    loop {
+        let (state, extensions) = (view.state(), view.extensions());
+        let Some(placement) = state.placement.as_ref().filter(|_| resident(view).is_some()) else { return };
+        let deployment = extensions.deployment(placement.model);
+        let handover = Handover { node, placement, deployment };
+        // Nodes that are too small for the whole trunk depend on this one's, and will fetch their stages from it.
+        awaits_layers |= deployment.stages_of(node).next().is_some()
+            || (extensions.split != Split::Experts
+                && placement.trunk_ready.contains(&node)
+                && view.too_small_for_trunk().difference(&view.down()).next().is_some());
+        let layers = view.model_meta(placement.model).map(|meta| meta.config.num_hidden_layers);
+        let is_covered = || layers.is_some_and(|layers| handover.is_covered(layers, &view.down()));
+        if !handover.is_assigned() && (!awaits_layers || is_covered()) {
+            return;
+        }
+        let is_running = tokio::select! {
+            is_running = changes.changed() => is_running,
+            updated = updates.changed() => updated.is_ok(),
+        };
+        if !is_running {
+            // The node is stopping, and the next proposal says so.
+            return;
+        }
+    }
+}
+
+/// Copies to other nodes what only this one has of the models that no planner moves away from it.
+async fn hand_over_idle_weights(models: &[CommandHandles]) -> Result<(), String> {
+    for model in models.iter().filter(|model| model.view.model().is_some()) {
+        if resident(&model.view).is_none_or(|resident| resident.share(model.view.node()) == Some(0)) {
+            weights::hand_over(model).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Hands over what this node holds, then leaves. Refused before anything changes where the others could not take it.
+pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deployments>) -> Result<(), String> {
+    let (view, log) = (&handles.view, handles.view.log());
+    let node = view.node();
+    if !view.is_caught_up(&view.state()) {
+        return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
+    }
+    if view.state().members.keys().all(|member| *member == node) {
+        let data = handles.importer.data.display();
+        return Err(format!(
+            "this is the last node of the mesh. Stop it; `coel join INVITE` takes it to another mesh, with its weights. To end the mesh for \
+             good, delete {data}/log"
+        ));
+    }
+    let _departure = handles.departure.lock().await;
+    check_quorum(view)?;
+    let models = handles.of_each_model(deployments);
+    for CommandHandles { view, .. } in &models {
+        check_not_upgrading(view)?;
+        if resident(view).is_some_and(|resident| resident.shares.is_none()) {
+            once_known(view, || view.context().can_spare(&view.facts(), node)).await?;
+        }
+    }
+    if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
+        once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
+    }
+    for adapters in models.iter().filter_map(|model| model.status.loaded.adapters().registry().ok()) {
+        adapters.hand_over().await?;
+    }
+    hand_over_idle_weights(&models).await?;
+    let handovers: Vec<_> =
+        models.iter().map(|model| handed_over(&model.view, depends_on_layers_here(&model.view))).collect();
+    propose(view, Command::Leaving { node, leaving: true }).await?;
+    if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
+        return Err("the other nodes did not take over this node's layers and experts in time, so it stays. `coel \
+                    status` shows why"
+            .into());
+    }
+    // A model may have been unloaded or added in the meantime.
+    hand_over_idle_weights(&handles.of_each_model(deployments)).await?;
+    // Other nodes compute for the answers being written here meanwhile. Once this node is no member, none does.
+    handles.answers.close();
+    if timeout(ANSWERS_DEADLINE, handles.answers.idle()).await.is_err() {
+        warn!("leaving while requests are still running");
+    }
+    handles.lifecycle.set_leaving(true);
+    match let_go(view, &Command::Leave { node }).await {
+        Err(why) if view.state().members.contains_key(&node) => {
+            handles.lifecycle.set_leaving(false);
+            handles.answers.open();
+            return Err(why);
+        }
+        // Done; or done, and the answer was lost.
+        _ => {}
+    }
+    // A voter that stops before its vote has passed on could take the quorum with it. If it is stopped all the same, it goes on with this when
+    // it is started again.
+    log.vote_passed_on().await;
+    Ok(())
+}

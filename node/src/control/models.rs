@@ -1,0 +1,222 @@
+//! Control requests that load, unload, remove and name models, and the client call that makes them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coel_store::{ModelId, Update};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use super::{ControlError, Conversation, Reply, Scope, exchange, on_progress};
+use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
+use crate::import::Importer;
+use crate::import::pull::registered_as;
+use crate::mesh::MeshView;
+
+/// Names that always mean the default model.
+const RESERVED: [&str; 2] = ["default", "coel"];
+const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
+/// A shorter wait is not explained.
+const QUIET_WAIT: Duration = Duration::from_secs(2);
+
+/// What a command asks about the model that its line names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do")]
+pub(crate) enum ModelRequest {
+    /// Sets or clears the pin, if given. Replies with a [`ModelSummary`] once this node serves the model.
+    #[serde(rename = "model_load")]
+    Load { pin: Option<bool> },
+    /// Replies with a [`ModelSummary`].
+    #[serde(rename = "model_unload")]
+    Unload,
+    /// Replies with [`Removed`].
+    #[serde(rename = "model_remove")]
+    Remove,
+    /// Makes it the default. Replies with a [`ModelSummary`].
+    #[serde(rename = "model_default")]
+    Default,
+    /// Replies with nothing.
+    #[serde(rename = "model_alias")]
+    Alias { alias: String },
+    /// Removes an alias of any model. Replies with nothing.
+    #[serde(rename = "model_unalias")]
+    Unalias { alias: String },
+    /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, if any.
+    #[serde(rename = "model_identify")]
+    Identify { dir: PathBuf },
+}
+
+impl ModelRequest {
+    /// How every value of the `do` tag begins.
+    pub(super) const TAG_PREFIX: &str = "model_";
+}
+
+/// A model that the mesh no longer has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Removed {
+    pub id: String,
+    pub name: String,
+    /// The members that have not yet deleted its weights.
+    pub absent: Vec<String>,
+    /// The model that has replaced it as the default.
+    pub new_default: Option<String>,
+}
+
+/// Sends the request. `progress` sees bytes done of a total, or a reason for waiting with a total of 0.
+pub(crate) async fn ask<T: DeserializeOwned>(
+    scope: Scope<'_>,
+    request: &ModelRequest,
+    progress: impl FnMut(&str, u64, u64),
+) -> Result<T, ControlError> {
+    exchange(scope, request, on_progress(progress)).await.map_err(|error| match error {
+        ControlError::Refused(why) if why.starts_with("not a request: unknown variant") => {
+            ControlError::Refused("the node runs an older release with one model only; restart it to upgrade".into())
+        }
+        error => error,
+    })
+}
+
+pub(crate) fn unknown_alias(alias: &str) -> String {
+    format!("the mesh has no alias '{alias}'; `coel model alias` lists them")
+}
+
+pub(super) async fn handle(
+    conversation: &mut Conversation,
+    importer: &Importer,
+    deployments: &Deployments,
+    request: ModelRequest,
+) -> Result<Value, String> {
+    let (view, asked) = (deployments.view(), conversation.model.clone());
+    if !view.is_caught_up(&view.state()) && !matches!(request, ModelRequest::Identify { .. }) {
+        return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
+    }
+    view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
+    let find = || {
+        let deployment = deployments.find(Some(asked.as_deref().ok_or("the request names no model")?))?;
+        let id =
+            deployment.model.ok_or("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
+        Ok::<_, String>((id, deployment))
+    };
+    Ok(match request {
+        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir.into()).await?),
+        ModelRequest::Load { pin } => {
+            let (id, deployment) = find()?;
+            load(conversation, deployments, id, &deployment, pin).await?;
+            json!(deployment.summary())
+        }
+        ModelRequest::Unload => {
+            let (id, deployment) = find()?;
+            with_progress(conversation, &deployment, deployments.unload(id)).await??;
+            json!(deployment.summary())
+        }
+        ModelRequest::Remove => {
+            let (id, deployment) = find()?;
+            let ModelSummary { name, aliases, default, .. } = deployment.summary();
+            if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
+                return Err(format!(
+                    "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
+                ));
+            }
+            let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
+            let labels = view.state().labels();
+            let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
+            json!(Removed {
+                id: id.to_string(),
+                name,
+                absent: absent.into_iter().map(|node| labels.of(node)).collect(),
+                new_default: successor.map(|next| next.summary().name),
+            })
+        }
+        ModelRequest::Default => {
+            let (id, deployment) = find()?;
+            commit(view, Update::SetDefault(id)).await?;
+            json!(deployment.summary())
+        }
+        ModelRequest::Alias { alias } if RESERVED.contains(&alias.as_str()) => {
+            return Err(format!("'{alias}' always means the default model; set that with `coel model default MODEL`"));
+        }
+        ModelRequest::Alias { alias } => {
+            json!(commit(view, Update::Alias { name: alias, model: Some(find()?.0) }).await?)
+        }
+        ModelRequest::Unalias { alias } if !view.extensions().aliases.contains_key(&alias) => {
+            return Err(unknown_alias(&alias));
+        }
+        ModelRequest::Unalias { alias } => json!(commit(view, Update::Alias { name: alias, model: None }).await?),
+    })
+}
+
+/// Pins first, so that nothing evicts the model between its load and its pin. A load that fails leaves no new pin.
+async fn load(
+    conversation: &mut Conversation,
+    deployments: &Deployments,
+    model: ModelId,
+    deployment: &Deployment,
+    pin: Option<bool>,
+) -> Result<(), String> {
+    let view = deployments.view();
+    let change = pin.filter(|pinned| *pinned != view.extensions().pinned.contains(&model));
+    if let Some(pinned) = change {
+        commit(view, Update::Pin { model, pinned }).await?;
+    }
+    let Err(why) = with_progress(conversation, deployment, deployments.load(model)).await? else { return Ok(()) };
+    match change {
+        Some(true) if commit(view, Update::Pin { model, pinned: false }).await.is_err() => {
+            Err(format!("{why}. It stays pinned until `coel model unload`"))
+        }
+        _ => Err(why),
+    }
+}
+
+/// Commits the update and waits until this node has applied it, so that the user's next command sees it.
+async fn commit(view: &MeshView, update: Update) -> Result<(), String> {
+    view.update_for_person(update).await.map_err(|error| error.to_string())?;
+    // The update is committed whether or not the barrier succeeds.
+    let _ = view.update_for_person(Update::Sync).await;
+    Ok(())
+}
+
+/// Reports the model's progress until `work` is done. Fails if the client disconnects first.
+async fn with_progress<T>(
+    conversation: &mut Conversation,
+    deployment: &Deployment,
+    work: impl Future<Output = T>,
+) -> Result<T, String> {
+    tokio::pin!(work);
+    let mut period = interval_at(Instant::now() + PROGRESS_PERIOD, PROGRESS_PERIOD);
+    period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut last, mut since, mut explained) = (None, Instant::now(), false);
+    loop {
+        tokio::select! {
+            done = &mut work => return Ok(done),
+            () = conversation.closed() => return Err("the client has disconnected".into()),
+            _ = period.tick() => {}
+        }
+        let model = deployment.summary();
+        let is_registered = deployment.model.is_some_and(|id| deployment.view.state().models.contains_key(&id));
+        let now = Some((is_registered, model.state, model.bytes_held));
+        if last != now {
+            (last, since, explained) = (now, Instant::now(), false);
+        }
+        if model.state == ModelState::Loading && model.bytes_assigned > 0 {
+            let (done, total) = (model.bytes_held, model.bytes_assigned);
+            conversation.say(&Reply::Progress { what: "loading weights, bytes".into(), done, total }).await;
+        }
+        if since.elapsed() >= QUIET_WAIT && !std::mem::replace(&mut explained, true) {
+            let what = if is_registered { reason(&model) } else { "Waiting for the nodes to free their disks.".into() };
+            conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+        }
+    }
+}
+
+/// Why a change of the model's state is not complete yet.
+fn reason(model: &ModelSummary) -> String {
+    let name = &model.name;
+    match (model.state, model.problem.as_ref().or(model.waiting_for.as_ref())) {
+        (ModelState::Unloading | ModelState::Removing, _) => format!("Waiting for the running requests of {name}."),
+        (_, Some(why)) => format!("Not ready yet: {why}"),
+        (ModelState::Unloaded, None) => format!("Waiting for memory for {name}."),
+        (_, None) => format!("Waiting for the mesh; {name} is {}.", model.state),
+    }
+}

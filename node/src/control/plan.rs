@@ -1,0 +1,85 @@
+//! `coel plan` on the node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coel_model::tools::trace::RouteTrace;
+use coel_store::{NodeId, Split};
+use serde_json::{Value, json};
+
+use super::commands::CommandHandles;
+use super::leave::resident;
+use crate::base::system::run_blocking;
+use crate::mesh::MeshView;
+use crate::mesh::leader::planning_context;
+use crate::mesh::reports::gather;
+use crate::monitor::status::Extended;
+use crate::placement::{Liveness, Machine, MeshFacts, PipelinePlan, Proposal};
+
+/// What the planner would do with the model of `node`.
+pub(super) async fn plan(
+    node: &CommandHandles,
+    trace: Option<PathBuf>,
+    answers: Option<f64>,
+    split: Option<Split>,
+) -> Result<Value, String> {
+    let view = node.view.clone();
+    let is_unloaded = view.model().is_some() && resident(&view).is_none();
+    let reports = Arc::new(if is_unloaded { Default::default() } else { gather(&node.measurements).await });
+    let planned = run_blocking(move || {
+        let trace = trace.map(|file| RouteTrace::read(&file)).transpose().map_err(|error| error.to_string())?;
+        if is_unloaded {
+            return if_loaded_alone(&view, trace.as_ref(), answers, split);
+        }
+        let facts = MeshFacts { reports, ..view.facts() };
+        Proposal::with_stages(&facts, &planning_context(&view), trace.as_ref(), answers, split)
+    });
+    let (proposal, pipeline) = planned.await?;
+    let plan = Extended { base: node.status.plan(proposal), extra: json!({ "pipeline": pipeline }) };
+    serde_json::to_value(plan).map_err(|error| error.to_string())
+}
+
+/// Nodes make no offers for an unloaded model, so it is planned on the whole budgets of those that are up.
+fn if_loaded_alone(
+    view: &MeshView,
+    trace: Option<&RouteTrace>,
+    answers: Option<f64>,
+    split: Option<Split>,
+) -> Result<(Proposal, PipelinePlan), String> {
+    let (inputs, facts, round_trips_us) = (view.model_inputs(), view.facts(), view.round_trips_us());
+    let model =
+        facts.model.as_ref().ok_or("this node does not have the model's manifest yet; try again in a moment")?;
+    let name = facts.state.models.get(&model.id).map_or("the model", |model| model.name.as_str());
+    let up = inputs.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Down);
+    let machines = up.filter_map(|(&node, known)| {
+        let member = facts.state.members.get(&node).filter(|member| !member.leaving)?;
+        let budget = known.budget.filter(|budget| budget.memory_bytes > 0)?;
+        let speed = facts.members.get(&node).and_then(|member| member.offer.as_ref()?.speed);
+        let mut limits = budget.limits(budget.memory_bytes);
+        limits.experts =
+            Some(facts.state.precisions).filter(|set| *set != Default::default()).unwrap_or(limits.experts);
+        let (bytes_s, ping_us) = (speed.map(|speed| speed.bytes_s as f64), round_trips_us.get(&node).copied());
+        Some((node, Machine { name: member.name.clone(), limits, bytes_s, ping_us, link_bytes_s: None }))
+    });
+    let (mut ids, machines): (Vec<_>, Vec<_>) = machines.unzip();
+    if machines.is_empty() {
+        return Err("no node that is up offers memory".into());
+    }
+    let (answers, split) = (answers.unwrap_or(1.0), split.unwrap_or(view.extensions().split));
+    let (mut proposal, mut pipeline) =
+        Proposal::for_machines_with_stages(name, &model.sizes, &machines, trace, answers, split)?;
+    // The plan numbers its machines from 1. Without stages, it may have skipped those that cannot hold the trunk.
+    if pipeline.stages.is_empty() && proposal.homes.len() < ids.len() {
+        let mut homes = proposal.homes.iter().peekable();
+        let mut is_home = machines.iter().map(|machine| homes.next_if(|home| home.name == machine.name).is_some());
+        ids.retain(|_| is_home.next() == Some(true));
+    }
+    let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);
+    proposal.homes.iter_mut().for_each(|home| home.node = id(home.node));
+    for hosts in proposal.replicas.values_mut() {
+        *hosts = hosts.iter().map(|(node, precision)| (id(*node), *precision)).collect();
+    }
+    pipeline.stages.iter_mut().for_each(|stage| stage.node = id(stage.node));
+    pipeline.routes.iter_mut().for_each(|route| route.entry = id(route.entry));
+    Ok((proposal, pipeline))
+}

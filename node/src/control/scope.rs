@@ -1,0 +1,90 @@
+//! What a command addresses: the node on a data folder, and one of its mesh's models.
+
+use std::path::Path;
+
+use coel_cloud::Environment;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::weights::{FetchFrom, Task};
+use super::{ControlError, Line, Reply, Request, exchange};
+use crate::monitor::status::FullStatus;
+
+/// A node and a model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Scope<'a> {
+    /// The node's data folder.
+    pub data: &'a Path,
+    /// A name, id or alias; `None` is the default model.
+    pub model: Option<&'a str>,
+}
+
+impl<'a> From<&'a Path> for Scope<'a> {
+    fn from(data: &'a Path) -> Self {
+        Self { data, model: None }
+    }
+}
+
+impl<'a> Scope<'a> {
+    pub fn new(data: &'a Path, model: &'a str) -> Self {
+        Self { data, model: Some(model) }
+    }
+
+    /// The scope of `[MODEL:]NAME[@VERSION]`, and the rest of that reference. A model that was named before takes precedence.
+    pub fn of_adapter(self, reference: &'a str) -> (Self, &'a str) {
+        match reference.rsplit_once(':') {
+            Some((model, rest)) if self.model.is_none() => (Self::new(self.data, model), rest),
+            _ => (self, reference),
+        }
+    }
+
+    /// The request as a line that names the model. Older nodes have one model, and ignore the field.
+    pub(super) fn line(self, request: impl Serialize) -> serde_json::Result<Vec<u8>> {
+        #[derive(Serialize)]
+        struct Scoped<'a, T> {
+            #[serde(flatten)]
+            request: T,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            model: Option<&'a str>,
+        }
+        let mut line = serde_json::to_vec(&Scoped { request, model: self.model })?;
+        line.push(b'\n');
+        Ok(line)
+    }
+
+    /// Sends a request and waits for its result; `heard` sees everything before that.
+    pub async fn converse<T: DeserializeOwned>(
+        self,
+        request: &Request,
+        heard: impl FnMut(Reply),
+    ) -> Result<T, ControlError> {
+        let names_source = matches!(request, Request::Weights { task: Task::Fetch { from: FetchFrom::Cloud(_), .. } });
+        let environment = names_source.then(Environment::of_process);
+        exchange(self, Line { request, environment: environment.as_ref() }, heard).await
+    }
+
+    pub async fn status(self) -> Result<FullStatus, ControlError> {
+        self.converse(&Request::Status, drop).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adapter_reference_may_name_its_model() {
+        let node = Scope::from(Path::new("data"));
+        let (quantized, other) = (Scope::new(node.data, "org/name:Q4_K_M"), Scope::new(node.data, "other"));
+        assert_eq!(node.of_adapter("org/name:Q4_K_M:support@2"), (quantized, "support@2"));
+        assert_eq!(node.of_adapter("support"), (node, "support"));
+        assert_eq!(other.of_adapter("base:support"), (other, "base:support"));
+    }
+
+    #[test]
+    fn a_line_that_names_a_model_is_still_that_request() {
+        let line = Scope::new(Path::new("data"), "tiny").line(Request::Status).unwrap();
+        assert_eq!(line, b"{\"do\":\"status\",\"model\":\"tiny\"}\n");
+        assert_eq!(serde_json::from_slice::<Request>(&line).unwrap(), Request::Status);
+    }
+}

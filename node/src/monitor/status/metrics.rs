@@ -1,0 +1,98 @@
+//! Sets the metrics that are read from the node's state at each scrape.
+
+use std::sync::atomic::Ordering;
+
+use super::PlacementDetails;
+use crate::base::metrics::{LoadMetrics, Metrics, ModelFigures};
+use crate::deployment::generation::meter;
+use crate::deployment::hosting::Loaded;
+use crate::deployment::{Deployment, Deployments};
+use crate::mesh::MeshView;
+use crate::placement::model_to_serve;
+
+/// Updates the metrics of a node with any number of models. `budget_bytes` is its whole memory budget.
+pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, budget_bytes: u64) {
+    let (default, all) = (deployments.default(), deployments.all());
+    let (view, state) = (&default.view, default.view.state());
+    let resident = default.model.and_then(|id| view.extensions().resident(&state, id));
+    let has_whole_budget = default.model.is_none() || resident.is_some_and(|resident| resident.shares.is_none());
+    let granted = default.loaded.granted().filter(|_| has_whole_budget);
+    let budget_bytes = granted.map_or(budget_bytes, |limits| limits.memory_bytes);
+    metrics.epoch.set(state.epoch().0 as i64);
+    metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
+    metrics.coverage.set(default.readiness.now().coverage);
+    metrics.memory_bytes.set(deployments.ledger_bytes() as i64);
+    metrics.memory_budget_bytes.set(budget_bytes as i64);
+
+    let engines: Vec<_> = all.iter().flat_map(|one| one.loaded.engines()).collect();
+    metrics.note_engine(meter::activity(&engines));
+    metrics.note_offload(&meter::offload(&engines));
+    metrics.sessions_waiting.set(all.iter().map(|one| one.requests.waiting() as i64).sum());
+    update_placement(view, metrics);
+    if !has_whole_budget {
+        let allowed = deployments.view().offer().allowance().borrow().memory_bytes;
+        metrics.load.allowance_bytes.set(allowed.map_or(budget_bytes, |bytes| bytes.min(budget_bytes)) as i64);
+    }
+    update_loaded(&all.iter().map(|one| &one.loaded).collect::<Vec<_>>(), metrics);
+    metrics.note_models(&all.iter().map(figures).collect::<Vec<_>>());
+}
+
+/// Updates the metrics on outside load, mesh settings, stages, moves and experts of a node with one model.
+pub(crate) fn update_metrics(view: &MeshView, loaded: &Loaded, metrics: &Metrics) {
+    update_placement(view, metrics);
+    update_loaded(&[loaded], metrics);
+}
+
+fn figures(deployment: &Deployment) -> ModelFigures {
+    let (summary, counts, node) = (deployment.summary(), deployment.counts(), deployment.view.node());
+    let mut figures = ModelFigures::default();
+    figures.state = summary.state.name();
+    figures.share_bytes = summary.shares.iter().find(|share| share.node == node).map_or(0, |share| share.bytes);
+    (figures.name, figures.memory_bytes) = (summary.name, summary.memory_bytes);
+    (figures.requests_running, figures.requests_waiting) = (counts.running.into(), counts.waiting.into());
+    (figures.requests, figures.loads) = (counts.requests_total, counts.loads_total);
+    figures
+}
+
+/// Sums over the models.
+fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
+    let (mut paged_bytes, mut prefix_cache_bytes, mut layers, mut experts) = (0, 0, 0, Vec::new());
+    for loaded in models {
+        let released = loaded.released();
+        paged_bytes += released.paged_bytes;
+        prefix_cache_bytes += released.prefix_cache_bytes;
+        layers += loaded.stages().iter().map(|(_, model)| model.engine.layers().len()).sum::<usize>();
+        if let Some(model) = loaded.engines().first() {
+            let (held, sizes) = (loaded.held(), &model.meta.sizes);
+            experts.extend(held.iter().map(|(&expert, &precision)| (precision, sizes.expert_bytes(expert, precision))));
+        }
+    }
+    metrics.load.paged_bytes.inner().store(paged_bytes, Ordering::Relaxed);
+    metrics.load.prefix_cache_bytes.inner().store(prefix_cache_bytes, Ordering::Relaxed);
+    metrics.layers.set(layers as i64);
+    metrics.note_experts(experts.into_iter());
+}
+
+/// Outside load, mesh settings, stages and moves.
+fn update_placement(view: &MeshView, metrics: &Metrics) {
+    let details = PlacementDetails::of(view);
+    let LoadMetrics {
+        memory_headroom, compute_headroom, allowance_bytes, busy, critical, replicas_wanted, frozen, ..
+    } = &metrics.load;
+    if let Some(status) = view.gossip().status() {
+        memory_headroom.set(f64::from(status.memory) / 255.0);
+        compute_headroom.set(f64::from(status.compute) / 255.0);
+    }
+    if let Some(own) = details.allowance(view.node()) {
+        allowance_bytes.set(own.memory_bytes as i64);
+        busy.set(own.busy.into());
+        critical.set(own.critical.into());
+    }
+    replicas_wanted.set(details.replicas_wanted as i64);
+    frozen.set(details.precision_frozen.into());
+    let extensions = view.extensions();
+    metrics.note_moves(&extensions.move_totals);
+    let deployment = model_to_serve(&view.state()).map(|(model, _)| extensions.deployment(model));
+    metrics.stages.set(deployment.map_or(0, |deployment| deployment.stages.len() as i64));
+    metrics.layout_pending.set(deployment.is_some_and(|deployment| deployment.pending.is_some()).into());
+}

@@ -1,0 +1,91 @@
+//! The status document of a node with several models: one model's document, with the figures of the whole node and a list of all.
+
+use coel_api::service::ModelInfo;
+use coel_store::{ModelId, Replicated};
+use serde::{Deserialize, Serialize};
+
+use super::devices::{sum_ledgers, total_ledger};
+use super::report::state_hash;
+use super::{FullStatus, ModelState, ModelSummary, StatusView};
+use crate::deployment::{Deployment, Deployments};
+
+/// A model that has been removed from the mesh, but not yet from every disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RemovalStatus {
+    /// Its id, in hex.
+    pub id: String,
+    /// The name that it had.
+    pub name: String,
+    /// The labels of the members that have not yet deleted its weights.
+    pub waiting_for: Vec<String>,
+}
+
+impl StatusView {
+    /// The same view of one model.
+    pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
+        let Deployment { view, loaded, readiness, .. } = deployment;
+        Self { view: view.clone(), loaded: loaded.clone(), readiness: readiness.clone(), ..self.clone() }
+    }
+
+    /// The document that `coel status` shows for `selected`.
+    pub(crate) fn full_for(&self, deployments: &Deployments, selected: &Deployment) -> FullStatus {
+        let mut status = self.scoped(selected).full();
+        let Replicated { state, extensions, .. } = deployments.view().log().replicated().borrow().clone();
+        let info = |id: &ModelId| Some(ModelInfo { id: id.to_string(), name: state.models.get(id)?.name.clone() });
+        let (base, extra) = (&mut status.base, &mut status.extra);
+        (base.applied, base.state_hash) = (state.applied.index, state_hash(&state));
+        base.models = state.models.keys().filter_map(info).collect();
+        extra.selected_model = selected.model.as_ref().and_then(info);
+        extra.model_details = deployments.summaries();
+        let labels = state.labels();
+        for (id, removed) in &extensions.removed {
+            let awaited = state.members.keys().filter(|node| removed.awaits(**node));
+            let waiting_for = awaited.map(|node| labels.of(*node)).collect();
+            extra.removals.push(RemovalStatus { id: id.to_string(), name: removed.name.clone(), waiting_for });
+        }
+        let resident = selected.model.and_then(|id| extensions.resident(&state, id));
+        if selected.model.is_none() || resident.is_some_and(|resident| resident.shares.is_none()) {
+            return status;
+        }
+        // The model has only a share of these, or nothing.
+        let all = deployments.all();
+        base.own.memory_bytes = deployments.ledger_bytes();
+        base.own.ledger = sum_ledgers(all.iter().filter_map(|one| total_ledger(&one.loaded)));
+        extra.own.adapter_bytes = all.iter().map(|one| one.loaded.adapters().loaded_bytes()).sum();
+        base.own.memory_budget_bytes = self.limits.memory_bytes;
+        base.own.host_budget_bytes = self.limits.host_bytes();
+        for node in &mut base.nodes {
+            node.memory_budget_bytes = selected.view.budget_of(node.node_id);
+        }
+        status
+    }
+}
+
+impl FullStatus {
+    /// The model that the document describes. A node of an older release does not say so, and has only one.
+    pub(crate) fn selected_model(&self) -> Option<&ModelInfo> {
+        self.extra.selected_model.as_ref().or(self.model.as_ref()).or(self.models.first())
+    }
+
+    /// Its entry in the list of models.
+    pub(crate) fn selected_summary(&self) -> Option<&ModelSummary> {
+        let selected = self.selected_model()?;
+        self.extra.model_details.iter().find(|model| model.id == selected.id)
+    }
+
+    /// Every model, also from a node of an older release.
+    pub(crate) fn model_list(&self) -> Vec<ModelSummary> {
+        let Some(only) = self.selected_model().filter(|_| self.extra.selected_model.is_none()) else {
+            return self.extra.model_details.clone();
+        };
+        vec![ModelSummary {
+            id: only.id.clone(),
+            name: only.name.clone(),
+            default: true,
+            state: if self.readiness.ready { ModelState::Loaded } else { ModelState::Loading },
+            source_type: self.extra.placement.source_type.clone(),
+            ..ModelSummary::default()
+        }]
+    }
+}
