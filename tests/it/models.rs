@@ -179,9 +179,9 @@ async fn a_node_with_memory_for_two_models_serves_three() {
     until(&mut mesh, 0, "a is served", |status| status.readiness.ready).await;
     let a = node.reply(None).await;
 
-    // A new model is loaded only while that costs nothing, and never becomes the default.
+    // A new model evicts nothing, and never becomes the default.
     node.import(&dirs[1], "b").await;
-    node.until(|models| models["b"].state == ModelState::Loaded).await;
+    node.model(&["load", "b"]).await;
     node.import(&dirs[2], "c").await;
     let b = node.reply(Some("b")).await;
     assert_eq!(node.reply(Some("a")).await, a);
