@@ -32,6 +32,8 @@ pub(super) struct Activity {
     /// The training runs that hold the model.
     pub keepers: u32,
     pub scratch_bytes: u64,
+    /// The bytes of the disk quota that the model keeps, and those that it uses while it is loaded.
+    pub disk_bytes: (u64, u64),
     waiting: u32,
     running: u32,
     is_ready: bool,
@@ -65,6 +67,7 @@ impl Activity {
         demand.idle_ms = self.used.map(|(at, _)| if self.running > 0 { 0 } else { ms_since(at) });
         demand.ready = load.filter(|_| self.is_ready);
         (demand.kept, demand.scratch_bytes) = (self.keepers > 0, self.scratch_bytes);
+        (demand.disk_kept_bytes, demand.disk_used_bytes) = self.disk_bytes;
         demand
     }
 
@@ -86,7 +89,7 @@ impl Activity {
         let each = [
             at_once.then_some(said_at),
             idle_since.map(|(since, _)| since + IDLE_AFTER),
-            (self.progress != said.progress).then(|| said_at + PROGRESS_GAP),
+            (self.progress != said.progress || self.disk_bytes != said.disk_bytes).then(|| said_at + PROGRESS_GAP),
             (self != said).then(|| said_at + COUNTS_GAP),
         ];
         each.into_iter().flatten().min()

@@ -266,6 +266,11 @@ impl OwnOffer {
         self.change_activity(|activity| activity.scratch_bytes = bytes);
     }
 
+    /// Sets the disk that the model's last copies take, and what it takes besides while it is loaded.
+    pub(crate) fn set_disk_use(&self, kept_bytes: u64, used_bytes: u64) {
+        self.change_activity(|activity| activity.disk_bytes = (kept_bytes, used_bytes));
+    }
+
     /// Tells the planner that a training run holds the model.
     pub(crate) fn keep(&self) -> Kept {
         self.change_activity(|activity| activity.keepers += 1);
