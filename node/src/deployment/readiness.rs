@@ -111,6 +111,16 @@ impl ReadinessView {
             && placement.replicas.values().all(|hosts| hosts.keys().any(is_up))
     }
 
+    /// Whether a node has yet to get its share, because requests of other models still use that memory.
+    pub(super) fn waits_for_memory(&self) -> bool {
+        let Replicated { state, extensions, .. } = self.view.log().unscoped().replicated().borrow().clone();
+        let mut loaded = extensions.residency(&state);
+        let Some((model, own)) = self.view.model().and_then(|model| loaded.remove_entry(&model)) else { return false };
+        let is_busy = |other: &ModelId| self.view.members_of(*other).values().any(|it| it.requests_running > 0);
+        loaded.keys().any(is_busy)
+            && self.view.members_of(model).iter().any(|(node, it)| own.share(*node) > Some(0) && it.bytes_assigned == 0)
+    }
+
     fn why_leaderless(&self) -> String {
         self.view.exclusion().unwrap_or_else(|| {
             let missing = self.view.upgrade_blocks_quorum().or_else(|| self.view.quorum().missing());
@@ -169,6 +179,9 @@ impl ReadinessView {
             return Some(format!(
                 "this node only stores weights ({held} of {assigned} bytes are here); ask another one"
             ));
+        }
+        if !loaded && self.waits_for_memory() {
+            return Some("waiting for running requests of other models to free memory".into());
         }
         if matches!(layers, Layers::Loading) {
             let problem = self.leader_report().problem.filter(|_| state.placement.is_none() && assigned == 0);

@@ -268,7 +268,7 @@ impl Admitter {
             return Observed {
                 status: "the leader has not loaded it".into(),
                 progress: extensions.revision,
-                is_behind_drain: extensions.residency(&state).values().any(|resident| resident.drain.is_some()),
+                is_behind_requests: extensions.residency(&state).values().any(|resident| resident.drain.is_some()),
                 no_quorum,
                 is_member_down,
                 ..Observed::default()
@@ -279,6 +279,7 @@ impl Admitter {
             members.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
         let problem = readiness.problem.clone().or(of_peer).or_else(|| self.0.readiness.leader_report().problem);
         Observed {
+            is_behind_requests: problem.is_none() && self.0.readiness.waits_for_memory(),
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
             status: problem.unwrap_or_else(|| readiness.to_string()),
             progress: members.values().fold(readiness.bytes_held, |sum, it| sum.wrapping_add(it.bytes_held)),

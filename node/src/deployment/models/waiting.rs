@@ -19,7 +19,7 @@ pub(super) struct Observed {
     /// Changes whenever the load advances.
     pub progress: u64,
     /// It waits for running requests, which may take any time.
-    pub is_behind_drain: bool,
+    pub is_behind_requests: bool,
     /// The load has a problem, or a member is down.
     pub is_troubled: bool,
     /// Why the load that it needs cannot be agreed on.
@@ -40,7 +40,7 @@ pub(super) struct Patience {
 impl Patience {
     /// Fails if the request is not to wait any longer.
     pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
-        let Observed { status, progress, is_behind_drain, is_troubled, no_quorum, unloadable, is_member_down } =
+        let Observed { status, progress, is_behind_requests, is_troubled, no_quorum, unloadable, is_member_down } =
             observed;
         if let Some(why) = no_quorum {
             return Err(ServiceError::NotReady(format!("the model cannot be loaded now: {why}")));
@@ -49,7 +49,7 @@ impl Patience {
             return Err(ServiceError::Invalid { param: Some("model"), message });
         }
         let advanced = match self.progress {
-            Some((before, at)) if before == progress && !is_behind_drain => at,
+            Some((before, at)) if before == progress && !is_behind_requests => at,
             _ => now,
         };
         self.progress = Some((progress, advanced));
@@ -82,7 +82,7 @@ mod tests {
     fn only_time_without_progress_counts() {
         let loading = || ServiceError::NotReady("loading".into());
         assert_eq!(fails_at(|s| Observed { progress: s / 20, is_troubled: true, ..seen() }), None);
-        assert_eq!(fails_at(|_| Observed { is_behind_drain: true, ..seen() }), None);
+        assert_eq!(fails_at(|_| Observed { is_behind_requests: true, ..seen() }), None);
         assert_eq!(fails_at(|s| Observed { progress: s.min(5), ..seen() }), Some((605, loading())));
         assert_eq!(fails_at(|s| Observed { is_troubled: s >= 100, ..seen() }), Some((130, loading())));
         assert_eq!(fails_at(|s| Observed { is_troubled: s % 30 > 0, ..seen() }), Some((600, loading())));
