@@ -54,13 +54,14 @@ impl Hosting {
         }
         let budget = model.sizes.memory_bytes(&self.net_limits(model), model.trunk);
         let total = || model.engine.memory().total() + bytes;
-        let reserved = match loaded.reservations().take(bytes, |others| total() + others <= budget).await {
+        let mut reserved = match loaded.reservations().take(bytes, |others| total() + others <= budget).await {
             Some(reserved) => reserved,
             None if exchanging.is_some() => loaded.reservations().take_anyway(bytes),
             // The placement may be of a larger budget than this process was given.
             None => return Err(HostingError::Room { what: wanted.what.clone(), total: total(), budget }),
         };
         let blobs = self.get(&wanted, state, meta).await?;
+        reserved.hand_over();
         let done = model.engine.load_expert(ids::to_model(expert), blobs).await;
         if matches!(done, Err(EngineError::Fault(DeviceFault::Full { .. }))) {
             self.lower_budget(model);

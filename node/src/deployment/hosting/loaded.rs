@@ -387,7 +387,7 @@ impl Loaded {
     /// Bytes of this node's budget that its models and adapters take, loaded or being loaded.
     pub fn ledger_bytes(&self) -> u64 {
         let loaded: u64 = self.engines().iter().map(|model| model.engine.memory().total()).sum();
-        loaded + self.0.adapters.loaded_bytes() + self.0.reservations.bytes()
+        loaded + self.0.adapters.loaded_bytes() + self.0.reservations.uncounted_bytes()
     }
 
     /// Memory of weights that are being loaded.

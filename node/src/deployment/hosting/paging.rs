@@ -105,8 +105,14 @@ impl Hosting {
     ) -> Result<(), HostingError> {
         let tensors = self.tensors_on_disk(state, model, wanted).await?;
         let Some(expert) = wanted.expert else { return Ok(()) };
+        if self.allotment.share.is_none() {
+            self.engine_page(model, expert, wanted.precision, tensors).await?;
+            return self.grow_cache(model).await;
+        }
+        // Other experts are being loaded into memory, and the next model may fill all that lies beyond the share.
+        let _exchanging = self.exchange.lock().await;
         self.engine_page(model, expert, wanted.precision, tensors).await?;
-        self.grow_cache(model).await
+        self.resize_cache(model, self.paging_room(model, self.node.loaded.reservations().bytes())).await
     }
 
     /// Takes memory for `bytes` more of loaded experts from the cache, as soon as no batch needs it.
@@ -149,9 +155,17 @@ impl Hosting {
         self.resize_cache(model, rest).await
     }
 
-    /// The same before resident experts are paged, whose memory the cache is about to get.
+    /// The same while resident experts are being paged. Within a share it starts with what the lease has free, or with room for
+    /// two experts.
     pub(super) async fn begin_cache(&self, model: &Hosted) -> Result<(), HostingError> {
-        self.resize_cache(model, self.paging_room(model, 0).max(self.least_cache(model))).await
+        if self.allotment.share.is_none() {
+            return self.grow_cache(model).await;
+        }
+        let two_experts = self.paging_bytes_min(model) / (model.sizes.experts_per_token() as u64).max(1);
+        let free =
+            self.lease.bytes().saturating_sub(self.used_bytes()) + model.engine.memory().disk_cache_bytes_reserved;
+        let least = self.least_cache(model).min(free.max(two_experts));
+        self.resize_cache(model, self.paging_room(model, 0).max(least)).await
     }
 
     async fn resize_cache(&self, model: &Hosted, bytes: u64) -> Result<(), HostingError> {

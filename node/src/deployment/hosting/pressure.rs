@@ -178,6 +178,9 @@ impl Hosting {
             for freed in try_join_all(moves).await?.into_iter().flatten() {
                 (experts, bytes) = (experts + 1, bytes + freed);
             }
+            if self.allotment.share.is_some() {
+                self.begin_cache(model).await?;
+            }
         }
         if experts > 0 && !self.limit.is_set() {
             info!(experts, size = %Size(bytes), "moved experts to disk until the placement fits the new share");

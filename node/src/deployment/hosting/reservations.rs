@@ -3,11 +3,16 @@
 //! Owns [`Reservations`]. Invariant: a reservation was seen to fit beside the others, or was made where it had to be
 //! ([`Reservations::take_anyway`]). How much room there is, the caller knows.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use tokio::sync::watch;
 
 /// Bytes that are reserved.
 #[derive(Debug, Default)]
-pub struct Reservations(watch::Sender<u64>);
+pub struct Reservations(watch::Sender<u64>, HandedOver);
+
+/// Of the reserved bytes, those that an engine has been given and may be counting already.
+type HandedOver = AtomicU64;
 
 /// Gives its bytes back when it is dropped.
 #[derive(Debug)]
@@ -15,6 +20,7 @@ pub struct Reservations(watch::Sender<u64>);
 pub struct Reservation<'a> {
     from: &'a Reservations,
     bytes: u64,
+    is_handed_over: bool,
 }
 
 impl Reservations {
@@ -30,7 +36,7 @@ impl Reservations {
                 fits
             });
             if took {
-                return Some(Reservation { from: self, bytes });
+                return Some(Reservation { from: self, bytes, is_handed_over: false });
             }
             if only || changes.changed().await.is_err() {
                 return None;
@@ -41,25 +47,40 @@ impl Reservations {
     /// Reserves `bytes`, whether there is room or not.
     pub fn take_anyway(&self, bytes: u64) -> Reservation<'_> {
         self.0.send_modify(|taken| *taken += bytes);
-        Reservation { from: self, bytes }
+        Reservation { from: self, bytes, is_handed_over: false }
     }
 
     /// Bytes that are reserved now.
     pub fn bytes(&self) -> u64 {
         *self.0.borrow()
     }
+
+    /// Those of them that can be added to the engines' ledgers without counting any twice.
+    pub(super) fn uncounted_bytes(&self) -> u64 {
+        self.bytes().saturating_sub(self.1.load(Ordering::Acquire))
+    }
+}
+
+impl Reservation<'_> {
+    /// The weights go to the engine now. They stay reserved, but the engine counts them before its reply arrives.
+    pub(super) fn hand_over(&mut self) {
+        if !std::mem::replace(&mut self.is_handed_over, true) {
+            self.from.1.fetch_add(self.bytes, Ordering::AcqRel);
+        }
+    }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.from.0.send_modify(|taken| *taken -= self.bytes);
+        if self.is_handed_over {
+            self.from.1.fetch_sub(self.bytes, Ordering::AcqRel);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use futures::StreamExt;
     use futures::stream;
 
@@ -97,9 +118,14 @@ mod tests {
         tokio::pin!(waiting);
         assert!(futures::poll!(&mut waiting).is_pending());
         drop(forced);
-        let taken = waiting.await.unwrap();
-        assert_eq!(loading.bytes(), 50);
+        let mut taken = waiting.await.unwrap();
+        assert_eq!((loading.bytes(), loading.uncounted_bytes()), (50, 50));
+        taken.hand_over();
+        assert_eq!((loading.bytes(), loading.uncounted_bytes()), (50, 0));
         drop(taken);
+        let again = loading.take_anyway(70);
+        assert_eq!(loading.uncounted_bytes(), 70);
+        drop(again);
         assert!(loading.take(101, |others| others + 101 <= 100).await.is_none());
     }
 }

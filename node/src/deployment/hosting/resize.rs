@@ -68,7 +68,8 @@ impl Hosting {
         Ok(true)
     }
 
-    fn used_bytes(&self) -> u64 {
+    /// The ledger and the scratch memory.
+    pub(super) fn used_bytes(&self) -> u64 {
         let scratch = self.node.loaded.hosted().into_iter().map(|model| self.budget(model.device).scratch_bytes);
         self.node.loaded.ledger_bytes() + scratch.sum::<u64>()
     }

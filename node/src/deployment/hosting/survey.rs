@@ -152,7 +152,10 @@ impl Hosting {
         let (disk_bytes, gone) = (self.disk_bytes(meta).await, self.gone().await);
         let fits =
             |trunk: &Precision| sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1;
-        let decided = decided.filter(fits);
+        // Beside other models the trunk must leave room for experts in what is offered now, which an earlier load may not have.
+        let is_disk_shared = disk_bytes.is_some() && disk_bytes != limits.disk_bytes;
+        let decided = decided.filter(fits).filter(|_| !is_disk_shared || node.offer.trunk().is_some());
+        let limits = &Limits { disk_bytes: disk_bytes.or(limits.disk_bytes), ..*limits };
         let decided = decided.or_else(|| node.view.facts().trunk_precision_in(&node.view.context(), limits, &gone));
         let hosts = self.allotment.hosts(state.members.len());
         let trunk = decided.unwrap_or_else(|| sizes.trunk_precision(limits, disk_bytes, hosts));

@@ -55,7 +55,7 @@ impl Hosting {
     ) -> Result<Result<(), EngineError>, HostingError> {
         let (meta, engine, precision) = (&model.meta, &model.engine, model.trunk);
         let bytes = model.sizes.trunk_bytes(precision);
-        let _reserved = self.node.loaded.reservations().take_anyway(bytes);
+        let mut reserved = self.node.loaded.reservations().take_anyway(bytes);
         let parts = parts(meta, &model.role, precision);
         // Parts arrive while others are read. With little room on the disk, each has to make room for the next.
         let ahead = if self.node.disk_is_tight(bytes) { 0 } else { parts.len() };
@@ -67,6 +67,10 @@ impl Hosting {
             Ok(trunk)
         };
         let ((), trunk) = tokio::try_join!(self.hold_all(&parts[..ahead], state, meta), read)?;
+        // An engine that loads its first trunk is not in the ledger yet.
+        if self.node.loaded.stage(model.device).is_some() {
+            reserved.hand_over();
+        }
         if let Err(error) = engine.load_trunk(trunk).await {
             return Ok(Err(error));
         }
