@@ -38,6 +38,8 @@ pub(crate) struct Disk {
 struct Occupied {
     /// Of those that must stay.
     kept_bytes: u64,
+    /// Of those that would have to stay if the models were unloaded.
+    last_bytes: u64,
     /// The others, the first to go first.
     spare: Vec<Evictable>,
 }
@@ -84,13 +86,30 @@ impl Disk {
     /// The disk budget to offer for `model`.
     pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
         let budget = self.blobs.usage().budget_bytes?;
-        let kept_bytes = self.occupied(Some(model)).await.kept_bytes;
+        let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes;
         Some(budget.saturating_sub(kept_bytes.next_multiple_of((budget / STEPS).max(1))))
+    }
+
+    /// The bytes that only `model` takes of the budget: for good, and besides that while it is loaded.
+    pub async fn use_of(&self, model: ModelId) -> (u64, u64) {
+        let usage = self.blobs.usage();
+        let Some(step) = usage.budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
+        // No peer is asked for a sole model.
+        let Occupied { kept_bytes, last_bytes, .. } = match self.has_others(Some(model)) {
+            true => self.occupied(move |other| other == model).await,
+            false if self.runs_here(&self.log(), model) => {
+                Occupied { kept_bytes: usage.used_bytes, ..Occupied::default() }
+            }
+            false => Occupied::default(),
+        };
+        // The planner adds up the first number of all models, so it is rounded down.
+        let (last_bytes, kept_bytes) = (last_bytes / step * step, kept_bytes.next_multiple_of(step));
+        (last_bytes, kept_bytes.saturating_sub(last_bytes))
     }
 
     /// Bytes that a new model could take here, after evictions.
     pub async fn space_bytes(&self) -> u64 {
-        let spare = self.occupied(None).await.spare;
+        let spare = self.occupied_by_others(None).await.spare;
         self.blobs.space_bytes(spare.iter().map(|blob| blob.bytes).sum())
     }
 
@@ -102,7 +121,7 @@ impl Disk {
         };
         let wanted = bytes.saturating_add(budget / STEPS);
         let (state, mut freed) = (self.view.state(), 0);
-        for blob in self.occupied(own).await.spare {
+        for blob in self.occupied_by_others(own).await.spare {
             if self.blobs.usage().used_bytes.saturating_add(wanted) <= budget {
                 break;
             }
@@ -140,26 +159,30 @@ impl Disk {
         there.filter(|(node, _)| !state.members[node].leaving).collect()
     }
 
-    /// What the models other than `own` have here, without the blobs that they share with it.
-    async fn occupied(&self, own: Option<ModelId>) -> Occupied {
-        if self.blobs.usage().budget_bytes.is_none() || !self.has_others(own) {
-            return Occupied::default();
+    async fn occupied_by_others(&self, own: Option<ModelId>) -> Occupied {
+        match self.blobs.usage().budget_bytes.is_some() && self.has_others(own) {
+            true => self.occupied(move |model| Some(model) != own).await,
+            false => Occupied::default(),
         }
+    }
+
+    /// What the `chosen` models have here, without the blobs that they share with the rest.
+    async fn occupied(&self, chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static) -> Occupied {
         let disk = self.clone();
         let (files, is_known) = run_blocking(move || {
-            let (theirs, shared) = (disk.used_by_others(own), disk.used_by(|_, model| Some(model) == own));
+            let (theirs, shared) = (disk.used_by(|_, model| chosen(model)), disk.used_by(|_, model| !chosen(model)));
             let files = disk.blobs.files().unwrap_or_default().into_iter();
             let files: BTreeMap<_, _> = files.filter(|(id, _)| theirs.has(id) && !shared.has(id)).collect();
             (files, theirs.unknown.is_none())
         })
         .await;
         let (log, all_bytes) = (self.log(), files.values().sum::<u64>());
-        let models = log.state.models.keys().filter(|model| Some(**model) != own);
+        let models: Vec<_> = log.state.models.keys().filter(|model| chosen(**model)).collect();
         // A model that is not known here yet may need any of them.
         let Some(metas) =
-            models.map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
+            models.into_iter().map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
         else {
-            return Occupied { kept_bytes: all_bytes, spare: Vec::new() };
+            return Occupied { kept_bytes: all_bytes, last_bytes: all_bytes, spare: Vec::new() };
         };
         let parts = metas.iter().flat_map(|meta| {
             let manifest = &meta.manifest;
@@ -172,23 +195,45 @@ impl Disk {
         let asked = Vec::from_iter(asked.collect::<BTreeSet<_>>());
         let held = if asked.is_empty() { BTreeMap::new() } else { self.held_by_peers(&asked).await };
         let disk = self.clone();
-        let mut spare = run_blocking(move || {
+        run_blocking(move || {
             let log = disk.log();
-            let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta)).collect();
-            evictable(disk.view.node(), &tenants, &files, &held)
+            let spare = |keeps_assigned: bool| {
+                let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
+                let mut spare = evictable(&tenants, &files, &held);
+                spare.retain(|blob| !disk.blobs.is_pinned(&blob.id) && !disk.blobs.is_promised(&blob.id));
+                spare
+            };
+            let rest = |spare: &[Evictable]| all_bytes - spare.iter().map(|blob| blob.bytes).sum::<u64>();
+            let (once_unloaded, spare) = (spare(false), spare(true));
+            Occupied { kept_bytes: rest(&spare), last_bytes: rest(&once_unloaded), spare }
         })
-        .await;
-        spare.retain(|blob| !self.blobs.is_pinned(&blob.id));
-        Occupied { kept_bytes: all_bytes - spare.iter().map(|blob| blob.bytes).sum::<u64>(), spare }
+        .await
     }
 
-    fn tenant<'a>(&self, log: &Replicated, meta: &'a ModelMeta) -> Tenant<'a> {
+    /// Without `keeps_assigned`, the model as if it were unloaded.
+    fn tenant<'a>(&self, log: &Replicated, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
+        let manifest = &*meta.manifest;
+        let mut needed = Share::files(manifest);
+        if self.view.offer().get().store_only {
+            for precision in Precision::ALL {
+                needed.add_trunk(manifest, precision);
+                needed.add_experts(manifest.experts.keys().map(|expert| (*expert, precision)));
+            }
+        } else if keeps_assigned && self.runs_here(log, meta.id) {
+            needed = self.assigned(log, meta);
+        }
+        let is_loaded = log.extensions.resident(&log.state, meta.id).is_some();
+        Tenant { manifest, needed, used_at: if is_loaded { u64::MAX } else { log.extensions.unloaded_at(meta.id) } }
+    }
+
+    /// What the model's present and pending layouts give to this node, and what it still serves.
+    fn assigned(&self, log: &Replicated, meta: &ModelMeta) -> Share {
         let (node, model, manifest) = (self.view.node(), meta.id, &*meta.manifest);
-        let (deployment, stores) = (log.extensions.deployment(model), self.view.offer().get().store_only);
+        let deployment = log.extensions.deployment(model);
         let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
         let mut assigned = Share::files(manifest);
         // The log does not say at which precision a node holds the whole trunk.
-        if stores || deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
+        if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
             Precision::ALL.into_iter().for_each(|precision| assigned.add_trunk(manifest, precision));
         }
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
@@ -202,10 +247,6 @@ impl Disk {
         }
         let next = pending.into_iter().flat_map(|layout| &layout.replicas);
         assigned.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
-        if stores {
-            assigned.add_experts(manifest.experts.keys().flat_map(|expert| Precision::ALL.map(|at| (*expert, at))));
-        }
-        let is_in_use = stores || self.runs_here(log, model);
-        Tenant { model, manifest, assigned, unloaded_at: (!is_in_use).then(|| log.extensions.unloaded_at(model)) }
+        assigned
     }
 }

@@ -97,6 +97,8 @@ impl HostingHandles {
             let seen = (revision, known, self.blobs.usage().used_bytes, self.view.members_there().len());
             if offered.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK) {
                 self.offer.set_disk(disk.offered_bytes(model).await);
+                let (kept_bytes, used_bytes) = disk.use_of(model).await;
+                self.offer.set_disk_use(kept_bytes, used_bytes);
                 offered = Some((seen, Instant::now()));
             }
             let changed = async { extensions.wait_for(|now| now.revision != revision).await.is_ok() };
