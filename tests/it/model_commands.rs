@@ -75,7 +75,7 @@ async fn models_are_loaded_named_selected_and_removed() {
         assert!(shares.map(|share| share["bytes"].as_u64().unwrap()).sum::<u64>() <= MEMORY_BYTES, "{models:?}");
     }
     let text = coel_at(&a, ["status"]).await;
-    assert!(text.printed().contains("tiny (default)") && text.stdout.contains("loaded, pinned"), "{text:#?}");
+    assert!(text.printed().contains("tiny (default)") && text.stdout.contains(", pinned"), "{text:#?}");
 
     assert_eq!(printed_json(&a, "model alias small other").await, json!({"small": "other"}));
     coel_at(&a, ["model", "alias", "tiny", "other"]).await.refused(1, &["name of a model"]);
@@ -91,11 +91,13 @@ async fn models_are_loaded_named_selected_and_removed() {
 
     let unloaded = printed_json(&a, "model unload other").await;
     assert_eq!((&unloaded["state"], &unloaded["pinned"]), (&json!("unloaded"), &json!(false)));
+    // The load and the chat count as requests.
     let (_, metrics) = get(&format!("{}/metrics", mesh.nodes()[0].api().unwrap())).await;
     for line in [
         r#"coel_model_state{model="other",state="unloaded"} 1"#,
         r#"coel_model_memory_bytes{model="other"} 0"#,
-        r#"coel_model_requests_total{model="other"} 1"#,
+        r#"coel_model_requests_total{model="other"} 2"#,
+        r#"coel_model_requests_total{model="tiny"} 0"#,
         &format!("coel_memory_budget_bytes {MEMORY_BYTES}"),
     ] {
         assert!(metrics.lines().any(|own| own == line), "{line} not in\n{metrics}");

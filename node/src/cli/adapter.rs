@@ -259,7 +259,7 @@ fn list(adapters: &[AdapterStatus], output: Output) -> Result<(), Failure> {
         return print::json(&adapters);
     }
     if adapters.is_empty() {
-        note("The mesh has no adapters. `coel train` and `coel adapter import` publish them.");
+        note("No adapters. `coel train` and `coel adapter import` publish them.");
         return Ok(());
     }
     let now_ms = now_ms();

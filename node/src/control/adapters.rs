@@ -7,7 +7,7 @@ mod client;
 
 use coel_adapters::check_name;
 use coel_adapters::stored::{MANIFEST_BYTES_MAX, Manifest};
-use coel_store::BlobId;
+use coel_store::{BlobId, ModelId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,6 +17,7 @@ use super::{Conversation, Reply};
 use crate::base::system::run_blocking;
 pub(crate) use crate::deployment::adapters::Published;
 use crate::deployment::adapters::Registry;
+use crate::mesh::MeshView;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
 /// What a command asks about adapters. A `reference` is `NAME` or `NAME@VERSION`.
@@ -49,6 +50,19 @@ pub(super) enum AdapterRequest {
 impl AdapterRequest {
     /// How every value of the `do` tag begins.
     pub(super) const TAG_PREFIX: &str = "adapter_";
+
+    /// The name of the existing adapter that it concerns.
+    fn name(&self) -> Option<&str> {
+        let reference = match self {
+            Self::List { only } => only.as_ref()?,
+            Self::Resolve { reference }
+            | Self::Download { reference }
+            | Self::RollBack { reference }
+            | Self::Remove { reference } => reference,
+            Self::Model | Self::Publish { .. } => return None,
+        };
+        reference.split('@').next()
+    }
 }
 
 pub(super) async fn handle(
@@ -56,6 +70,7 @@ pub(super) async fn handle(
     node: &CommandHandles,
     request: AdapterRequest,
 ) -> Result<Value, String> {
+    request.name().map_or(Ok(()), |name| check_model(&node.view, name))?;
     let registry = node.status.loaded.adapters().registry().map_err(|error| error.to_string())?;
     Ok(match request {
         AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await?),
@@ -73,6 +88,18 @@ pub(super) async fn handle(
         AdapterRequest::RollBack { reference } => json!(registry.roll_back(&reference).await?),
         AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await?),
     })
+}
+
+/// Refuses the name of an adapter that the view's model lacks and another model has.
+fn check_model(view: &MeshView, name: &str) -> Result<(), String> {
+    let log = view.log().unscoped().replicated().borrow().clone();
+    let has_it = |id: ModelId| log.extensions.deployment(id).adapters.contains_key(name);
+    match log.state.models.iter().find(|(id, _)| has_it(**id)) {
+        Some((_, other)) if view.model().is_some_and(|own| !has_it(own)) => {
+            Err(format!("the adapter '{name}' belongs to the model '{}'; select that with --model", other.name))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The adapters of all `models`.
