@@ -134,17 +134,14 @@ impl Leader {
     /// Like [`Self::handle`], with the mesh's settings and outside load, and with the cause of each placement change.
     pub fn step(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Decisions {
         let incompatible = &context.incompatible;
-        self.up_since.update(&facts.up(), now);
-        self.down_since.update(&(&facts.down() - incompatible), now);
+        let membership = self.step_membership(facts, context, now);
         self.mute_since.update(&context.mute(facts), now);
-        let awaited = facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
-        self.awaited_since.update(&(&(&awaited - &facts.up()) - incompatible), now);
         let (mut effects, mut moves, mut update) = (Vec::new(), Vec::new(), None);
         let mut report = LeaderReport::default();
         if facts.leads() {
-            let placed = facts.state.placement.as_ref();
+            let (placed, without_share) = (facts.state.placement.as_ref(), context.without_share(facts));
             let holds = |node: &NodeId| {
-                placed.is_some_and(|placed| {
+                placed.filter(|_| !without_share.contains(node)).is_some_and(|placed| {
                     let mut stages = context.extensions.deployment(placed.model).stages_of(*node);
                     // The last node that runs all layers is the only source for stages that would replace it.
                     let is_last_whole = context.has_stages()
@@ -187,14 +184,8 @@ impl Leader {
                     }
                 }
             }
-            effects.extend(self.awaited_since.longer_than(AWAITED_FOR, now).into_iter().map(Effect::Forget));
             // After the plan, which is made of these facts: to bring voters up to date takes time, and facts age.
-            effects.push(Effect::ReconcileVoters(Presence {
-                up: facts.up(),
-                // One that may be admitted under its id once more has no vote yet.
-                steady: &self.up_since.longer_than(STEADY_AFTER, now) - &awaited,
-                lost: self.down_since.longer_than(UNSEAT_AFTER, now),
-            }));
+            effects.extend(membership);
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
             self.staging = Staging::default();
@@ -204,6 +195,26 @@ impl Leader {
             effects.insert(0, Effect::Report(report));
         }
         Decisions { effects, moves, update }
+    }
+
+    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
+    /// models, one `Leader` does these, and each loaded model has another for its placement.
+    pub fn step_membership(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Vec<Effect> {
+        let incompatible = &context.incompatible;
+        self.up_since.update(&facts.up(), now);
+        self.down_since.update(&(&facts.down() - incompatible), now);
+        let awaited = facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
+        self.awaited_since.update(&(&(&awaited - &facts.up()) - incompatible), now);
+        if !facts.leads() {
+            return Vec::new();
+        }
+        let voters = Effect::ReconcileVoters(Presence {
+            up: facts.up(),
+            // One that may be admitted under its id once more has no vote yet.
+            steady: &self.up_since.longer_than(STEADY_AFTER, now) - &awaited,
+            lost: self.down_since.longer_than(UNSEAT_AFTER, now),
+        });
+        self.awaited_since.longer_than(AWAITED_FOR, now).into_iter().map(Effect::Forget).chain([voters]).collect()
     }
 
     fn note_slowed(&mut self, context: &MeshContext, now: Instant) {

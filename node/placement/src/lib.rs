@@ -18,6 +18,8 @@
 //! Outside load does not change that plan. Each node's [`Governor`] decides when load has lasted, and [`search::shed`] derives the plan to
 //! follow until it ends.
 //!
+//! With several models, [`models`] decides which are loaded and their shares of each node. Each is then planned as above.
+//!
 //! Invariants, checked by the tests over random meshes:
 //! - a node never gets more expert bytes than its memory leaves, or its disk if that is more, nor a precision that it does not
 //!   accept; no node gets more than its memory leaves where the mesh can do without;
@@ -32,6 +34,7 @@
 //!
 //! It does not know how replicas get to their nodes, how facts are gathered, or what an expert computes.
 
+mod admission;
 pub mod budget;
 #[doc(hidden)]
 pub mod compat;
@@ -40,6 +43,7 @@ mod experts;
 mod facts;
 pub mod ids;
 mod leader;
+pub mod models;
 mod plan;
 mod proposal;
 mod routing;
@@ -48,6 +52,7 @@ pub mod size;
 mod stages;
 mod usage;
 
+pub use admission::{Admission, Counts, Duty, Residence, Ticket, Turn};
 pub use budget::speed_report::SpeedReport;
 pub use cost::evidence::Evidence;
 pub use cost::queueing::Load;

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, NodeId, Precision, Preference, Slot, Split, Stages};
 
+pub(crate) use self::capacity::nearest;
 pub(crate) use self::choice::{Decision, GAIN_MIN, Mode};
 pub(crate) use self::layout::{Forecast, StagedPlan};
 pub(crate) use self::load::Pressure;
@@ -89,4 +90,4 @@ impl StageInput<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -425,9 +425,14 @@ impl ModelSizes {
         let spare_bytes = self.expert_room(limits, trunk).saturating_sub(taken);
         let pool_bytes = self.kv_bytes(limits.kv_tokens, limits.kv).saturating_add(spare_bytes);
         let spare = self.footprint.kv_tokens_in(limits.kv, pool_bytes).saturating_sub(self.kv_tokens(limits.kv_tokens));
-        let most = self.context_tokens.clamp(*KV_TOKENS_GROWN.start(), *KV_TOKENS_GROWN.end());
+        let most = self.kv_tokens_grown_max();
         let more = spare.min(most) / KV_TOKENS_STEP * KV_TOKENS_STEP;
         self.kv_tokens((limits.kv_tokens + more).min(most).max(limits.kv_tokens))
+    }
+
+    /// The size up to which a KV pool grows.
+    pub(crate) fn kv_tokens_grown_max(&self) -> usize {
+        self.context_tokens.clamp(*KV_TOKENS_GROWN.start(), *KV_TOKENS_GROWN.end())
     }
 
     /// Bytes that machine memory below a GPU holds besides experts that lie there: the embedding table, experts being loaded, and

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Bounds, ExpertId, Extensions, Model, ModelId, NodeId, Precision, State};
+use coel_store::{Bounds, ExpertId, Extensions, Model, ModelId, NodeId, Precision, Resident, State};
 
 use super::governor::Allowance;
-use super::inputs::{MeshFacts, ModelFacts, candidate, expected_loss};
+use super::inputs::{MeshFacts, ModelFacts, candidate, expected_loss, model_to_serve};
 use crate::budget::{ExpertSizes, Offer, StageOffer};
 use crate::experts::frozen;
 use crate::experts::loss::ExpectedLoss;
@@ -36,6 +36,17 @@ pub struct MeshContext {
 }
 
 impl MeshContext {
+    /// The residency of the model to serve, if it is loaded.
+    pub(crate) fn resident(&self, facts: &MeshFacts) -> Option<Resident> {
+        self.extensions.resident(&facts.state, model_to_serve(&facts.state)?.0)
+    }
+
+    /// The members that have no memory for the model because other models have it all. Plans neither use them nor wait for them.
+    pub(crate) fn without_share(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
+        let Some(resident) = self.resident(facts) else { return BTreeSet::new() };
+        facts.state.members.keys().copied().filter(|node| resident.share(*node) == Some(0)).collect()
+    }
+
     /// The loss by which the model's experts are compared, following live routing counts if there are any.
     pub(crate) fn expected_loss(&self, id: ModelId, registered: &Model, state: &State) -> ExpectedLoss {
         expected_loss(registered, state).with_routing(self.extensions.routing.get(&id))

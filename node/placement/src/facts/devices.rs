@@ -62,7 +62,7 @@ impl MeshContext {
 
     /// Members that are up and have not said what they can hold, although there is a model to hold.
     pub(crate) fn mute(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
-        let offered = self.stage_offers.keys().copied().collect();
+        let offered = self.stage_offers.keys().copied().chain(self.without_share(facts)).collect();
         if !self.has_stages() || self.extensions.split == Split::Experts || facts.state.models.is_empty() {
             return &facts.mute() - &offered;
         }
@@ -73,7 +73,7 @@ impl MeshContext {
     /// Members that are too small for the whole trunk.
     pub(crate) fn trunkless(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
         let lacks_trunk = |node: &NodeId| facts.offer(*node).is_some_and(|offer| offer.trunk.is_none());
-        self.stage_offers.keys().copied().filter(lacks_trunk).collect()
+        self.stage_offers.keys().copied().filter(lacks_trunk).chain(self.without_share(facts)).collect()
     }
 
     /// Like [`MeshFacts::candidates`]. Without stages, a member that is too small for the trunk holds nothing.
@@ -100,8 +100,8 @@ impl MeshContext {
             deployment.stages_of(node).next().is_some()
                 || facts.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
         };
-        let mut devices = Vec::new();
-        for (&node, _) in facts.state.members.iter().filter(|(node, member)| !member.leaving && !gone.contains(node)) {
+        let (mut devices, out) = (Vec::new(), gone | &self.without_share(facts));
+        for (&node, _) in facts.state.members.iter().filter(|(node, member)| !member.leaving && !out.contains(node)) {
             match (facts.members.get(&node), self.stage_offers.get(&node)) {
                 (Some(MemberFacts { offer: Some(offer), .. }), _) if offer.store_only => {}
                 (Some(MemberFacts { offer: Some(offer), .. }), Some(stage_offer)) => {
@@ -187,8 +187,10 @@ impl MeshContext {
                 let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
                 held.sum::<u64>() <= room.expert_bytes_max.max(room.page_bytes_max)
             };
-            let mut offers = facts.members.iter().filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
-            let down = facts.down();
+            let without_share = self.without_share(facts);
+            let members = facts.members.iter().filter(|(node, _)| !without_share.contains(node));
+            let mut offers = members.filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
+            let down = &facts.down() | &without_share;
             placed.replicas.values().all(|hosts| hosts.keys().any(|node| !down.contains(node)))
                 && offers.clone().any(|(node, offer)| offer.trunk.is_some() && !down.contains(node))
                 && offers.all(fits)

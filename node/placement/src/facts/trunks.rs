@@ -192,12 +192,18 @@ impl MeshFacts {
     ) -> Option<Precision> {
         let (registered, ModelFacts { id, sizes, .. }) = self.served()?;
         let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
+        let resident = context.resident(self);
         let choices = |members: &[NodeId]| {
             let each = members.iter().map(|&node| {
-                let limits = self
+                let mut limits = self
                     .offer(node)
                     .filter(|_| node != self.node)
                     .map_or(*limits, |offer| limits_of(offer, context.trunk_accepts.get(&node).copied()));
+                // Right after a load a peer's offer is not yet made for its share, and a trunk that is fixed now must leave room.
+                let share = resident.as_ref().and_then(|resident| resident.share(node));
+                if let Some(memory_bytes) = share.filter(|share| node != self.node && *share < limits.memory_bytes) {
+                    limits = Limits { memory_bytes, vram_bytes: None, offload_bytes: None, ..limits };
+                }
                 let disk_bytes =
                     limits.disk_bytes.filter(|_| self.offer(node).is_none_or(|offer| !offer.has_all_of(*id)));
                 Choices::new(sizes, &limits, disk_bytes, members.len(), self.state.precisions)

@@ -15,7 +15,7 @@ use crate::experts::planner::{held_as, plan_replicated};
 use crate::experts::safe_step::{is_assigned, next_safe_step};
 use crate::facts::context::MeshContext;
 use crate::facts::inputs::{MeshFacts, ModelFacts, evidence, model_to_serve, why_unobtainable};
-use crate::plan::{Current, Plan, assignment};
+use crate::plan::{Candidate, Current, Plan, assignment};
 use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
 use crate::usage::popularity::Popularity;
@@ -92,7 +92,7 @@ impl Leader {
                 (wanted, moves)
             }
             // A new leader does not know yet how far the nodes are from one another. What is placed stays until they have said so.
-            Some(_) if facts.reports.is_empty() => return None,
+            Some(_) if facts.reports.is_empty() && !is_outgrown(facts, context, model, candidates) => return None,
             _ => match self.planned(facts, context, model, &inputs, report, now) {
                 Some(planned) => planned,
                 None => {
@@ -237,6 +237,14 @@ impl Leader {
         };
         Some(Ok(Target { goal: goal.clone(), reports, loads: loads.clone(), full, plan, follows_load, unrecorded }))
     }
+}
+
+/// Whether the placement was made for other shares or an earlier load, and cannot serve from memory now.
+fn is_outgrown(facts: &MeshFacts, context: &MeshContext, model: &ModelFacts, candidates: &[Candidate]) -> bool {
+    let placed = as_plan(facts.placement_of(model.id));
+    let pages = |node: &Candidate| placed.bytes_on(model.sizes.experts(), node.node) > node.expert_bytes_max;
+    context.resident(facts).is_some_and(|resident| resident.load > 0 || resident.shares.is_some())
+        && (!context.is_whole_sound(facts, model) || candidates.iter().any(pages))
 }
 
 /// The replicas that are placed, at their wanted precisions.

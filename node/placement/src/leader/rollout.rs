@@ -97,7 +97,7 @@ impl Rollout {
             Some(placed) => {
                 let present: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
                 // A node that is up and has no part any more serves its experts until their new hosts do.
-                let leaving = facts.up().into_iter().filter(|node| !present.contains(node)).collect();
+                let leaving = &(&facts.up() - &present) - &context.without_share(facts);
                 let next =
                     next_safe_step(plan.experts.clone(), placed, &plan.candidates, &leaving, model.sizes.experts());
                 match (plan.stages == deployment.stages, withdrawal) {

@@ -17,11 +17,11 @@ use crate::usage::popularity::Popularity;
 
 /// Once a node is down this long, other nodes with room take over the experts that it alone served. Not zero, since a restart is
 /// quicker than a download.
-const COVER_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const COVER_AFTER: Duration = Duration::from_secs(2);
 /// Once a node is down this long, the mesh plans without it. About the time that the others need to fetch or slice, and to load, what
 /// it held (one thread slices 14 GB of weights in 40 s, and reads and verifies them in less): waiting as long as the move takes is at
 /// most twice as bad as having known beforehand. A process restarts well within it, and so does a small machine.
-const REPLACE_AFTER: Duration = Duration::from_secs(30);
+pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(30);
 
 /// Since when a condition has held for each member.
 #[derive(Debug, Default)]

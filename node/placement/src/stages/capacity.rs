@@ -129,7 +129,7 @@ impl ExpertSums {
 }
 
 /// The highest accepted precision of an expert up to `target`, or else its lowest.
-pub(super) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: Precision) -> Option<Precision> {
+pub(crate) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: Precision) -> Option<Precision> {
     let accepts = accepts?;
     sizes
         .sensible()

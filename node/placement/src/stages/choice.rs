@@ -131,6 +131,15 @@ impl StageInput<'_> {
         self.choose(&planners).and_then(|chosen| chosen.decision()).ok_or_else(|| planners[0].no_chain())
     }
 
+    /// Whether the model can be served in either mode, if need be from disk.
+    pub fn is_servable(&self) -> bool {
+        if !self.is_plainly_whole() {
+            return self.decide().is_ok();
+        }
+        let planner = Planner::new(self, Precision::Exact);
+        planner.whole().is_some() && planner.is_whole_feasible()
+    }
+
     /// How well the layout that [`Self::decide`] chooses would serve; all zero if there is none.
     pub fn outlook(&self) -> Outlook {
         let merit = self.choose(&self.planners()).map(|chosen| chosen.merit);

@@ -25,7 +25,7 @@ use crate::{
 const MODEL: ModelId = ModelId([3; 32]);
 const MIB: u64 = 1 << 20;
 const GB: u64 = 1_000_000_000;
-const KV_TOKENS: usize = 1024;
+pub(crate) const KV_TOKENS: usize = 1024;
 
 /// A plausible CPU core, measured on Granite's experts.
 const CORE: SpeedReport =
@@ -33,16 +33,16 @@ const CORE: SpeedReport =
 
 /// The shape of a model with BF16 weights.
 #[derive(Clone, Copy)]
-struct Shape {
-    layers: u16,
-    hidden: u64,
+pub(crate) struct Shape {
+    pub layers: u16,
+    pub hidden: u64,
     /// Query heads, key and value heads, and values per head.
-    heads: [u64; 3],
+    pub heads: [u64; 3],
     /// Experts of a layer, and how many a token uses; none in a dense model.
-    experts: [u16; 2],
-    width: u64,
-    vocabulary: u64,
-    is_tied: bool,
+    pub experts: [u16; 2],
+    pub width: u64,
+    pub vocabulary: u64,
+    pub is_tied: bool,
 }
 
 const GRANITE: Shape = Shape {
@@ -63,7 +63,7 @@ const QWEN3_30B: Shape = Shape {
     vocabulary: 151_936,
     is_tied: false,
 };
-const SMALL: Shape = Shape {
+pub(crate) const SMALL: Shape = Shape {
     layers: 8,
     hidden: 1024,
     heads: [16, 8, 64],
@@ -72,10 +72,10 @@ const SMALL: Shape = Shape {
     vocabulary: 4096,
     is_tied: false,
 };
-const DENSE: Shape = Shape { experts: [0, 0], width: 8192, ..SMALL };
+pub(crate) const DENSE: Shape = Shape { experts: [0, 0], width: 8192, ..SMALL };
 
 impl Shape {
-    fn model(self) -> ModelFacts {
+    pub fn model(self) -> ModelFacts {
         let Self {
             layers,
             hidden,

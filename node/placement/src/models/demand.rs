@@ -1,0 +1,53 @@
+//! What a node's clients want of one model, as the node gossips it.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// One node's use of one model. It is gossiped as it is here, so fields are only ever added, with a default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Demand {
+    /// Requests that wait for the model to be loaded.
+    pub waiting: u32,
+    /// How long the oldest of them has waited.
+    pub waited_ms: u64,
+    /// Requests that were admitted and have not ended.
+    pub running: u32,
+    /// Roughly how many requests began in the last minute.
+    pub per_minute: u32,
+    /// The time since a request last ran; `None` if none has.
+    pub idle_ms: Option<u64>,
+    /// The load counter of the load under which the node serves requests; `None` while it does not.
+    pub ready: Option<u64>,
+    /// A training run holds the model. That can last hours, so it counts as pinned.
+    pub kept: bool,
+    /// Memory that each of the node's devices needs for this model beyond its ledger: a GPU's overhead, or burn's working memory.
+    pub scratch_bytes: u64,
+    /// The part of the node's disk quota that the model's last copies take, which no eviction frees.
+    pub disk_kept_bytes: u64,
+    /// The further part that it takes for as long as it stays loaded.
+    pub disk_used_bytes: u64,
+}
+
+impl Demand {
+    /// The same report when it is `age` old. Times keep running, so a node need not repeat itself.
+    #[must_use]
+    pub fn aged(self, age: Duration) -> Self {
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        let idle_ms = if self.running > 0 { Some(0) } else { self.idle_ms.map(|idle| idle.saturating_add(age_ms)) };
+        Self {
+            waited_ms: if self.waiting > 0 { self.waited_ms.saturating_add(age_ms) } else { 0 },
+            per_minute: if idle_ms.is_some_and(|idle| idle < 60_000) { self.per_minute } else { 0 },
+            idle_ms,
+            ..self
+        }
+    }
+
+    /// Whether it differs from what was said `before` in a way that a load or an eviction may be waiting for.
+    pub fn is_urgent_after(&self, before: &Self) -> bool {
+        let key = |demand: &Self| (demand.waiting > 0, demand.ready, demand.kept, demand.scratch_bytes);
+        key(self) != key(before)
+    }
+}

@@ -1,0 +1,227 @@
+//! Divides the nodes' memory among the models that are loaded together.
+//!
+//! Every model gets its floor. The rest goes to precision, where it gains the most demand per byte; then to what is placed
+//! already; then to copies of models that are in use; then to KV caches. A node's whole budget is handed out, since adapters
+//! and training also come out of a model's share.
+
+use std::cmp::Reverse;
+
+use coel_store::NodeId;
+
+use super::needs::{BEST, FLOOR, Level, Room, Rooms};
+use super::packing::{Packing, Shares, Tenant, pack};
+
+/// How well shares serve a model, the most important first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Quality {
+    /// `None` unless its memory holds it.
+    pub level: Option<Level>,
+    /// Nodes that hold all of it at that level.
+    pub copies: usize,
+    /// Nodes that have a share.
+    pub nodes: usize,
+}
+
+impl Tenant<'_> {
+    /// What it gets from `shares` of `rooms`.
+    pub fn quality(&self, shares: &Shares, rooms: &Rooms) -> Quality {
+        let own = within(shares, rooms);
+        let level = self.needs.level(&own);
+        let is_copy = |(node, room): &(&NodeId, &Room)| {
+            level.is_some_and(|level| self.needs.holds(&[(**node, **room)].into(), level))
+        };
+        Quality { level, copies: own.iter().filter(is_copy).count(), nodes: own.len() }
+    }
+
+    /// Whether it can be served from `shares` of `rooms` at all.
+    pub fn is_served(&self, shares: &Shares, rooms: &Rooms) -> bool {
+        let own = within(shares, rooms);
+        self.needs.level(&own).is_some() || self.needs.is_servable(&own)
+    }
+}
+
+/// The part of `rooms` that `shares` stand for.
+pub(super) fn within(shares: &Shares, rooms: &Rooms) -> Rooms {
+    let room = |(node, &memory_bytes): (&NodeId, &u64)| Some((*node, Room { memory_bytes, ..*rooms.get(node)? }));
+    shares.iter().filter_map(room).collect()
+}
+
+/// Whether `tenants` can be loaded together.
+pub(super) fn fit(tenants: &[&Tenant<'_>], rooms: &Rooms) -> bool {
+    pack(tenants, &vec![FLOOR; tenants.len()], rooms).is_some() || with_paging(tenants, rooms).is_some()
+}
+
+/// The shares of each tenant; `None` unless they [`fit`].
+pub(super) fn divide(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
+    let Some((levels, packing)) = raise(tenants, rooms) else { return with_paging(tenants, rooms) };
+    let mut by_weight: Vec<usize> = (0..tenants.len()).collect();
+    by_weight.sort_by_key(|&index| Reverse(tenants[index].weight));
+    let mut division = Division { tenants, levels, rooms, by_weight, packing };
+    division.add_precision();
+    division.keep_placements();
+    division.add_copies();
+    division.hand_out_the_rest();
+    Some(division.packing.shares)
+}
+
+/// The best levels that fit, with their least shares.
+fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)> {
+    let at = |levels: Vec<Level>| pack(tenants, &levels, rooms).map(|packing| (levels, packing));
+    if let Some(best) = at(vec![BEST; tenants.len()]) {
+        return Some(best);
+    }
+    let (mut levels, mut packing) = at(vec![FLOOR; tenants.len()])?;
+    let mut open: Vec<usize> = (0..tenants.len()).collect();
+    loop {
+        open.retain(|&index| levels[index] < BEST);
+        let price = |&index: &usize| {
+            let [now, next] = [0, 1].map(|step| tenants[index].needs.memory_bytes(levels[index] + step).unwrap_or(0));
+            next.saturating_sub(now) / tenants[index].weight
+        };
+        let Some(cheapest) = open.iter().copied().min_by_key(price) else { return Some((levels, packing)) };
+        let mut higher = levels.clone();
+        higher[cheapest] += 1;
+        match at(higher) {
+            Some(raised) => (levels, packing) = raised,
+            None => open.retain(|index| *index != cheapest),
+        }
+    }
+}
+
+/// Shares with which one tenant takes all that the others leave, and may page. Paging is too slow to be worth keeping another
+/// model loaded, so it happens only where pins leave no choice.
+fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
+    let mut by_size: Vec<usize> = (0..tenants.len()).collect();
+    by_size.sort_by_key(|&index| Reverse(tenants[index].needs.memory_bytes(FLOOR)));
+    by_size.into_iter().find_map(|index| {
+        let mut others = tenants.to_vec();
+        let pager = others.remove(index);
+        if !others.iter().all(|other| other.is_pinned) && (!pager.is_pinned || pager.needs.holds(rooms, FLOOR)) {
+            return None;
+        }
+        [BEST, FLOOR].into_iter().take(if others.is_empty() { 1 } else { 2 }).find_map(|level| {
+            let Packing { mut shares, mut free } = pack(&others, &vec![level; others.len()], rooms)?;
+            free.retain(|node, room| others.is_empty() || pager.needs.can_use(*node, *room));
+            shares.insert(index, free.iter().map(|(node, room)| (*node, room.memory_bytes)).collect());
+            pager.needs.is_servable(&free).then_some(shares)
+        })
+    })
+}
+
+/// A packing while its free memory is handed out.
+struct Division<'a> {
+    tenants: &'a [&'a Tenant<'a>],
+    levels: Vec<Level>,
+    rooms: &'a Rooms,
+    by_weight: Vec<usize>,
+    packing: Packing,
+}
+
+impl Division<'_> {
+    /// Between two levels, a model's planner still finds use for every byte.
+    fn add_precision(&mut self) {
+        let short: Vec<usize> = self.by_weight.iter().copied().filter(|&index| self.levels[index] < BEST).collect();
+        for &node in self.rooms.keys() {
+            let present: Vec<usize> = short.iter().copied().filter(|&index| self.share(index, node) > 0).collect();
+            let weights: Vec<_> = present.iter().map(|&index| (index, self.tenants[index].weight.into())).collect();
+            self.split(node, &weights, |_| u64::MAX);
+            self.give_all(node, &short);
+        }
+    }
+
+    /// Lets replicas and stages stay where they are. Stages that were kept on disk count too, since other ones would have to be
+    /// downloaded.
+    fn keep_placements(&mut self) {
+        for index in self.by_weight.clone() {
+            let tenant = self.tenants[index];
+            for (&node, &placed) in &tenant.placed {
+                let wanted = if tenant.shares.is_none() && tenant.is_staged { placed } else { tenant.used(node) };
+                let (share, free) = (self.share(index, node), self.free(node).memory_bytes);
+                if share > 0 || wanted <= free {
+                    self.grant(index, node, wanted.saturating_sub(share).min(free));
+                }
+            }
+        }
+    }
+
+    fn add_copies(&mut self) {
+        for index in self.by_weight.clone() {
+            let tenant = self.tenants[index];
+            if tenant.copies < 2 || self.levels[index] < BEST {
+                continue;
+            }
+            let mut nodes: Vec<NodeId> =
+                self.rooms.keys().copied().filter(|node| self.share(index, *node) == 0).collect();
+            nodes.sort_by_key(|&node| {
+                Reverse((
+                    tenant.entries.contains(&node),
+                    tenant.has_share(node),
+                    tenant.affinity(node),
+                    self.free(node).memory_bytes,
+                ))
+            });
+            for node in nodes {
+                let copies = tenant.quality(&self.packing.shares[index], self.rooms).copies;
+                let is_wanted = copies < tenant.copies || tenant.entries.contains(&node);
+                if let Some(bytes) = tenant.needs.share_alone(node, self.free(node), BEST).filter(|_| is_wanted) {
+                    self.grant(index, node, bytes);
+                }
+            }
+        }
+    }
+
+    /// To KV caches by demand, and then evenly. A node that nobody uses may replicate the stages of a model that spans others.
+    fn hand_out_the_rest(&mut self) {
+        let (tenants, all) = (self.tenants, self.by_weight.clone());
+        let spans = |index: &usize| tenants[*index].quality(&self.packing.shares[*index], self.rooms).copies == 0;
+        let spanning: Vec<usize> =
+            all.iter().copied().filter(spans).filter(|&index| tenants[index].copies > 1).collect();
+        for &node in self.rooms.keys() {
+            let present: Vec<usize> = all.iter().copied().filter(|&index| self.share(index, node) > 0).collect();
+            let growth = |index: usize| tenants[index].needs.kv_growth_bytes(node);
+            let by_demand = |&index: &usize| (index, u128::from(tenants[index].weight) * u128::from(growth(index)));
+            self.split(node, &present.iter().map(by_demand).collect::<Vec<_>>(), growth);
+            self.split(node, &present.iter().map(|&index| (index, 1)).collect::<Vec<_>>(), |_| u64::MAX);
+            if present.is_empty() {
+                self.give_all(node, &spanning);
+            }
+        }
+    }
+
+    /// Divides what is free of `node` among tenants in proportion to their weights, and gives each at `most` so much.
+    fn split(&mut self, node: NodeId, weights: &[(usize, u128)], most: impl Fn(usize) -> u64) {
+        let mut rest: f64 = weights.iter().map(|(_, weight)| *weight as f64).sum();
+        for &(index, weight) in weights.iter().filter(|(_, weight)| *weight > 0) {
+            let free = self.free(node).memory_bytes;
+            let part = (free as f64 * (weight as f64 / rest)) as u64;
+            self.grant(index, node, part.min(free).min(most(index)));
+            rest -= weight as f64;
+        }
+    }
+
+    /// Gives what is free of `node` to the first of `takers` that has no share of it and can use it.
+    fn give_all(&mut self, node: NodeId, takers: &[usize]) {
+        let free = self.free(node);
+        let can_use = |&index: &usize| self.share(index, node) == 0 && self.tenants[index].needs.can_use(node, free);
+        if let Some(index) = takers.iter().copied().find(can_use) {
+            self.grant(index, node, free.memory_bytes);
+        }
+    }
+
+    /// Grants `bytes` more, unless that changes the order of the tenant's stages so that they no longer fit.
+    fn grant(&mut self, index: usize, node: NodeId, bytes: u64) {
+        let (needs, level, mut grown) = (&self.tenants[index].needs, self.levels[index], self.packing.clone());
+        grown.grant(index, needs, level, node, bytes);
+        if needs.holds(&within(&grown.shares[index], self.rooms), level) {
+            self.packing = grown;
+        }
+    }
+
+    fn share(&self, index: usize, node: NodeId) -> u64 {
+        self.packing.shares[index].get(&node).copied().unwrap_or(0)
+    }
+
+    fn free(&self, node: NodeId) -> Room {
+        self.packing.free.get(&node).copied().unwrap_or(Room { memory_bytes: 0, disk_bytes: None })
+    }
+}

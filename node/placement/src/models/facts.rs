@@ -1,0 +1,181 @@
+//! What one node knows of all models and members at one moment, and each model's claim on memory as it follows from that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coel_store::{Bounds, Deployment, ExpertId, Extensions, ModelId, NodeId, Placement, State};
+
+use super::demand::Demand;
+use super::division::within;
+use super::needs::{BEST, FLOOR, Host, Needs, Room, Rooms};
+use super::node_budget::NodeBudget;
+use super::packing::{Shares, Tenant};
+use crate::budget::ModelSizes;
+use crate::experts::frozen;
+use crate::facts::inputs::Liveness;
+
+/// What one node knows of a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeFacts {
+    /// Whether it is reachable.
+    pub liveness: Liveness,
+    /// Its whole budget, once it has said so.
+    pub budget: Option<NodeBudget>,
+    /// Its use of each model, [as of now](Demand::aged).
+    pub demand: BTreeMap<ModelId, Demand>,
+    /// The models of which it has every blob.
+    pub complete: BTreeSet<ModelId>,
+}
+
+impl NodeFacts {
+    /// A member without demand or blobs.
+    pub fn new(liveness: Liveness, budget: Option<NodeBudget>) -> Self {
+        Self { liveness, budget, demand: BTreeMap::new(), complete: BTreeSet::new() }
+    }
+}
+
+/// What one node knows of the mesh at one moment.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Facts {
+    /// This node.
+    pub node: NodeId,
+    /// The leader, if one is known.
+    pub leader: Option<NodeId>,
+    /// The whole log's state.
+    pub state: Arc<State>,
+    /// Its extensions, as of the same entry.
+    pub extensions: Arc<Extensions>,
+    /// The members that gossip knows, this node included. One that is missing is down.
+    pub nodes: BTreeMap<NodeId, NodeFacts>,
+    /// The sizes of the models whose manifests this node has.
+    pub sizes: BTreeMap<ModelId, Arc<ModelSizes>>,
+}
+
+impl Facts {
+    /// The facts of a node that has heard of no member yet.
+    pub fn new(node: NodeId, leader: Option<NodeId>, state: Arc<State>, extensions: Arc<Extensions>) -> Self {
+        Self { node, leader, state, extensions, nodes: BTreeMap::new(), sizes: BTreeMap::new() }
+    }
+
+    /// The members that are not down.
+    pub(super) fn live(&self) -> impl Iterator<Item = (NodeId, &NodeFacts)> {
+        let live = self.nodes.iter().filter(|(_, facts)| facts.liveness != Liveness::Down);
+        live.filter(|(node, _)| self.state.members.contains_key(node)).map(|(node, facts)| (*node, facts))
+    }
+
+    /// The members that are down.
+    pub(super) fn down(&self) -> BTreeSet<NodeId> {
+        &self.state.members.keys().copied().collect::<BTreeSet<_>>() - &self.live().map(|(node, _)| node).collect()
+    }
+
+    /// The live members that have not said their budgets.
+    pub(super) fn mute(&self) -> BTreeSet<NodeId> {
+        self.live().filter(|(_, facts)| facts.budget.is_none()).map(|(node, _)| node).collect()
+    }
+
+    /// The whole budgets of the live members that compute and are not leaving, less the disk that last copies take.
+    pub(super) fn rooms(&self) -> Rooms {
+        let staying = self.live().filter(|(node, _)| !self.state.members[node].leaving);
+        let room = |(node, facts): (NodeId, &NodeFacts)| {
+            let NodeBudget { memory_bytes, disk_bytes, .. } = facts.budget?;
+            let kept = facts.demand.values().map(|demand| demand.disk_kept_bytes);
+            let disk_bytes = disk_bytes.map(|bytes| kept.fold(bytes, u64::saturating_sub));
+            (memory_bytes > 0).then_some((node, Room { memory_bytes, disk_bytes }))
+        };
+        staying.filter_map(room).collect()
+    }
+
+    /// Each live member's use of `model`.
+    pub(super) fn demand(&self, model: ModelId) -> impl Iterator<Item = (NodeId, &Demand)> {
+        self.live().filter_map(move |(node, facts)| Some((node, facts.demand.get(&model)?)))
+    }
+
+    /// Whether `model` may not be evicted.
+    pub(super) fn is_pinned(&self, model: ModelId) -> bool {
+        self.extensions.pinned.contains(&model) || self.demand(model).any(|(_, demand)| demand.kept)
+    }
+
+    pub(super) fn name(&self, model: ModelId) -> &str {
+        self.state.models.get(&model).map_or("", |registered| &registered.name)
+    }
+
+    /// The nodes of `rooms` as they are for `model`, or for one that is not registered.
+    pub(super) fn hosts(&self, model: Option<ModelId>, rooms: &Rooms) -> BTreeMap<NodeId, Host> {
+        let host = |node: &NodeId| {
+            let facts = self.nodes.get(node)?;
+            let Demand { scratch_bytes, disk_kept_bytes, disk_used_bytes, .. } =
+                model.and_then(|id| facts.demand.get(&id)).copied().unwrap_or_default();
+            let is_complete = model.is_some_and(|id| facts.complete.contains(&id));
+            Some((*node, Host { budget: facts.budget?, scratch_bytes, is_complete, disk_kept_bytes, disk_used_bytes }))
+        };
+        rooms.keys().filter_map(host).collect()
+    }
+
+    /// The claim of `model` on `rooms`, without any demand; `None` until its sizes are known. `precisions` replace its own.
+    /// `former` are the nodes that had a share when it was last loaded.
+    pub(super) fn tenant(
+        &self,
+        model: ModelId,
+        rooms: &Rooms,
+        precisions: Option<Bounds>,
+        former: &BTreeSet<NodeId>,
+    ) -> Option<Tenant<'_>> {
+        let (sizes, (state, extensions)) = (self.sizes.get(&model)?, self.extensions.project(&self.state, model));
+        let frozen = extensions.frozen_for(model).filter(|_| precisions.is_none());
+        let (precisions, hosts) = (precisions.unwrap_or(state.precisions), self.hosts(Some(model), rooms));
+        let complete = hosts.iter().filter(|(_, host)| host.is_complete).map(|(node, _)| *node).collect();
+        let experts = frozen::restrict(sizes.experts().clone(), frozen, precisions);
+        let needs = Needs::new(sizes, experts, precisions, extensions.split, hosts);
+        let shares = extensions.resident(&state, model).map(|resident| {
+            let share = |(&node, room): (&NodeId, &Room)| (node, resident.share(node).unwrap_or(room.memory_bytes));
+            rooms.iter().map(share).filter(|(_, bytes)| *bytes > 0).collect::<Shares>()
+        });
+        let mut own = shares.as_ref().map_or_else(|| rooms.clone(), |shares| within(shares, rooms));
+        let deployment = extensions.deployment(model);
+        if shares.is_none() && sizes.is_dense() && !deployment.is_staged() {
+            own.retain(|node, _| former.contains(node));
+        }
+        let placed = placed(sizes, &needs, &own, state.placement.as_ref(), deployment);
+        let (is_pinned, is_staged) = (self.is_pinned(model), deployment.is_staged());
+        Some(Tenant { is_pinned, shares, placed, is_staged, complete, ..Tenant::new(needs) })
+    }
+}
+
+/// The share that a model's stages and replicas take on each node of `rooms`.
+fn placed(
+    sizes: &ModelSizes,
+    needs: &Needs<'_>,
+    rooms: &Rooms,
+    placement: Option<&Placement>,
+    deployment: &Deployment,
+) -> Shares {
+    // Without stages the log does not say at which precision nodes hold the trunk.
+    let level = needs.level(rooms).unwrap_or(FLOOR);
+    let on = |(&node, &room): (&NodeId, &Room)| {
+        let held: Vec<(ExpertId, u64)> = placement
+            .into_iter()
+            .flat_map(|placement| placement.of(node))
+            .map(|(expert, replica)| (expert, sizes.expert_bytes(expert, replica.precision)))
+            .collect();
+        let all_bytes = held.iter().map(|(_, bytes)| bytes).sum();
+        let stages = deployment.stages_of(node).map(|(_, stage)| {
+            let bytes = held.iter().filter(|(expert, _)| stage.layers.contains(&expert.layer)).map(|(_, bytes)| bytes);
+            needs.share_for(node, &(stage.layers.start.into()..stage.layers.end.into()), stage.trunk, bytes.sum())
+        });
+        let bytes = match stages.max() {
+            Some(bytes) => bytes,
+            None if sizes.is_dense() && !deployment.is_staged() => {
+                (FLOOR..=BEST).rev().find_map(|level| needs.share_alone(node, room, level))?
+            }
+            None if held.is_empty() => return None,
+            None => {
+                let layers = if deployment.is_staged() { 0..0 } else { needs.all() };
+                needs.share_for(node, &layers, needs.trunk(node, level), all_bytes)
+            }
+        };
+        Some((node, bytes))
+    };
+    rooms.iter().filter_map(on).collect()
+}

@@ -1,0 +1,401 @@
+//! Whether given shares of some nodes hold one model, and at which precision.
+//!
+//! [`Needs::holds`] takes microseconds, so shares can be found by bisection. It errs on the safe side: it accepts only layouts
+//! that the model's own planner finds whatever speeds and latencies it measures. [`Needs::is_servable`] runs that planner.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use coel_store::{Bounds, NodeId, Precision, Preference, Split};
+
+use super::node_budget::NodeBudget;
+use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
+use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
+use crate::cost::device::DeviceSpeed;
+use crate::cost::speed::Speeds;
+use crate::experts::loss::ExpectedLoss;
+use crate::experts::planner::exchange_bytes;
+use crate::facts::devices::devices_of;
+use crate::stages::{GAIN_MIN, StageInput, nearest};
+use crate::usage::popularity::Popularity;
+
+/// A step of the quality ladder that the stage planner climbs: an index into [`LADDER`].
+pub(super) type Level = usize;
+/// The lowest accepted precisions.
+pub(super) const FLOOR: Level = 0;
+/// The highest.
+pub(super) const BEST: Level = LADDER.len() - 1;
+
+/// The precisions of trunk and experts at each level. A node takes the nearest that it accepts.
+const LADDER: [(Precision, Precision); 5] = {
+    use Precision::{Exact, Q4, Q8};
+    [(Q4, Q4), (Q8, Q4), (Q8, Q8), (Exact, Q8), (Exact, Exact)]
+};
+
+/// Memory and disk of one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Room {
+    pub memory_bytes: u64,
+    /// `None` if the node has no quota.
+    pub disk_bytes: Option<u64>,
+}
+
+/// The same for several nodes.
+pub(super) type Rooms = BTreeMap<NodeId, Room>;
+
+/// A node as one model sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Host {
+    pub budget: NodeBudget,
+    pub scratch_bytes: u64,
+    /// It has every blob, so the model takes none of its quota.
+    pub is_complete: bool,
+    /// As in its [`Demand`](super::Demand). Rooms do not include what any model keeps, nor packings what their tenants use.
+    pub disk_kept_bytes: u64,
+    pub disk_used_bytes: u64,
+}
+
+impl Host {
+    /// The quota that the model has if `room` is left to it: that, and what it takes already.
+    fn disk_bytes(&self, room: Room) -> Option<u64> {
+        let bytes = room.disk_bytes?.saturating_add(self.disk_kept_bytes).saturating_add(self.disk_used_bytes);
+        Some(if bytes > self.budget.disk_bytes? { room.disk_bytes.max(self.budget.disk_bytes)? } else { bytes })
+    }
+}
+
+/// The sizes of the model on one node. Arrays are in the order of [`Precision::ALL`], by the precision that is aimed at.
+struct OnNode {
+    host: Host,
+    pool: PoolSizes,
+    trunk: [Precision; 3],
+    /// `None` if the node does not accept every expert.
+    experts: Option<[LayerSums; 3]>,
+    largest_bytes: [u64; 3],
+}
+
+/// One device under a share.
+#[derive(Clone, Copy)]
+struct Device<'a> {
+    sized: &'a OnNode,
+    memory_bytes: u64,
+    fixed_bytes_max: u64,
+    /// For trunk and experts.
+    disk_bytes: u64,
+}
+
+/// What one model takes on each node of a mesh.
+pub(super) struct Needs<'a> {
+    sizes: &'a ModelSizes,
+    /// At the precisions that may be planned.
+    experts: ExpertSizes,
+    precisions: Bounds,
+    split: Split,
+    layers: LayerSizes,
+    nodes: BTreeMap<NodeId, OnNode>,
+    exchange_bytes: u64,
+    largest_bytes: u64,
+    /// Host memory below a GPU that holds no experts, and the least that is of any use.
+    offload_fixed_bytes: u64,
+    offload_bytes_min: u64,
+}
+
+impl<'a> Needs<'a> {
+    pub fn new(
+        sizes: &'a ModelSizes,
+        experts: ExpertSizes,
+        precisions: Bounds,
+        split: Split,
+        hosts: impl IntoIterator<Item = (NodeId, Host)>,
+    ) -> Self {
+        let layers = LayerSizes::new(sizes);
+        let sized = |host: Host| {
+            let limits = host.budget.limits(0);
+            let (accepts, bounds) = (sizes.expert_bounds(limits.experts, precisions), sizes.trunk_bounds(&limits));
+            let trunk = Precision::ALL.map(|aim| {
+                let accepted = Precision::ALL.into_iter().filter(|at| bounds.has(*at) && sizes.has_trunk_at(*at));
+                accepted.reduce(|low, high| if high <= aim { high } else { low }).unwrap_or(Precision::Exact)
+            });
+            let (mut by_layer, mut largest_bytes, mut is_accepted) = (vec![[0; 3]; layers.count()], [0; 3], true);
+            for (expert, forms) in &experts {
+                let Some(layer) = by_layer.get_mut(usize::from(expert.layer)) else { continue };
+                for aim in Precision::ALL {
+                    let bytes = nearest(*forms, accepts, aim).map(|at| forms.nearest(at));
+                    is_accepted &= bytes.is_some();
+                    layer[aim as usize] += bytes.unwrap_or(0);
+                    largest_bytes[aim as usize] = largest_bytes[aim as usize].max(bytes.unwrap_or(0));
+                }
+            }
+            let sums = [0, 1, 2].map(|aim| LayerSums::new(by_layer.iter().map(|layer| layer[aim])));
+            let pool = layers.pool(sizes.kv_tokens(limits.kv_tokens), limits.kv);
+            OnNode { host, pool, trunk, experts: is_accepted.then_some(sums), largest_bytes }
+        };
+        let offload_fixed_bytes = sizes.offload_fixed_bytes(Precision::Exact);
+        Self {
+            nodes: hosts.into_iter().map(|(node, host)| (node, sized(host))).collect(),
+            exchange_bytes: exchange_bytes(&experts),
+            largest_bytes: sizes.largest_expert_bytes(Precision::Exact),
+            offload_bytes_min: offload_fixed_bytes + sizes.paging_bytes_min(Precision::Exact),
+            offload_fixed_bytes,
+            sizes,
+            experts,
+            precisions,
+            split,
+            layers,
+        }
+    }
+
+    /// Whether `rooms` hold the whole model in memory at `level`.
+    pub fn holds(&self, rooms: &Rooms, level: Level) -> bool {
+        self.holds_on(&rooms.iter().filter_map(|(node, room)| self.device(*node, *room)).collect::<Vec<_>>(), level)
+    }
+
+    /// Whether nodes would hold it if their budgets were so many bytes, and their disks had no quota.
+    pub fn holds_beyond_budgets(&self, budgets: impl Iterator<Item = (NodeId, u64)>, level: Level) -> bool {
+        let device = |(node, bytes): (NodeId, u64)| {
+            let sized = self.nodes.get(&node)?;
+            let each = bytes / sized.host.budget.device_count() as u64;
+            let memory_bytes = each.checked_sub(sized.host.scratch_bytes)?;
+            Some(Device { sized, memory_bytes, fixed_bytes_max: memory_bytes, disk_bytes: u64::MAX })
+        };
+        self.holds_on(&budgets.filter_map(device).collect::<Vec<_>>(), level)
+    }
+
+    /// The best level at which they do.
+    pub fn level(&self, rooms: &Rooms) -> Option<Level> {
+        (FLOOR..=BEST).rev().find(|level| self.holds(rooms, *level))
+    }
+
+    /// The smallest share of `room` with which `node` alone holds the model at `level`.
+    pub fn share_alone(&self, node: NodeId, room: Room, level: Level) -> Option<u64> {
+        let holds = |memory_bytes| self.holds(&[(node, Room { memory_bytes, ..room })].into(), level);
+        holds(room.memory_bytes).then(|| least(room.memory_bytes, holds))
+    }
+
+    /// The smallest share with which a device of `node` holds `layers` with their `trunk`, and `expert_bytes`. The whole
+    /// budget if none does.
+    pub fn share_for(&self, node: NodeId, layers: &Range<usize>, trunk: Precision, expert_bytes: u64) -> u64 {
+        let Some(sized) = self.nodes.get(&node).filter(|_| layers.end <= self.layers.count()) else { return 0 };
+        let fixed = if layers.is_empty() { self.layers.buffer_bytes } else { self.fixed_bytes(sized, layers, trunk) };
+        least(sized.host.budget.memory_bytes, |memory_bytes| {
+            self.device(node, Room { memory_bytes, disk_bytes: None }).is_some_and(|device| {
+                fixed <= device.fixed_bytes_max && fixed + expert_bytes + self.largest_bytes <= device.memory_bytes
+            })
+        })
+    }
+
+    /// Whether `room` lets `node` take any part in the model.
+    pub fn can_use(&self, node: NodeId, room: Room) -> bool {
+        self.device(node, room).is_some_and(|device| self.can_take_part(&device))
+    }
+
+    /// The memory that the model takes at `level` on a single device, on the node where that is least. `None` if no node
+    /// accepts its precisions.
+    pub fn memory_bytes(&self, level: Level) -> Option<u64> {
+        let on = |sized: &OnNode| {
+            let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LADDER[level].0 as usize]);
+            Some(
+                fixed
+                    .saturating_add(self.expert_bytes(sized, &self.all(), level)?)
+                    .saturating_add(sized.host.scratch_bytes),
+            )
+        };
+        self.nodes.values().filter_map(on).min()
+    }
+
+    /// The part of the quota of `node` that all blobs at `level` take, beyond what the model has of it.
+    pub fn disk_bytes(&self, node: NodeId, level: Level) -> u64 {
+        let Some(sized) = self.nodes.get(&node).filter(|sized| !sized.host.is_complete) else { return 0 };
+        let fixed = self.sizes.disk_fixed_bytes(sized.trunk[LADDER[level].0 as usize]) + self.largest_bytes;
+        let bytes = fixed + self.expert_bytes(sized, &self.all(), level).unwrap_or(0);
+        bytes.saturating_sub(sized.host.disk_kept_bytes).saturating_sub(sized.host.disk_used_bytes)
+    }
+
+    /// The part of the quota of `node` that the model would free if it were unloaded.
+    pub fn disk_used_bytes(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(0, |sized| sized.host.disk_used_bytes)
+    }
+
+    /// How much the KV pool on `node` would grow if memory allowed.
+    pub fn kv_growth_bytes(&self, node: NodeId) -> u64 {
+        let Some(limits) = self.nodes.get(&node).map(|sized| sized.host.budget.limits(0)) else { return 0 };
+        let bytes = |tokens| self.sizes.kv_bytes(tokens, limits.kv);
+        bytes(self.sizes.kv_tokens_grown_max()).saturating_sub(bytes(limits.kv_tokens))
+    }
+
+    /// Whether the model's own planner finds any layout in `rooms`, if need be one that pages. This can take 100 ms.
+    pub fn is_servable(&self, rooms: &Rooms) -> bool {
+        let sizes = self.sizes;
+        let each = rooms.iter().filter_map(|(&node, room)| {
+            let (device, sized) = (self.device(node, *room)?, self.nodes.get(&node)?);
+            let Host { budget, is_complete, .. } = sized.host;
+            let room = Room { disk_bytes: sized.host.disk_bytes(*room), ..*room };
+            let (limits, trunk) = (budget.limits(room.memory_bytes), sized.trunk[0]);
+            let is_whole = self.fixed_bytes(sized, &self.all(), trunk) <= device.fixed_bytes_max
+                && (is_complete || room.disk_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes));
+            let offer =
+                Offer { disk_bytes: room.disk_bytes, trunk: is_whole.then_some(trunk), ..sizes.offer(&limits, trunk) };
+            let Device { memory_bytes, fixed_bytes_max, .. } = device;
+            let devices =
+                vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }; budget.device_count()];
+            let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits) };
+            Some(devices_of(sizes, node, (&offer, &stage_offer), is_complete, self.precisions))
+        });
+        let devices: Vec<_> = each.flatten().collect();
+        let input = StageInput {
+            sizes,
+            experts: &self.experts,
+            loss: &ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()),
+            trunk_max: vec![Precision::Exact; self.layers.count()],
+            speeds: vec![DeviceSpeed::assumed(None); devices.len()],
+            devices,
+            links: Speeds::measured([], &BTreeMap::new()),
+            written: BTreeMap::new(),
+            sources: BTreeSet::new(),
+            split: self.split,
+            preference: Preference::Exact,
+            replicas: 1,
+            incumbents: Vec::new(),
+            gain_min: GAIN_MIN,
+            is_held: false,
+        };
+        input.is_servable()
+    }
+
+    pub fn all(&self) -> Range<usize> {
+        0..self.layers.count()
+    }
+
+    pub fn sizes(&self) -> &'a ModelSizes {
+        self.sizes
+    }
+
+    /// The precision of the trunk on `node` at `level`.
+    pub fn trunk(&self, node: NodeId, level: Level) -> Precision {
+        self.nodes.get(&node).map_or(Precision::Exact, |sized| sized.trunk[LADDER[level].0 as usize])
+    }
+
+    fn holds_on(&self, nodes: &[Device<'_>], level: Level) -> bool {
+        // `--split layers` makes two stages wherever it can, also at the cost of precision or by paging.
+        let may_be_whole = self.split != Split::Layers
+            || self.layers.count() < 2
+            || nodes.iter().filter(|device| self.can_take_part(device)).count() < 2;
+        (may_be_whole && nodes.iter().any(|device| self.fits(device, &self.all(), level)))
+            || (self.split != Split::Experts && self.holds_stages(nodes, level))
+            || (self.split != Split::Layers && self.holds_experts(nodes, level))
+    }
+
+    /// Each device of `node` as its survey would offer it; `None` if it would not start.
+    fn device(&self, node: NodeId, room: Room) -> Option<Device<'_>> {
+        let sized = self.nodes.get(&node).filter(|_| room.memory_bytes > 0)?;
+        let Host { budget, scratch_bytes, is_complete, .. } = sized.host;
+        let limits: Limits = budget.limits(room.memory_bytes);
+        let fixed_bytes_max = limits.fixed_budget().1.checked_sub(scratch_bytes)?;
+        let offloaded = match limits.offload_bytes {
+            Some(bytes) if bytes >= self.offload_bytes_min => bytes - self.offload_fixed_bytes,
+            Some(_) if limits.disk_bytes.is_some() => return None,
+            _ => 0,
+        };
+        let weights = |bytes: u64| bytes.saturating_sub(self.sizes.files_bytes() + self.largest_bytes);
+        let disk_bytes = sized.host.disk_bytes(room).filter(|_| !is_complete).map_or(u64::MAX, weights)
+            / budget.device_count() as u64;
+        Some(Device { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
+    }
+
+    fn fixed_bytes(&self, sized: &OnNode, layers: &Range<usize>, trunk: Precision) -> u64 {
+        (self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes).saturating_add(sized.pool.bytes(layers))
+    }
+
+    /// The experts of `layers`, and the room for exchanging one.
+    fn expert_bytes(&self, sized: &OnNode, layers: &Range<usize>, level: Level) -> Option<u64> {
+        let aim = LADDER[level].1 as usize;
+        Some(sized.experts.as_ref()?[aim].of(layers) + self.exchange_bytes.max(sized.largest_bytes[aim]))
+    }
+
+    /// What trunk, KV cache and buffers of `layers` leave for experts.
+    fn expert_room(&self, device: &Device<'_>, layers: &Range<usize>, level: Level) -> Option<u64> {
+        let trunk = device.sized.trunk[LADDER[level].0 as usize];
+        let fixed =
+            Some(self.fixed_bytes(device.sized, layers, trunk)).filter(|bytes| *bytes <= device.fixed_bytes_max)?;
+        let on_disk = device.disk_bytes.checked_sub(self.layers.trunk_bytes(layers, trunk))?;
+        Some(on_disk.min(device.memory_bytes - fixed))
+    }
+
+    fn can_take_part(&self, device: &Device<'_>) -> bool {
+        let middle = self.layers.count() / 2;
+        let layers = if self.split == Split::Experts { self.all() } else { middle..middle + 1 };
+        self.expert_room(device, &layers, FLOOR).is_some()
+    }
+
+    fn fits(&self, device: &Device<'_>, layers: &Range<usize>, level: Level) -> bool {
+        let needed = self.expert_bytes(device.sized, layers, level);
+        needed.zip(self.expert_room(device, layers, level)).is_some_and(|(needed, room)| needed <= room)
+    }
+
+    /// The end of the longest range from `start` up to `limit` that fits; `start` if none does.
+    fn reach(&self, device: &Device<'_>, start: usize, limit: usize, level: Level) -> usize {
+        if start >= limit || self.fits(device, &(start..limit), level) {
+            return limit.max(start);
+        }
+        let (mut fitting, mut too_long) = (start, limit);
+        while too_long - fitting > 1 {
+            let end = fitting.midpoint(too_long);
+            *if self.fits(device, &(start..end), level) { &mut fitting } else { &mut too_long } = end;
+        }
+        fitting
+    }
+
+    /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the two
+    /// largest at the ends, where the embeddings and the head are.
+    fn holds_stages(&self, nodes: &[Device<'_>], level: Level) -> bool {
+        let count = self.layers.count();
+        let mut ranked: Vec<(usize, Device<'_>)> = Vec::new();
+        for device in nodes {
+            let from = |start: usize| self.reach(device, start, count, level) - start;
+            let capacity = from(0).max(from(1.min(count))).max(from(count / 2));
+            ranked.extend(std::iter::repeat_n((capacity, *device), device.sized.host.budget.device_count()));
+        }
+        ranked.sort_by_key(|(capacity, device)| Reverse((*capacity, device.memory_bytes)));
+        let is_chain = |order: &[Device<'_>]| {
+            let run = |start, (position, device): (usize, &Device<'_>)| {
+                let later = order.len() - 1 - position;
+                Some(self.reach(device, start, count - later, level)).filter(|end| *end > start)
+            };
+            order.iter().enumerate().try_fold(0, run) == Some(count)
+        };
+        (2..=ranked.len().min(count)).any(|length| {
+            let prefix = &ranked[..length];
+            if prefix.iter().map(|(capacity, _)| capacity).sum::<usize>() < count {
+                return false;
+            }
+            let mut order: Vec<_> = prefix.iter().map(|(_, device)| *device).collect();
+            order.sort_by_key(|device| device.memory_bytes);
+            order.rotate_right(1);
+            is_chain(&order) || {
+                order.reverse();
+                is_chain(&order)
+            }
+        })
+    }
+
+    /// Whether nodes that each hold the whole trunk have room for every expert between them.
+    fn holds_experts(&self, nodes: &[Device<'_>], level: Level) -> bool {
+        let held = |device: &Device<'_>| {
+            let reserve = self.expert_bytes(device.sized, &(0..0), level)?;
+            let room = self.expert_room(device, &self.all(), level)?.checked_sub(reserve)?;
+            room.checked_div(device.sized.largest_bytes[LADDER[level].1 as usize])
+        };
+        !self.experts.is_empty()
+            && nodes.iter().filter_map(held).fold(0, u64::saturating_add) >= self.experts.len() as u64
+    }
+}
+
+/// A value up to `most` that `is_enough`, within 0.025 % of the least one; `most` if no smaller one is found.
+pub(super) fn least(most: u64, is_enough: impl Fn(u64) -> bool) -> u64 {
+    let (mut short, mut enough) = (0, most);
+    while enough - short > (enough >> 12).max(1) {
+        let middle = short.midpoint(enough);
+        *if is_enough(middle) { &mut enough } else { &mut short } = middle;
+    }
+    enough
+}

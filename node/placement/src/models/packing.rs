@@ -1,0 +1,216 @@
+//! Finds the least shares that hold several models at given levels.
+//!
+//! A model goes whole on one node if any has room, and spans as few nodes as possible otherwise. This is bin packing, so a few
+//! orders are tried. Models stay where they are, and a newcomer avoids the memory that others use.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::NodeId;
+
+use super::needs::{Level, Needs, Room, Rooms, least};
+
+/// Bytes of memory by node. A node without a share is absent.
+pub(super) type Shares = BTreeMap<NodeId, u64>;
+
+/// Proportional shrinking counts in these parts.
+const PARTS: u64 = 1 << 12;
+
+/// A model that is loaded, or is to be.
+pub(super) struct Tenant<'a> {
+    pub needs: Needs<'a>,
+    /// Its demand, at least 1.
+    pub weight: u64,
+    pub is_pinned: bool,
+    /// Its present shares of the live nodes; `None` if it is not loaded.
+    pub shares: Option<Shares>,
+    /// The share that its placement takes on each node. For a model that is not loaded, that says where its blobs are.
+    pub placed: Shares,
+    pub is_staged: bool,
+    /// The nodes that have all its blobs.
+    pub complete: BTreeSet<NodeId>,
+    /// The nodes at which its requests arrive.
+    pub entries: BTreeSet<NodeId>,
+    /// How many copies it should get where memory is free. With more than one, its entry nodes get one too.
+    pub copies: usize,
+}
+
+impl<'a> Tenant<'a> {
+    /// A model that is not loaded, has no blobs anywhere and is not in demand.
+    pub fn new(needs: Needs<'a>) -> Self {
+        let (placed, complete, entries) = Default::default();
+        Self {
+            needs,
+            weight: 1,
+            is_pinned: false,
+            shares: None,
+            placed,
+            is_staged: false,
+            complete,
+            entries,
+            copies: 1,
+        }
+    }
+
+    /// The memory of `node` that it cannot give up without changing its placement.
+    pub fn used(&self, node: NodeId) -> u64 {
+        let on = |shares: &Shares| shares.get(&node).copied().unwrap_or(0);
+        self.shares.as_ref().map_or(0, |shares| on(shares).min(on(&self.placed)))
+    }
+
+    /// How much it prefers `node`: where its blobs are, then where its requests are.
+    pub fn affinity(&self, node: NodeId) -> (bool, bool) {
+        (self.placed.contains_key(&node) || self.complete.contains(&node), self.entries.contains(&node))
+    }
+
+    pub fn has_share(&self, node: NodeId) -> bool {
+        self.shares.as_ref().is_some_and(|shares| shares.contains_key(&node))
+    }
+}
+
+/// The shares of each tenant, and what they leave.
+#[derive(Debug, Clone)]
+pub(super) struct Packing {
+    pub shares: Vec<Shares>,
+    pub free: Rooms,
+}
+
+impl Packing {
+    /// Adds `bytes` to the share that the tenant at `index` has of `node`, and sets disk aside for its blobs at `level`.
+    pub fn grant(&mut self, index: usize, needs: &Needs<'_>, level: Level, node: NodeId, bytes: u64) {
+        let Some(free) = self.free.get_mut(&node).filter(|_| bytes > 0) else { return };
+        let share = self.shares[index].entry(node).or_default();
+        let blobs = needs.disk_bytes(node, level);
+        let more = (*share + bytes).min(blobs) - (*share).min(blobs);
+        *share += bytes;
+        free.memory_bytes -= bytes;
+        free.disk_bytes = free.disk_bytes.map(|disk| disk.saturating_sub(more));
+    }
+
+    fn spanning(&self) -> usize {
+        self.shares.iter().filter(|shares| shares.len() > 1).count()
+    }
+}
+
+/// The order in which tenants choose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Order {
+    LoadedFirst,
+    SmallFirst,
+    LargeFirst,
+    /// Large ones first, each on the fullest node that holds it, wherever it is now.
+    BestFit,
+}
+
+/// Shares of `rooms` that hold each tenant at its level; `None` if none are found.
+pub(super) fn pack(tenants: &[&Tenant<'_>], levels: &[Level], rooms: &Rooms) -> Option<Packing> {
+    let bytes: Vec<u64> =
+        tenants.iter().zip(levels).map(|(tenant, level)| tenant.needs.memory_bytes(*level)).collect::<Option<_>>()?;
+    let mut best: Option<Packing> = None;
+    for order in [Order::LoadedFirst, Order::SmallFirst, Order::LargeFirst, Order::BestFit] {
+        let mut sequence: Vec<usize> = (0..tenants.len()).collect();
+        match order {
+            Order::LoadedFirst => sequence.sort_by_key(|&index| (tenants[index].shares.is_none(), bytes[index])),
+            Order::SmallFirst => sequence.sort_by_key(|&index| bytes[index]),
+            Order::LargeFirst | Order::BestFit => sequence.sort_by_key(|&index| Reverse(bytes[index])),
+        }
+        let packed = pack_in(tenants, levels, rooms, &sequence, order == Order::BestFit);
+        best = best.into_iter().chain(packed).min_by_key(Packing::spanning);
+        if best.as_ref().is_some_and(|best| best.spanning() == 0) {
+            break;
+        }
+    }
+    best
+}
+
+fn pack_in(
+    tenants: &[&Tenant<'_>],
+    levels: &[Level],
+    rooms: &Rooms,
+    sequence: &[usize],
+    is_tight: bool,
+) -> Option<Packing> {
+    let mut packing = Packing { shares: vec![Shares::new(); tenants.len()], free: rooms.clone() };
+    // A loaded model does not lower its precision to give up disk.
+    for (node, room) in &mut packing.free {
+        let used = tenants.iter().map(|tenant| tenant.needs.disk_used_bytes(*node));
+        room.disk_bytes = room.disk_bytes.map(|bytes| used.fold(bytes, u64::saturating_sub));
+    }
+    for &index in sequence {
+        let (tenant, level) = (tenants[index], levels[index]);
+        let fitting = packing
+            .free
+            .iter()
+            .filter_map(|(&node, &room)| Some((node, tenant.needs.share_alone(node, room, level)?, room.memory_bytes)));
+        let whole = match is_tight {
+            true => fitting.min_by_key(|(_, bytes, free)| free - bytes),
+            false => fitting.max_by_key(|&(node, bytes, free)| {
+                let harm = displaced(tenants, &packing, index, node, free - bytes);
+                let stays = (tenant.used(node) > 0, tenant.has_share(node));
+                (stays, Reverse(harm), tenant.affinity(node), free, Reverse(node))
+            }),
+        };
+        let shares = match whole {
+            Some((node, bytes, _)) => [(node, bytes)].into(),
+            None => span(tenant, level, &packing.free, is_tight)?,
+        };
+        shares.into_iter().for_each(|(node, bytes)| packing.grant(index, &tenant.needs, level, node, bytes));
+    }
+    Some(packing)
+}
+
+/// The harm to the others if the tenant at `index` leaves only `left_bytes` of `node`: none if what they use still fits, and
+/// more if their requests arrive there.
+fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: NodeId, left_bytes: u64) -> u64 {
+    let others = tenants.iter().zip(&packing.shares).enumerate().filter(|(other, _)| *other != index);
+    let (mut claimed, mut harm) = (0u64, 1);
+    for (_, (tenant, shares)) in others {
+        let bytes = tenant.used(node).saturating_sub(shares.get(&node).copied().unwrap_or(0));
+        claimed = claimed.saturating_add(bytes);
+        harm += if bytes > 0 && tenant.entries.contains(&node) { tenant.weight } else { 0 };
+    }
+    if claimed <= left_bytes { 0 } else { harm }
+}
+
+/// Shares of several nodes: within the tenant's placement if that holds it, then on the same nodes, then on more. If
+/// `is_tight`, the largest nodes are filled up instead, which leaves the rest in one piece.
+fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Option<Shares> {
+    let holds = |rooms: &Rooms| tenant.needs.holds(rooms, level);
+    let mut rooms = Rooms::new();
+    for (node, bytes) in tenant.placed.iter().filter(|_| !is_tight) {
+        rooms.extend(free.get(node).map(|room| (*node, Room { memory_bytes: room.memory_bytes.min(*bytes), ..*room })));
+    }
+    if !holds(&rooms) {
+        rooms.iter_mut().for_each(|(node, room)| *room = free[node]);
+    }
+    let mut others: Vec<_> = free.iter().filter(|(node, _)| !rooms.contains_key(node)).collect();
+    others.sort_by_key(|(node, room)| (room.memory_bytes, Reverse(**node)));
+    while !holds(&rooms) {
+        let (node, room) = others.pop()?;
+        rooms.insert(*node, *room);
+    }
+    let mut by_size: Vec<NodeId> = rooms.keys().copied().collect();
+    by_size.sort_by_key(|node| rooms[node].memory_bytes);
+    for node in &by_size {
+        let mut fewer = rooms.clone();
+        fewer.remove(node);
+        if holds(&fewer) {
+            rooms = fewer;
+        }
+    }
+    if !is_tight {
+        rooms = scaled(&rooms, least(PARTS, |parts| holds(&scaled(&rooms, parts))));
+    }
+    for node in by_size {
+        let Some(&room) = rooms.get(&node) else { continue };
+        let with = |memory_bytes| rooms.clone().into_iter().chain([(node, Room { memory_bytes, ..room })]).collect();
+        rooms = with(least(room.memory_bytes, |bytes| holds(&with(bytes))));
+    }
+    Some(rooms.into_iter().map(|(node, room)| (node, room.memory_bytes)).collect())
+}
+
+/// `rooms` with so many [`PARTS`] of their memory.
+fn scaled(rooms: &Rooms, parts: u64) -> Rooms {
+    let scale = |bytes| (u128::from(bytes) * u128::from(parts) / u128::from(PARTS)) as u64;
+    rooms.iter().map(|(&node, room)| (node, Room { memory_bytes: scale(room.memory_bytes), ..*room })).collect()
+}

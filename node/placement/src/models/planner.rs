@@ -1,0 +1,125 @@
+//! The model planner's state: what it has seen over time. Each decision is made by a [`Round`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use coel_store::{ModelId, NodeId, Resident, Update, Wish};
+
+use super::facts::Facts;
+use super::round::{Round, Settled};
+use crate::leader::unavailable::{COVER_AFTER, REPLACE_AFTER, Since};
+
+/// A model whose last request ended less than this ago is busy: its client may be about to send the next one.
+pub(super) const GAP: Duration = Duration::from_millis(100);
+/// A busy model keeps its memory for twice the time that it took to load, within these bounds. Loading then takes at most a
+/// third of the time.
+const TURN_MIN: Duration = Duration::from_secs(1);
+const TURN_MAX: Duration = Duration::from_secs(60);
+
+/// The result of one [`ModelPlanner::step`].
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Step {
+    /// What to propose. If the log refuses it, the facts were outdated.
+    pub update: Option<Update>,
+    /// What the update does and why, for the node's log.
+    pub reason: String,
+    /// When to step again even if no fact has changed.
+    pub again_in: Option<Duration>,
+}
+
+/// Decides which models are loaded, and their shares. Every node runs one; only the leader's proposes anything.
+#[derive(Debug, Default)]
+pub struct ModelPlanner {
+    /// Members that are down or have not said their budgets.
+    missing_since: Since,
+    pub(super) stays: BTreeMap<ModelId, Stay>,
+    /// Since when operators have wanted each model loaded.
+    pub(super) wished_since: BTreeMap<ModelId, Instant>,
+    /// The nodes that had a share of each model when it was last loaded.
+    pub(super) former: BTreeMap<ModelId, BTreeSet<NodeId>>,
+    /// The residency, and since when it has been so.
+    residency: Option<(BTreeMap<ModelId, Resident>, Instant)>,
+    /// The inputs with which the shares were last found to be good.
+    pub(super) settled: Option<Settled>,
+}
+
+/// One load of a model, as this node has seen it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Stay {
+    pub load: u64,
+    pub since: Instant,
+    /// When the first node served requests.
+    pub ready_at: Option<Instant>,
+}
+
+impl Stay {
+    /// The time that a busy model may still keep its memory.
+    pub fn turn_left(&self, now: Instant) -> Duration {
+        let end = match self.ready_at {
+            Some(at) => at + (2 * at.duration_since(self.since)).clamp(TURN_MIN, TURN_MAX),
+            None => self.since + TURN_MAX,
+        };
+        end.saturating_duration_since(now)
+    }
+}
+
+/// The members that are down or have not said their budgets, by how long that has lasted.
+pub(super) struct Missing {
+    /// One has only just vanished, which may be a false alarm.
+    pub is_unsure: bool,
+    /// One is still expected back.
+    pub is_expected: bool,
+    /// Those whose drain reports are not waited for.
+    pub excused: BTreeSet<NodeId>,
+}
+
+impl ModelPlanner {
+    /// Takes note of the facts and says what to propose now. To be called whenever the log or a member's advert changes.
+    pub fn step(&mut self, facts: &Facts, now: Instant) -> Step {
+        let (residency, extensions) = (facts.extensions.residency(&facts.state), &facts.extensions);
+        let missing = self.note_missing(facts, now);
+        self.note_models(facts, &residency, now);
+        let is_plain = facts.state.models.keys().eq(residency.keys())
+            && residency.len() <= 1
+            && extensions.wishes.is_empty()
+            && residency.values().all(|resident| resident.shares.is_none() && resident.drain.is_none());
+        self.residency.take_if(|(known, _)| *known != residency);
+        let (_, changed_at) = *self.residency.get_or_insert_with(|| (residency.clone(), now));
+        if is_plain || facts.leader != Some(facts.node) || !facts.state.members.contains_key(&facts.node) {
+            return Step::default();
+        }
+        let (step, settled) = Round::new(self, facts, residency, missing, changed_at, now).decide();
+        self.settled = settled;
+        step
+    }
+
+    fn note_missing(&mut self, facts: &Facts, now: Instant) -> Missing {
+        let down = facts.down();
+        let missing = &down | &facts.mute();
+        self.missing_since.update(&missing, now);
+        let [sure, gone] = [COVER_AFTER, REPLACE_AFTER].map(|time| self.missing_since.longer_than(time, now));
+        Missing { is_unsure: sure != missing, is_expected: gone != missing, excused: &(&sure & &down) | &gone }
+    }
+
+    fn note_models(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
+        self.stays.retain(|id, stay| residency.get(id).is_some_and(|resident| resident.load == stay.load));
+        self.former.retain(|id, _| facts.state.models.contains_key(id));
+        for (&id, resident) in residency {
+            let stay = self.stays.entry(id).or_insert(Stay { load: resident.load, since: now, ready_at: None });
+            if facts.demand(id).any(|(_, demand)| demand.ready == Some(resident.load)) {
+                stay.ready_at.get_or_insert(now);
+            }
+            let members = facts.state.members.keys().copied();
+            self.former.insert(id, members.filter(|node| resident.share(*node) != Some(0)).collect());
+        }
+        let extensions = &facts.extensions;
+        let wished = extensions.wishes.iter().filter(|(_, wish)| **wish == Wish::Load).map(|(id, _)| id);
+        let wished: BTreeSet<_> =
+            wished.chain(extensions.pinned.iter().filter(|id| !residency.contains_key(id))).collect();
+        self.wished_since.retain(|id, _| wished.contains(id));
+        for &id in wished {
+            self.wished_since.entry(id).or_insert(now);
+        }
+    }
+}

@@ -1,0 +1,511 @@
+//! One decision of the model planner: what to load, drain or unload next, or whether to change shares.
+//!
+//! A drain has no recorded reason. Each round works out anew which models have to go, so a new leader continues a drain, and one
+//! that is no longer needed is cancelled.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use coel_store::{ModelId, NodeId, ResidencyChange, Resident, Update, Wish};
+
+use super::demand::Demand;
+use super::division::{Quality, divide, fit};
+use super::facts::Facts;
+use super::needs::{BEST, Level, Rooms};
+use super::packing::{Shares, Tenant};
+use super::planner::{GAP, Missing, ModelPlanner, Step};
+
+/// A model that was used within this time is active. An active one may have a long idle one unloaded for its precision.
+const ACTIVE_FOR: Duration = Duration::from_secs(60);
+const LONG_IDLE: Duration = Duration::from_secs(300);
+/// A model gets more copies once it has served this long, so that they do not slow down its first requests.
+const COPY_AFTER: Duration = Duration::from_secs(10);
+/// Precision moves from one model to another only after the shares have stood this long, and for this many times the demand.
+const TRADE_AFTER: Duration = Duration::from_secs(60);
+const TRADE_GAIN: u64 = 2;
+const WEIGHT_MAX: u64 = 64;
+/// How often the rules that depend on time alone are looked at.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Everything that a decision to leave the shares alone depends on.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Settled {
+    revision: u64,
+    rooms: Rooms,
+    models: Vec<Standing>,
+    may_trade: bool,
+    is_node_expected: bool,
+}
+
+/// What a loaded model has, and how much it is in demand.
+#[derive(Debug, Clone, PartialEq)]
+struct Standing {
+    quality: Quality,
+    weight: u64,
+    copies: usize,
+    entries: BTreeSet<NodeId>,
+    is_active: bool,
+    may_give_way: bool,
+}
+
+/// The facts of one moment, and the change that is being made from them.
+pub(super) struct Round<'a> {
+    planner: &'a ModelPlanner,
+    facts: &'a Facts,
+    residency: BTreeMap<ModelId, Resident>,
+    missing: Missing,
+    may_trade: bool,
+    now: Instant,
+    rooms: Rooms,
+    /// The models that are loaded or wanted, as far as their sizes are known.
+    tenants: BTreeMap<ModelId, Tenant<'a>>,
+    change: ResidencyChange,
+    reasons: Vec<String>,
+    again_in: Duration,
+    settled: Option<Settled>,
+}
+
+impl<'a> Round<'a> {
+    pub fn new(
+        planner: &'a ModelPlanner,
+        facts: &'a Facts,
+        residency: BTreeMap<ModelId, Resident>,
+        missing: Missing,
+        changed_at: Instant,
+        now: Instant,
+    ) -> Self {
+        Self {
+            planner,
+            facts,
+            residency,
+            missing,
+            may_trade: now >= changed_at + TRADE_AFTER,
+            now,
+            rooms: facts.rooms(),
+            tenants: BTreeMap::new(),
+            change: facts.extensions.unchanged_residency(&facts.state),
+            reasons: Vec::new(),
+            again_in: PERIOD,
+            settled: None,
+        }
+    }
+
+    /// The next step, and the inputs if the shares were found to be good.
+    pub fn decide(mut self) -> (Step, Option<Settled>) {
+        let (unchanged, wanted, added) = (self.change.clone(), self.wanted(), self.with_wish(&[Wish::Added]));
+        if self.residency.len() > 1 || !wanted.is_empty() || !added.is_empty() {
+            let models = self.residency.keys().chain(&wanted).chain(&added);
+            self.tenants = models.filter_map(|&id| Some((id, self.tenant(id)?))).collect();
+        }
+        self.follow_operators();
+        if self.change == unchanged {
+            if self.missing.is_unsure {
+                self.again_in = GAP;
+            } else if !self.load(&wanted) && !self.add(&added) {
+                self.rebalance();
+            }
+        }
+        let update = (self.change != unchanged).then_some(Update::Reside(self.change));
+        let reason = if update.is_some() { self.reasons.join("; ") } else { String::new() };
+        (Step { update, reason, again_in: Some(self.again_in) }, self.settled)
+    }
+
+    /// Drains, unloads and removes what operators have asked for. That needs no budgets, so nothing holds it up.
+    fn follow_operators(&mut self) {
+        // The log refuses every change in which a pinned model goes on draining.
+        for id in &self.facts.extensions.pinned {
+            if self.change.draining.remove(id) {
+                self.say(format!("{} stays loaded because it is pinned", self.facts.name(*id)));
+            }
+        }
+        let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
+        let drained: Vec<ModelId> = going.iter().copied().filter(|id| self.is_drained(*id)).collect();
+        for &id in &going {
+            let is_unloaded = drained.contains(&id) || !self.residency.contains_key(&id);
+            if is_unloaded && self.facts.extensions.wishes[&id] == Wish::Remove {
+                self.change.remove.insert(id);
+                self.say(format!("removed {}", self.facts.name(id)));
+            } else if !is_unloaded && self.change.draining.insert(id) {
+                self.say(format!("draining {} on request", self.facts.name(id)));
+            }
+        }
+        if !drained.is_empty() {
+            self.switch(&drained, None);
+        }
+    }
+
+    /// The models that are not loaded and that requests or operators wait for, the longest wait first.
+    fn wanted(&self) -> Vec<ModelId> {
+        let waited = |id: ModelId| {
+            let requests = self.facts.demand(id).filter(|(_, demand)| demand.waiting > 0);
+            let wished = self.planner.wished_since.get(&id).map(|since| self.now.duration_since(*since));
+            requests.map(|(_, demand)| Duration::from_millis(demand.waited_ms)).chain(wished).max()
+        };
+        let removed = self.with_wish(&[Wish::Remove]);
+        let unloaded =
+            self.facts.state.models.keys().filter(|id| !self.residency.contains_key(id) && !removed.contains(id));
+        let mut wanted: Vec<_> = unloaded.filter_map(|&id| Some((Reverse(waited(id)?), id))).collect();
+        wanted.sort_unstable();
+        wanted.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Makes room for the first of `wanted` that can be loaded. A later one goes ahead only if it evicts nothing. Returns whether
+    /// there is any.
+    fn load(&mut self, wanted: &[ModelId]) -> bool {
+        let mut next = None;
+        for &id in wanted {
+            if !self.knows(self.residency.keys().chain([&id])) {
+                continue;
+            }
+            match self.victims(Some(id)).or_else(|| self.victims_without_demand(id)) {
+                Some(victims) if victims.is_empty() || (next.is_none() && self.are_drained(&victims)) => {
+                    self.switch(&victims, Some(id));
+                    return true;
+                }
+                Some(victims) => next = next.or(Some((id, victims))),
+                None if self.missing.is_expected || !self.facts.extensions.wishes.contains_key(&id) => {}
+                None => {
+                    self.change.dismiss.insert(id);
+                    self.say(format!("{} does not fit and is not loaded", self.facts.name(id)));
+                }
+            }
+        }
+        let Some((id, victims)) = next else { return false };
+        self.drain(&victims, &format!("to make room for {}", self.facts.name(id)));
+        true
+    }
+
+    /// Loads a newly registered model if that costs the others nothing. Returns whether it decided on one.
+    fn add(&mut self, added: &[ModelId]) -> bool {
+        // What the others use is known once they are loaded.
+        let is_loading =
+            self.planner.stays.values().any(|stay| stay.ready_at.is_none() && !stay.turn_left(self.now).is_zero());
+        let is_known =
+            |id: &&ModelId| !self.residency.contains_key(id) && self.knows(self.residency.keys().chain([*id]));
+        let Some(&id) = added.iter().find(is_known).filter(|_| !is_loading && self.change.draining.is_empty()) else {
+            return false;
+        };
+        let keeps_all = |(other, shares): (&ModelId, &Shares)| {
+            let tenant = &self.tenants[other];
+            let keeps = |(&node, &before): (&NodeId, &u64)| {
+                let useful = before.min(tenant.used(node) + tenant.needs.kv_growth_bytes(node));
+                tenant.used(node) == 0 || shares.get(&node).is_some_and(|after| *after >= useful)
+            };
+            tenant.shares.as_ref().is_none_or(|before| {
+                before.iter().all(keeps) && self.level(*other, shares) >= self.level(*other, before)
+            })
+        };
+        if self.divide(&self.with(&[], Some(id))).is_some_and(|division| division.iter().all(keeps_all)) {
+            self.switch(&[], Some(id));
+        } else {
+            self.change.dismiss.insert(id);
+            self.say(format!(
+                "{} is loaded on its first request, since it needs memory that is in use",
+                self.facts.name(id)
+            ));
+        }
+        true
+    }
+
+    /// Follows changes of members, budgets, settings and demand while nothing waits to be loaded.
+    fn rebalance(&mut self) {
+        let loaded = self.with(&[], None);
+        if loaded.len() < 2 || !self.knows(&loaded) {
+            self.drain(&[], "");
+            if loaded.len() == 1 {
+                self.switch(&[], None);
+            }
+            return;
+        }
+        let settled = self.inputs(&loaded);
+        if self.planner.settled.as_ref() != Some(&settled) {
+            let before = self.change.clone();
+            if self.improve(&loaded) || self.change != before {
+                return;
+            }
+        }
+        self.settled = Some(settled);
+    }
+
+    /// Changes shares, or evicts, if the present shares are broken or others are clearly better. Returns whether it waits for
+    /// an eviction.
+    fn improve(&mut self, loaded: &[ModelId]) -> bool {
+        let present: BTreeMap<ModelId, Shares> =
+            loaded.iter().map(|id| (*id, self.tenants[id].shares.clone().unwrap_or_default())).collect();
+        let given = |node| {
+            present.values().filter_map(|shares| shares.get(node)).fold(0, |sum: u64, bytes| sum.saturating_add(*bytes))
+        };
+        let is_broken = self.rooms.iter().any(|(node, room)| given(node) > room.memory_bytes)
+            || present.iter().any(|(id, shares)| !self.tenants[id].is_served(shares, &self.rooms));
+        let division = self.divide(loaded);
+        // A node that restarts is back before others have fetched its part, so it is replaced only where that is free.
+        let (victims, is_due) = match self.missing.is_expected {
+            true => {
+                let is_best = |(id, shares): (&ModelId, &Shares)| self.level(*id, shares) == Some(BEST);
+                (Vec::new(), is_broken && division.is_some_and(|division| division.iter().all(is_best)))
+            }
+            false => (
+                self.victims(None).filter(|_| is_broken || division.is_some()).unwrap_or_default(),
+                division.is_some_and(|division| is_broken || self.is_better(&present, &division)),
+            ),
+        };
+        if victims.is_empty() {
+            self.drain(&[], "");
+            if is_due {
+                self.say("changed the shares".to_owned());
+                self.switch(&[], None);
+            }
+        } else if self.are_drained(&victims) {
+            self.switch(&victims, None);
+        } else {
+            self.drain(
+                &victims,
+                if is_broken { "because the models no longer fit together" } else { "because it is idle" },
+            );
+        }
+        !victims.is_empty()
+    }
+
+    /// Whether the shares should change from `present` to `next`. Each change raises a sum that only demand can lower, so
+    /// changes come to an end.
+    fn is_better(&self, present: &BTreeMap<ModelId, Shares>, next: &BTreeMap<ModelId, Shares>) -> bool {
+        let quality = |(id, shares): (&ModelId, &Shares)| self.tenants[id].quality(shares, &self.rooms);
+        let pairs: Vec<(Quality, Quality)> = present.iter().map(quality).zip(next.iter().map(quality)).collect();
+        let (mut gained, mut lost) = (0, 0);
+        for (id, (before, after)) in present.keys().zip(&pairs) {
+            let [before, after] = [before, after].map(|quality| quality.level.map_or(0, |level| level as u64 + 1));
+            gained += self.tenants[id].weight * after.saturating_sub(before);
+            lost += self.tenants[id].weight * before.saturating_sub(after);
+        }
+        if gained + lost > 0 {
+            return lost == 0 || (self.may_trade && gained >= TRADE_GAIN * lost);
+        }
+        let [before, after] = [present, next]
+            .map(|all| all.values().flat_map(Shares::values).map(|bytes| u128::from(*bytes)).sum::<u128>());
+        pairs.iter().all(|(before, after)| after >= before)
+            && (pairs.iter().any(|(before, after)| after > before) || after > before + before / 16)
+    }
+
+    /// The fewest loaded models that must go so that the others and `newcomer` fit, the least recently used first, and long
+    /// idle ones that cost an active model precision. `None` if pinned models leave no room.
+    fn victims(&self, newcomer: Option<ModelId>) -> Option<Vec<ModelId>> {
+        let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
+        let mut candidates = self.with(&[], None);
+        candidates.retain(|id| !self.tenants[id].is_pinned);
+        candidates.sort_by_key(|id| {
+            let idle = Some(self.idle(*id)).filter(|idle| *idle >= GAP);
+            (!going.contains(id), self.residency[id].drain.is_none(), Reverse(idle), self.residency[id].load)
+        });
+        let fits = |victims: &[ModelId]| {
+            let models = self.with(victims, newcomer);
+            // A model that is left alone keeps what there is, and its own planner says what is missing.
+            (newcomer.is_none() && models.len() < 2) || fit(&self.tenants(&models), &self.rooms)
+        };
+        let victims = fewest(&[], &candidates, fits)?;
+        candidates.retain(|id| !victims.contains(id) && self.idle(*id) >= LONG_IDLE);
+        if candidates.is_empty() {
+            return Some(victims);
+        }
+        let active_levels = |victims: &[ModelId]| -> Level {
+            let division = self.divide(&self.with(victims, newcomer)).unwrap_or_default();
+            let active = division.iter().filter(|(id, _)| Some(**id) == newcomer || self.is_active(**id));
+            active.map(|(id, shares)| self.level(*id, shares).map_or(0, |level| level + 1)).sum()
+        };
+        let most = active_levels(&[victims.as_slice(), &candidates].concat());
+        fewest(&victims, &candidates, |victims| active_levels(victims) >= most && fits(victims)).or(Some(victims))
+    }
+
+    /// The same if demand plays no part, as in [`Facts::can_load`]. Demand steers the packing, and a request that its node found
+    /// loadable must not wait forever. If that succeeds, the rest of the round does without demand too.
+    fn victims_without_demand(&mut self, newcomer: ModelId) -> Option<Vec<ModelId>> {
+        let plain = |(&id, tenant): (&ModelId, &Tenant<'_>)| {
+            let plain = self.facts.tenant(id, &self.rooms, None, &BTreeSet::new())?;
+            Some((id, Tenant { is_pinned: tenant.is_pinned, ..plain }))
+        };
+        let plain = self.tenants.iter().filter_map(plain).collect();
+        let with_demand = std::mem::replace(&mut self.tenants, plain);
+        let victims = self.victims(Some(newcomer));
+        if victims.is_none() {
+            self.tenants = with_demand;
+        }
+        victims
+    }
+
+    /// Lets `victims` drain once each has had its turn, and cancels the drains that are no longer needed.
+    fn drain(&mut self, victims: &[ModelId], why: &str) {
+        let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
+        for id in self.change.draining.clone() {
+            if !victims.contains(&id) && !going.contains(&id) {
+                self.change.draining.remove(&id);
+                self.say(format!("{} stays loaded", self.facts.name(id)));
+            }
+        }
+        let new: Vec<ModelId> = victims.iter().copied().filter(|id| !self.change.draining.contains(id)).collect();
+        let wait = |id: &ModelId| {
+            let turn_left = self.planner.stays.get(id).map(|stay| stay.turn_left(self.now)).unwrap_or_default();
+            self.unused_for(*id).map_or(Duration::ZERO, |unused| turn_left.min(GAP.saturating_sub(unused)))
+        };
+        match new.iter().map(wait).max().filter(|wait| !wait.is_zero()) {
+            Some(wait) => self.again_in = wait,
+            None => {
+                for id in new {
+                    self.change.draining.insert(id);
+                    self.say(format!("draining {} {why}", self.facts.name(id)));
+                }
+            }
+        }
+    }
+
+    /// Unloads `victims`, loads `newcomer`, and divides the memory among the models that are loaded then.
+    fn switch(&mut self, victims: &[ModelId], newcomer: Option<ModelId>) {
+        for id in victims {
+            self.change.loaded.remove(id);
+            self.change.draining.remove(id);
+            self.say(format!("unloaded {}", self.facts.name(*id)));
+        }
+        let models = self.with(victims, newcomer);
+        if let [only] = models[..] {
+            self.change.loaded.insert(only, None);
+        } else if let Some(division) =
+            self.divide(&models).filter(|_| newcomer.is_some() || victims.is_empty() || !self.missing.is_expected)
+        {
+            for (id, mut shares) in division {
+                shares.extend(self.on_leaving_nodes(id));
+                self.change.loaded.insert(id, Some(shares));
+            }
+        }
+        if let Some(id) = newcomer {
+            self.say(format!("loading {}", self.facts.name(id)));
+        }
+    }
+
+    /// The shares that a model keeps on nodes that are leaving, so that they serve until they have handed their part over.
+    fn on_leaving_nodes(&self, model: ModelId) -> Shares {
+        let leaving = self.facts.live().filter(|(node, _)| self.facts.state.members[node].leaving);
+        let kept = leaving.filter_map(|(node, facts)| {
+            let share = self.residency.get(&model)?.share(node);
+            Some((node, share.or(facts.budget.map(|budget| budget.memory_bytes))?))
+        });
+        kept.filter(|(_, bytes)| *bytes > 0).collect()
+    }
+
+    fn tenant(&self, model: ModelId) -> Option<Tenant<'a>> {
+        let former = self.planner.former.get(&model).cloned().unwrap_or_default();
+        let mut tenant = self.facts.tenant(model, &self.rooms, None, &former)?;
+        let recent =
+            || self.facts.demand(model).filter(|(_, demand)| unused_for(demand).is_some_and(|time| time < LONG_IDLE));
+        tenant.entries = recent().map(|(node, _)| node).collect();
+        if !tenant.entries.is_empty() || self.planner.wished_since.contains_key(&model) {
+            let requests =
+                recent().map(|(_, demand)| u64::from(demand.per_minute.max(demand.waiting).max(demand.running)));
+            tenant.weight = requests.sum::<u64>().clamp(2, WEIGHT_MAX).next_power_of_two();
+        }
+        let ready_at = self.planner.stays.get(&model).and_then(|stay| stay.ready_at);
+        if (tenant.weight > 1 || tenant.is_pinned) && ready_at.is_some_and(|at| self.now >= at + COPY_AFTER) {
+            tenant.copies = self.facts.extensions.replicas();
+        }
+        // A training run does not keep a model that an operator has unloaded.
+        tenant.is_pinned &= !self.with_wish(&[Wish::Unload, Wish::Remove]).contains(&model);
+        Some(tenant)
+    }
+
+    fn inputs(&self, loaded: &[ModelId]) -> Settled {
+        let model = |id: &ModelId| {
+            let tenant = &self.tenants[id];
+            let quality = tenant.quality(&tenant.shares.clone().unwrap_or_default(), &self.rooms);
+            let (is_active, may_give_way) = (self.is_active(*id), self.idle(*id) >= LONG_IDLE && !tenant.is_pinned);
+            let Tenant { weight, copies, ref entries, .. } = *tenant;
+            Standing { quality, weight, copies, entries: entries.clone(), is_active, may_give_way }
+        };
+        Settled {
+            revision: self.facts.extensions.revision,
+            rooms: self.rooms.clone(),
+            models: loaded.iter().map(model).collect(),
+            may_trade: self.may_trade,
+            is_node_expected: self.missing.is_expected,
+        }
+    }
+
+    /// The loaded models without `victims`, and `newcomer`.
+    fn with(&self, victims: &[ModelId], newcomer: Option<ModelId>) -> Vec<ModelId> {
+        self.residency.keys().copied().filter(|id| !victims.contains(id)).chain(newcomer).collect()
+    }
+
+    fn with_wish(&self, wishes: &[Wish]) -> Vec<ModelId> {
+        self.facts.extensions.wishes.iter().filter(|(_, wish)| wishes.contains(wish)).map(|(id, _)| *id).collect()
+    }
+
+    fn knows<'b>(&self, models: impl IntoIterator<Item = &'b ModelId>) -> bool {
+        models.into_iter().all(|id| self.tenants.contains_key(id))
+    }
+
+    fn tenants(&self, models: &[ModelId]) -> Vec<&Tenant<'a>> {
+        models.iter().filter_map(|id| self.tenants.get(id)).collect()
+    }
+
+    fn divide(&self, models: &[ModelId]) -> Option<BTreeMap<ModelId, Shares>> {
+        let shares = self.knows(models).then(|| divide(&self.tenants(models), &self.rooms))??;
+        Some(models.iter().copied().zip(shares).collect())
+    }
+
+    fn level(&self, model: ModelId, shares: &Shares) -> Option<Level> {
+        self.tenants[&model].quality(shares, &self.rooms).level
+    }
+
+    /// The time since any live node had a request for `model`; `None` if none has had one.
+    fn unused_for(&self, model: ModelId) -> Option<Duration> {
+        self.facts.demand(model).filter_map(|(_, demand)| unused_for(demand)).min()
+    }
+
+    /// The same, where being loaded counts as a use.
+    fn idle(&self, model: ModelId) -> Duration {
+        let loaded_for = self.planner.stays.get(&model).map(|stay| self.now.duration_since(stay.since));
+        self.unused_for(model).into_iter().chain(loaded_for).min().unwrap_or_default()
+    }
+
+    fn is_active(&self, model: ModelId) -> bool {
+        self.unused_for(model).is_some_and(|time| time < ACTIVE_FOR)
+    }
+
+    /// Whether every member that may have requests has reported that those for `model` have ended.
+    fn is_drained(&self, model: ModelId) -> bool {
+        let Some(drain) = self.residency.get(&model).and_then(|resident| resident.drain.as_ref()) else { return false };
+        self.facts.state.members.keys().all(|node| {
+            let budget = self.facts.nodes.get(node).and_then(|facts| facts.budget);
+            let only_stores = budget.is_some_and(|budget| budget.memory_bytes == 0);
+            drain.drained.contains(node) || self.missing.excused.contains(node) || only_stores
+        })
+    }
+
+    fn are_drained(&self, models: &[ModelId]) -> bool {
+        models.iter().all(|id| self.is_drained(*id))
+    }
+
+    fn say(&mut self, reason: String) {
+        self.reasons.push(reason);
+    }
+}
+
+fn unused_for(demand: &Demand) -> Option<Duration> {
+    if demand.waiting > 0 || demand.running > 0 {
+        Some(Duration::ZERO)
+    } else {
+        demand.idle_ms.map(Duration::from_millis)
+    }
+}
+
+/// `given` and the shortest prefix of `candidates` with which it `is_enough`, without those that it can then do without.
+fn fewest(given: &[ModelId], candidates: &[ModelId], is_enough: impl Fn(&[ModelId]) -> bool) -> Option<Vec<ModelId>> {
+    let mut prefixes = (0..=candidates.len()).map(|count| [given, &candidates[..count]].concat());
+    let mut chosen = prefixes.find(|chosen| is_enough(chosen))?;
+    // The last one was needed. Of the others, the more recently used are spared first.
+    for index in (given.len()..chosen.len().saturating_sub(1)).rev() {
+        let mut fewer = chosen.clone();
+        fewer.remove(index);
+        if is_enough(&fewer) {
+            chosen = fewer;
+        }
+    }
+    Some(chosen)
+}

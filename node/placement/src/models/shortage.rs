@@ -1,0 +1,207 @@
+//! Whether a model can be loaded at all, and what is missing if not. Any node can tell from its own facts.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use coel_store::{Bounds, ModelId, NodeId, Split};
+
+use super::division::fit;
+use super::facts::Facts;
+use super::needs::{FLOOR, Needs, Room, Rooms, least};
+use super::packing::{Tenant, pack};
+use crate::budget::ModelSizes;
+use crate::size::Size;
+
+const NO_SIZES: Unloadable = Unloadable::NotYet("this node does not have the model's manifest yet");
+/// More disk than any model takes.
+const UNLIMITED: u64 = 1 << 60;
+
+/// Why a model cannot be loaded, or why that is not known.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Unloadable {
+    /// Facts are missing that arrive in a moment.
+    #[error("{0}")]
+    NotYet(&'static str),
+    /// It does not fit.
+    #[error("{0}")]
+    Short(Box<Shortage>),
+}
+
+/// What a model needs and what there is. `Display` names both numbers and the remedy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Shortage {
+    /// The model's name.
+    pub model: String,
+    /// At the lowest accepted precision; 0 if no node accepts any precision that it may have.
+    pub needed_bytes: u64,
+    /// On the live members, beside the pinned models.
+    pub available_bytes: u64,
+    /// Whether those are bytes of disk, not of memory.
+    pub is_disk: bool,
+    /// The names of the pinned models that are in the way.
+    pub pinned: Vec<String>,
+    /// The names of the members that were not counted because they are down.
+    pub down: Vec<String>,
+    nodes: usize,
+    is_dense: bool,
+    split: Split,
+    quantized_remedy: String,
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { model, needed_bytes: needed, available_bytes: available, nodes, .. } = self;
+        if *needed == 0 {
+            return write!(f, "model '{model}' cannot be loaded: no node that is up computes at its precisions");
+        }
+        let what = if self.is_disk { "disk" } else { "memory" };
+        write!(
+            f,
+            "model '{model}' does not fit: it needs {} ({needed} bytes) of {what} at the lowest accepted precision, and {} \
+             ({available} bytes) are available on {nodes} node(s)",
+            Size(*needed),
+            Size(*available)
+        )?;
+        if !self.pinned.is_empty() {
+            write!(f, " beside the pinned model(s) {}", self.pinned.join(", "))?;
+        }
+        if !self.down.is_empty() {
+            write!(f, " while {} cannot be reached", self.down.join(", "))?;
+        }
+        let remedies = [
+            (!self.pinned.is_empty(), "unload a pinned model"),
+            (true, if self.is_disk { "raise --disk on a node" } else { "raise --memory on a node" }),
+            (self.split == Split::Experts, "use --split auto"),
+            (!self.is_disk, "lower --kv-tokens"),
+            (!self.is_disk && !self.is_dense, "give a node --disk"),
+        ];
+        let remedies: Vec<_> = remedies.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text).collect();
+        write!(f, "; {} or add a node{}", remedies.join(", "), self.quantized_remedy)
+    }
+}
+
+impl Facts {
+    /// Whether a registered model is loaded, or can be beside the pinned ones.
+    ///
+    /// # Errors
+    /// [`Unloadable`].
+    pub fn can_load(&self, model: ModelId) -> Result<(), Unloadable> {
+        match self.extensions.resident(&self.state, model) {
+            Some(_) => Ok(()),
+            None => self.check(model, None, &self.rooms()),
+        }
+    }
+
+    /// Whether it could be loaded with its experts at these precisions.
+    ///
+    /// # Errors
+    /// [`Unloadable`].
+    pub fn can_hold(&self, model: ModelId, precisions: Bounds) -> Result<(), Unloadable> {
+        self.check(model, Some(precisions), &self.rooms())
+    }
+
+    /// Whether each loaded model could still be loaded without `node`.
+    ///
+    /// # Errors
+    /// [`Unloadable`], for the first one that could not.
+    pub fn can_spare(&self, node: NodeId) -> Result<(), Unloadable> {
+        let mut rooms = self.rooms();
+        rooms.remove(&node);
+        self.extensions.residency(&self.state).keys().try_for_each(|model| self.check(*model, None, &rooms))
+    }
+
+    /// Whether a model that has yet to be downloaded could run alone on the live members.
+    ///
+    /// # Errors
+    /// [`Unloadable`].
+    pub fn can_add(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
+        self.check_new(name, sizes, None)
+    }
+
+    /// The same for a checkpoint that this node reads in place, so that it takes none of this node's quota.
+    ///
+    /// # Errors
+    /// [`Unloadable`].
+    pub fn can_import(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
+        self.check_new(name, sizes, Some(self.node))
+    }
+
+    fn check_new(&self, name: &str, sizes: &ModelSizes, source: Option<NodeId>) -> Result<(), Unloadable> {
+        let rooms = self.rooms();
+        let mut hosts = self.hosts(None, &rooms);
+        hosts.iter_mut().for_each(|(node, host)| host.is_complete = Some(*node) == source);
+        let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.extensions.split, hosts);
+        self.check_beside(name, &Tenant::new(needs), &[], &rooms)
+    }
+
+    fn check(&self, model: ModelId, precisions: Option<Bounds>, rooms: &Rooms) -> Result<(), Unloadable> {
+        let tenant = |model, precisions| self.tenant(model, rooms, precisions, &BTreeSet::new()).ok_or(NO_SIZES);
+        let loaded = self.extensions.residency(&self.state).into_keys();
+        let pinned = loaded.filter(|other| *other != model && self.is_pinned(*other));
+        let pinned = pinned.map(|other| Ok((other, tenant(other, None)?))).collect::<Result<Vec<_>, _>>()?;
+        self.check_beside(self.name(model), &tenant(model, precisions)?, &pinned, rooms)
+    }
+
+    fn check_beside(
+        &self,
+        name: &str,
+        tenant: &Tenant<'_>,
+        pinned: &[(ModelId, Tenant<'_>)],
+        rooms: &Rooms,
+    ) -> Result<(), Unloadable> {
+        let others: Vec<_> = pinned.iter().map(|(_, tenant)| tenant).collect();
+        if fit(&[others.as_slice(), &[tenant]].concat(), rooms) {
+            return Ok(());
+        }
+        if !self.mute().is_empty() {
+            return Err(Unloadable::NotYet("not every member has reported its budgets yet"));
+        }
+        // Pins are to blame only if it would fit without them.
+        let pinned = if !pinned.is_empty() && fit(&[tenant], rooms) { pinned } else { &[] };
+        let others = &others[..pinned.len()];
+        let free = pack(others, &vec![FLOOR; others.len()], rooms).map(|packing| packing.free).unwrap_or_default();
+        let on_disk = short_of_disk(&tenant.needs, &free);
+        let (needed_bytes, available_bytes) = on_disk.unwrap_or_else(|| short_of_memory(&tenant.needs, &free));
+        let (labels, sizes) = (self.state.labels(), tenant.needs.sizes());
+        Err(Unloadable::Short(Box::new(Shortage {
+            model: name.to_owned(),
+            needed_bytes,
+            available_bytes,
+            is_disk: on_disk.is_some(),
+            pinned: pinned.iter().map(|(id, _)| self.name(*id).to_owned()).collect(),
+            down: self.down().into_iter().filter_map(|node| labels.get(node).map(str::to_owned)).collect(),
+            nodes: rooms.len(),
+            is_dense: sizes.is_dense(),
+            split: self.extensions.split,
+            quantized_remedy: sizes.quantized_remedy(),
+        })))
+    }
+}
+
+/// The disk that is needed and available, if larger quotas would be enough.
+fn short_of_disk(needs: &Needs<'_>, free: &Rooms) -> Option<(u64, u64)> {
+    let quotas = || free.iter().filter_map(|(node, room)| Some((*node, room.disk_bytes?)));
+    let needed = quotas().map(|(node, _)| needs.disk_bytes(node, FLOOR)).max()?;
+    let available = quotas().map(|(_, bytes)| bytes).fold(0, u64::saturating_add);
+    let unlimited =
+        |(&node, room): (&NodeId, &Room)| (node, Room { disk_bytes: room.disk_bytes.map(|_| UNLIMITED), ..*room });
+    (needed > available && needs.is_servable(&free.iter().map(unlimited).collect())).then_some((needed, available))
+}
+
+/// The memory that is needed and available. If the sum is enough but its pieces are too small, the need is what these nodes
+/// would have to grow to.
+fn short_of_memory(needs: &Needs<'_>, free: &Rooms) -> (u64, u64) {
+    let available = free.values().map(|room| room.memory_bytes).fold(0, u64::saturating_add);
+    let on_one_node = needs.memory_bytes(FLOOR).unwrap_or(0);
+    if on_one_node == 0 || on_one_node > available {
+        return (on_one_node, available);
+    }
+    let holds = |total: u64| {
+        let grow =
+            |bytes| u64::try_from(u128::from(bytes) * u128::from(total) / u128::from(available)).unwrap_or(UNLIMITED);
+        needs.holds_beyond_budgets(free.iter().map(|(node, room)| (*node, grow(room.memory_bytes))), FLOOR)
+    };
+    (least(UNLIMITED, holds).max(available + 1), available)
+}
