@@ -7,6 +7,7 @@ mod eplb;
 pub(crate) mod kills;
 pub mod links;
 pub mod memory;
+pub(crate) mod models;
 mod oracle;
 pub(crate) mod paper;
 pub(crate) mod pipeline;

@@ -19,6 +19,7 @@ use coel_node::runtime::signals::Stop;
 use coel_store::{Bounds, Split};
 
 use crate::bench::kills::Kills;
+use crate::bench::models::Models;
 use crate::bench::paper::Paper;
 use crate::bench::pipeline::Pipeline;
 use crate::bench::shift::Shift;
@@ -121,6 +122,8 @@ enum Bench {
     Kills(Kills),
     /// Serve concurrent clients on four nodes through repeated faults, and check tokens, hangs and memory.
     Soak(Soak),
+    /// Several models on three nodes: decode beside idle ones, the time to load one, and switches under load.
+    Models(Models),
     /// Per-token cost of placements, compared with EPLB and other strategies. Starts no nodes.
     Placement {
         /// A folder of `coel model trace` outputs for another model: chat, code, plays, speeches and encyclopedia, each as
@@ -325,6 +328,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         Some(Command::Bench(Bench::Paper(paper))) => return paper.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
         Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,
+        Some(Command::Bench(Bench::Models(models))) => return models.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,
         Some(Command::Bench(Bench::Calls)) => return calls::measure(mesh.folder()).await,

@@ -149,6 +149,11 @@ impl Node {
         self.spec.flags = flags;
     }
 
+    /// Gives it another `--memory` for its next start.
+    pub(crate) fn set_memory(&mut self, memory_bytes: u64) {
+        self.spec.memory_bytes = memory_bytes;
+    }
+
     /// Restricts it to these cores from its next start on.
     pub(crate) fn pin(&mut self, cores: Vec<usize>) {
         self.spec.cores = cores;
@@ -392,6 +397,22 @@ impl Node {
         }
         tail
     }
+}
+
+/// Copies a stopped node's data folder. Blobs, which are named by their hash and never change, are linked if possible.
+pub(crate) fn clone_data(from: &Path, to: &Path) -> Result<()> {
+    std::fs::create_dir_all(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let (kind, from, to) = (entry.file_type()?, entry.path(), to.join(entry.file_name()));
+        let is_blob = entry.file_name().len() == 2 * blake3::OUT_LEN;
+        if kind.is_dir() {
+            clone_data(&from, &to)?;
+        } else if kind.is_file() && !(is_blob && std::fs::hard_link(&from, &to).is_ok()) {
+            std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+        }
+    }
+    Ok(())
 }
 
 /// A port that is free for TCP and UDP on loopback. It must stay the node's over restarts, so it is below the range from

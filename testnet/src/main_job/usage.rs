@@ -14,7 +14,7 @@ use crate::checkpoint::remote::Remote;
 use crate::cluster::mesh::Mesh;
 
 /// How far a node's peak resident memory may exceed its budget, the pull or import included.
-const PEAK_SLACK_BYTES: u64 = 150 << 20;
+pub(crate) const PEAK_SLACK_BYTES: u64 = 150 << 20;
 const DOWNLOADED_METRIC: &str = "coel_cloud_received_bytes_total ";
 
 /// The usage of all nodes, in the order of the report.

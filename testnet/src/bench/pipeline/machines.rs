@@ -11,7 +11,7 @@ use crate::bench::rig::{Link, Rig, two_cores};
 use crate::checkpoint::prompts::Prompts;
 use crate::checkpoint::shares::Shares;
 use crate::cluster::client::Client;
-use crate::cluster::node::{NodeSpec, Start};
+use crate::cluster::node::{NodeSpec, Start, clone_data};
 use crate::cluster::stages::{self, Goal, MODEL};
 use crate::cluster::steps::import;
 use crate::network::switch;
@@ -125,20 +125,4 @@ impl Machines {
         let prompt = self.prompts.take(prompt_tokens);
         json!({"model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true})
     }
-}
-
-/// Copies a stopped node's data folder. Blobs, which are named by their hash and never change, are linked if possible.
-fn clone_data(from: &Path, to: &Path) -> Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        let (kind, from, to) = (entry.file_type()?, entry.path(), to.join(entry.file_name()));
-        let is_blob = entry.file_name().len() == 2 * blake3::OUT_LEN;
-        if kind.is_dir() {
-            clone_data(&from, &to)?;
-        } else if kind.is_file() && !(is_blob && std::fs::hard_link(&from, &to).is_ok()) {
-            std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
-        }
-    }
-    Ok(())
 }

@@ -1,0 +1,236 @@
+//! Three nodes with several models, and the commands that load and unload them.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use coel_store::Precision;
+use serde_json::{Value, json};
+
+use crate::checkpoint::prompts::Prompts;
+use crate::checkpoint::shares::Shares;
+use crate::checkpoint::{bundled, remote};
+use crate::cluster::client::Client;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::{Node, NodeSpec, Start, clone_data};
+use crate::cluster::stages::{self, Goal};
+use crate::cluster::steps::{STEP_LIMIT, import};
+use crate::progress::Progress;
+use crate::system::process::Launcher;
+
+const NODES: usize = 3;
+const KV_TOKENS: usize = 1024;
+/// The mesh is at rest once no node's memory has changed in this many looks.
+const QUIET_LOOKS: u32 = 4;
+const LOOK: Duration = Duration::from_millis(100);
+
+/// One of the models.
+pub(super) struct Model {
+    pub name: String,
+    pub shares: Shares,
+    dir: PathBuf,
+    prompts: Prompts,
+}
+
+impl Model {
+    /// A request with a new prompt, whose reply has exactly `max_tokens`.
+    pub fn request(&mut self, prompt_tokens: usize, max_tokens: usize) -> Value {
+        let prompt = self.prompts.take(prompt_tokens);
+        json!({"model": self.name, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": true})
+    }
+}
+
+pub(super) struct Fleet {
+    pub mesh: Mesh,
+    pub models: Vec<Model>,
+    /// The data folder of a stopped node that has imported every model.
+    imported: PathBuf,
+}
+
+impl Fleet {
+    /// Imports the models into a folder below `keep` or else `scratch`, unless they are there. Starts no node of the mesh.
+    pub async fn start(
+        launcher: Launcher,
+        given: &[PathBuf],
+        precision: Precision,
+        (scratch, keep): (&Path, Option<&Path>),
+        progress: &mut Progress,
+    ) -> Result<Self> {
+        let key = blake3::hash(format!("{given:?} {precision}").as_bytes()).to_hex();
+        let folder = std::path::absolute(keep.unwrap_or(scratch).join(&key[..16]))?;
+        let mut named = Vec::new();
+        for model in given {
+            let dir = std::path::absolute(remote::folder(Some(model), progress).await?)?;
+            let name = remote::location(model)?.map(|location| location.model_name());
+            named.push((name.or_else(|| coel_node::import::default_name(&dir)).unwrap_or_else(|| "model".into()), dir));
+        }
+        for number in 1..=3usize.saturating_sub(given.len()) {
+            named.push(match number {
+                1 => ("coel-tiny".into(), bundled::model()?),
+                _ => (format!("coel-tiny-{number}"), variant(&folder.join(format!("tiny-{number}")), number)?),
+            });
+        }
+        let mut models: Vec<Model> = Vec::new();
+        for (name, dir) in named {
+            ensure!(models.iter().all(|other| other.name != name), "two of the models are named {name}");
+            models.push(Model {
+                name,
+                shares: Shares::of(&dir, precision, KV_TOKENS)?,
+                prompts: Prompts::of(&dir)?,
+                dir,
+            });
+        }
+        let fleet = Self { mesh: Mesh::new(launcher)?, models, imported: folder.join("data") };
+        if !fleet.imported.is_dir() {
+            fleet.import(progress).await?;
+        }
+        Ok(fleet)
+    }
+
+    async fn import(&self, progress: &mut Progress) -> Result<()> {
+        let mut mesh = Mesh::new(self.mesh.launcher().clone())?;
+        mesh.create(self.spec(0, self.roomy_bytes())).await?;
+        for model in &self.models {
+            import(&mesh, model.dir.clone(), &model.name, progress).await?;
+            self.command(&mesh.nodes()[0], "load", &model.name).await?;
+        }
+        mesh.node(0).stop().await;
+        let partial = self.imported.with_extension(std::process::id().to_string());
+        clone_data(&mesh.nodes()[0].data(), &partial).with_context(|| format!("cannot write {}", partial.display()))?;
+        Ok(std::fs::rename(partial, &self.imported)?)
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        self.models.iter().map(|model| model.name.clone()).collect()
+    }
+
+    /// Memory with which each node holds every model.
+    pub fn roomy_bytes(&self) -> u64 {
+        self.models.iter().map(|model| model.shares.whole() / 10 * 11).sum()
+    }
+
+    /// Memory with which the largest model needs all nodes.
+    pub fn tight_bytes(&self) -> u64 {
+        self.models.iter().map(|model| model.shares.stage(NODES) / 50 * 51).max().unwrap_or(0)
+    }
+
+    fn spec(&self, node: usize, memory_bytes: u64) -> NodeSpec {
+        let mut spec = stages::spec(&format!("node-{}", node + 1), memory_bytes, &self.models[0].shares);
+        spec.flags.extend(["--quality".into(), "exact".into()]);
+        spec
+    }
+
+    /// Starts the nodes, for the first time or again, with this much memory each and only the first model loaded.
+    pub async fn restart(&mut self, memory_bytes: u64, progress: &mut Progress) -> Result<()> {
+        progress.step("starting three nodes");
+        if self.mesh.nodes().is_empty() {
+            for node in 0..NODES {
+                self.mesh.add(self.spec(node, memory_bytes))?;
+            }
+            clone_data(&self.imported, &self.mesh.nodes()[0].data())?;
+            self.mesh.node(0).start(&Start::Again).await?;
+            self.each("load", [0]).await?;
+            self.unload_others().await?;
+            let invite = self.mesh.invite(NODES as u32 - 1).await?;
+            self.mesh.join_from(1, &invite).await?;
+        } else {
+            self.each("load", [0]).await?;
+            self.unload_others().await?;
+            for node in 0..NODES {
+                self.mesh.node(node).stop().await;
+            }
+            for node in 0..NODES {
+                self.mesh.node(node).set_memory(memory_bytes);
+                self.mesh.node(node).start(&Start::Again).await?;
+            }
+        }
+        stages::wait_for(&mut self.mesh, Goal::SERVING).await?;
+        self.rest().await?;
+        progress.done(&format!("three nodes serve {}", self.models[0].name));
+        Ok(())
+    }
+
+    /// A stopped node that has only `model`, and no peers.
+    pub async fn lone_node(&self, model: usize) -> Result<Mesh> {
+        let mut mesh = Mesh::new(self.mesh.launcher().clone())?;
+        let node = mesh.add(self.spec(0, self.roomy_bytes()))?;
+        clone_data(&self.imported, &node.data())?;
+        node.start(&Start::Again).await?;
+        for (_, other) in self.models.iter().enumerate().filter(|(index, _)| *index != model) {
+            self.command(node, "rm", &other.name).await?;
+        }
+        self.command(node, "load", &self.models[model].name).await?;
+        node.stop().await;
+        Ok(mesh)
+    }
+
+    /// A client of the first node.
+    pub fn client(&self) -> Result<Client> {
+        Client::of(&self.mesh.nodes()[0])
+    }
+
+    /// Runs `coel model VERB` on the first node for each of `models`.
+    pub async fn each(&self, verb: &str, models: impl IntoIterator<Item = usize>) -> Result<()> {
+        for model in models {
+            self.command(&self.mesh.nodes()[0], verb, &self.models[model].name).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn unload_others(&self) -> Result<()> {
+        self.each("unload", 1..self.models.len()).await
+    }
+
+    async fn command(&self, node: &Node, verb: &str, model: &str) -> Result<()> {
+        let mut command = tokio::process::Command::from(self.mesh.launcher().coel(["model", verb, model, "--data"]));
+        let output = tokio::time::timeout(STEP_LIMIT, command.arg(node.data()).kill_on_drop(true).output()).await;
+        let output = output.with_context(|| format!("`coel model {verb} {model}` did not end\n{}", node.tail()))??;
+        ensure!(
+            output.status.success(),
+            "`coel model {verb} {model}`: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+        Ok(())
+    }
+
+    /// Waits until no node loads or frees anything.
+    pub async fn rest(&mut self) -> Result<()> {
+        let (deadline, mut last, mut quiet) = (Instant::now() + STEP_LIMIT, Vec::new(), 0);
+        while quiet < QUIET_LOOKS {
+            tokio::time::sleep(LOOK).await;
+            let (mut now, mut is_busy) = (Vec::new(), false);
+            for node in 0..NODES {
+                self.mesh.node(node).check_alive()?;
+                let metrics = Client::of(&self.mesh.nodes()[node])?.metrics().await?;
+                now.push([metrics.get("coel_memory_bytes")?, metrics.get("coel_weights_received_bytes_total")?]);
+                for (model, state) in self.models.iter().flat_map(|model| [(model, "loading"), (model, "unloading")]) {
+                    is_busy |=
+                        metrics.get(&format!("coel_model_state{{model=\"{}\",state=\"{state}\"}}", model.name))? > 0.0;
+                }
+            }
+            quiet = if is_busy || now != last { 0 } else { quiet + 1 };
+            last = now;
+            if Instant::now() > deadline {
+                bail!("the mesh does not come to rest\n{}", self.mesh.last_words().await);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes the bundled model to `folder` with `times` its context, which makes it another model.
+fn variant(folder: &Path, times: usize) -> Result<PathBuf> {
+    let (bundled, config) = (bundled::model()?, folder.join("config.json"));
+    if !config.exists() {
+        std::fs::create_dir_all(folder)?;
+        for name in ["model.safetensors", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"] {
+            std::fs::copy(bundled.join(name), folder.join(name))?;
+        }
+        let mut settings: Value = serde_json::from_slice(&std::fs::read(bundled.join("config.json"))?)?;
+        let context =
+            settings["max_position_embeddings"].as_u64().context("the bundled model has no context length")?;
+        settings["max_position_embeddings"] = (context * times as u64).into();
+        std::fs::write(config, settings.to_string())?;
+    }
+    Ok(folder.to_owned())
+}

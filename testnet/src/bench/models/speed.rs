@@ -1,0 +1,116 @@
+//! Decode beside idle models, and the first token of a model that has to be loaded.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::fleet::Fleet;
+use crate::bench::samples::Samples;
+use crate::cluster::client::Client;
+use crate::cluster::node::{Node, Start};
+use crate::cluster::steps::STEP_LIMIT;
+use crate::progress::Progress;
+
+const PROMPT_TOKENS: usize = 8;
+const DECODE_TOKENS: usize = 32;
+/// Replies that are timed in each half of a round.
+const DECODE_SAMPLES: usize = 4;
+/// How often a starting node is asked. This much is added to a cold start at most.
+const ASK_EVERY: Duration = Duration::from_millis(2);
+
+/// The first model's decode speed.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Decode {
+    pub model: String,
+    pub beside_idle_tokens_s: Samples,
+    pub alone_tokens_s: Samples,
+    /// Of each round.
+    pub ratio: Samples,
+}
+
+impl Decode {
+    /// Each round measures with the other models loaded and unloaded, in the reverse order of the round before.
+    pub async fn measure(fleet: &mut Fleet, rounds: u8, progress: &mut Progress) -> Result<Self> {
+        let (mut decode, client) = (Self { model: fleet.models[0].name.clone(), ..Self::default() }, fleet.client()?);
+        progress.step("decode beside idle models");
+        for round in 0..rounds {
+            progress.count("rounds", round.into(), rounds.into());
+            let mut speeds = [Samples::default(), Samples::default()];
+            for is_alone in [round % 2 == 0, round % 2 == 1] {
+                fleet.each(if is_alone { "unload" } else { "load" }, 1..fleet.models.len()).await?;
+                fleet.rest().await?;
+                client.complete(fleet.models[0].request(PROMPT_TOKENS, 4)).await?;
+                for _ in 0..DECODE_SAMPLES {
+                    let mut request = fleet.models[0].request(PROMPT_TOKENS, DECODE_TOKENS);
+                    request["logprobs"] = 0.into();
+                    let reply = client.complete(request).await?;
+                    let seconds = reply.last_token_s() - reply.first_token_s();
+                    speeds[usize::from(is_alone)].push((DECODE_TOKENS - 1) as f64 / seconds);
+                }
+            }
+            let [beside_idle, alone] = speeds;
+            decode.ratio.0.extend(beside_idle.over(&alone));
+            decode.beside_idle_tokens_s.0.extend(beside_idle.0);
+            decode.alone_tokens_s.0.extend(alone.0);
+        }
+        progress.done("decode is measured");
+        Ok(decode)
+    }
+}
+
+/// One model's time to its first token. Its weights are on the disk, and in the page cache, either way.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct FirstToken {
+    pub model: String,
+    /// From the request, while the other models are loaded and idle.
+    pub unloaded_s: Samples,
+    /// From the start of the process of a node that has only this model.
+    pub cold_start_s: Samples,
+    /// Of each round.
+    pub ratio: Samples,
+}
+
+impl FirstToken {
+    pub async fn measure(fleet: &mut Fleet, model: usize, rounds: u8, progress: &mut Progress) -> Result<Self> {
+        let mut first = Self { model: fleet.models[model].name.clone(), ..Self::default() };
+        progress.step(format!("first token of {}", first.model));
+        let (mut lone, client) = (fleet.lone_node(model).await?, fleet.client()?);
+        fleet.each("load", 0..fleet.models.len()).await?;
+        for round in 0..rounds {
+            progress.count("rounds", round.into(), rounds.into());
+            fleet.each("unload", [model]).await?;
+            fleet.rest().await?;
+            let request = fleet.models[model].request(PROMPT_TOKENS, 1);
+            let cold_start_s = cold_start_s(lone.node(0), &request).await?;
+            lone.node(0).stop().await;
+            let unloaded_s = client.complete(request).await?.first_token_s();
+            first.cold_start_s.push(cold_start_s);
+            first.unloaded_s.push(unloaded_s);
+            first.ratio.push(unloaded_s / cold_start_s);
+        }
+        progress.done(&format!("the first token of {} is measured", first.model));
+        Ok(first)
+    }
+}
+
+/// Starts `node`, and repeats `request` until it is served.
+async fn cold_start_s(node: &mut Node, request: &Value) -> Result<f64> {
+    let begun = Instant::now();
+    node.spawn(&Start::Again)?;
+    loop {
+        // A node that was stopped has removed the file that names its address.
+        if let Ok(client) = Client::of(node) {
+            let asked = begun.elapsed();
+            if let Ok(reply) = client.complete(request.clone()).await {
+                return Ok(asked.as_secs_f64() + reply.first_token_s());
+            }
+        }
+        node.check_alive()?;
+        if begun.elapsed() > STEP_LIMIT {
+            bail!("{} does not serve after its start\n{}", node.name(), node.tail());
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}

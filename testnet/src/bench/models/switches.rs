@@ -1,0 +1,191 @@
+//! Clients of every model on every node, in a mesh that the largest model fills.
+//!
+//! A switch is a load or an eviction of the largest model. Precisions are fixed, so each reply must equal the first one to the
+//! same prompt, wherever its model runs by then.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use coel_node::config::Size;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::fleet::Fleet;
+use crate::ask::Transcript;
+use crate::bench::samples::{Samples, cell};
+use crate::cluster::client::Client;
+use crate::cluster::steps::STEP_LIMIT;
+use crate::main_job::usage::PEAK_SLACK_BYTES;
+use crate::progress::Progress;
+
+const CLIENTS_PER_MODEL: u64 = 2;
+const PROMPTS: usize = 4;
+const PROMPT_TOKENS: usize = 8;
+const OUTPUT_TOKENS: usize = 8;
+/// A client pauses up to this long after each reply.
+const PAUSE_MS_MAX: u64 = 600;
+const SAMPLE_EVERY: Duration = Duration::from_millis(100);
+/// Failures beyond this many are counted and not described.
+const FAILURES_SHOWN: usize = 10;
+
+/// What happened while the models took turns.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Switches {
+    pub switches: u32,
+    pub seconds: f64,
+    pub requests: usize,
+    /// Refused, broken off, or different from the first reply to the same prompt.
+    pub failed: usize,
+    /// Looks at one node's ledger and resident memory.
+    pub samples: usize,
+    /// Those in which the ledger was above the budget, or resident memory had peaked above it and the usual slack.
+    pub overruns: usize,
+    budget_bytes: u64,
+    peak_ledger_bytes: u64,
+    peak_rss_bytes: u64,
+    longest_wait_s: f64,
+    /// The median time to the first token of each model.
+    first_token_s: BTreeMap<String, Option<f64>>,
+    failures: Vec<String>,
+    #[serde(skip)]
+    waits: BTreeMap<String, Samples>,
+    /// The first reply to each request.
+    #[serde(skip)]
+    expected: BTreeMap<String, Transcript>,
+}
+
+impl Switches {
+    pub async fn measure(&mut self, fleet: &mut Fleet, switches: u32, progress: &mut Progress) -> Result<()> {
+        progress.step("models take turns");
+        let largest =
+            fleet.models.iter().rev().max_by_key(|model| model.shares.whole()).context("there is no model")?;
+        let loads = format!("coel_model_loads_total{{model=\"{}\"}}", largest.name);
+        let clients = fleet.mesh.nodes().iter().map(Client::of).collect::<Result<Vec<_>>>()?;
+        let ((stop, stopped), (sender, mut replies), mut tasks) =
+            (watch::channel(false), mpsc::channel(64), JoinSet::new());
+        for (index, model) in (0..).zip(&mut fleet.models) {
+            let mut requests: Vec<Value> = (0..PROMPTS).map(|_| model.request(PROMPT_TOKENS, OUTPUT_TOKENS)).collect();
+            requests.iter_mut().for_each(|request| request["logprobs"] = 0.into());
+            for seed in index * CLIENTS_PER_MODEL..(index + 1) * CLIENTS_PER_MODEL {
+                tasks.spawn(ask(clients.clone(), requests.clone(), seed, sender.clone(), stopped.clone()));
+            }
+        }
+        drop(sender);
+        let (begun, before) = (Instant::now(), clients[0].metrics().await?.get(&loads)?);
+        let (mut switched_at, mut samples) = (begun, tokio::time::interval(SAMPLE_EVERY));
+        samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                reply = replies.recv() => match reply {
+                    Some((request, reply)) => self.judge(&request, reply?),
+                    None => return Ok(()),
+                },
+                _ = samples.tick() => {
+                    // Each load of it follows an eviction.
+                    let count = 2 * (self.sample(fleet, &clients, &loads).await? - before) as u32;
+                    if count > self.switches {
+                        (self.switches, switched_at) = (count, Instant::now());
+                        progress.count("switches", count.into(), switches.into());
+                    }
+                    self.seconds = begun.elapsed().as_secs_f64();
+                    stop.send_replace(self.switches >= switches);
+                    if switched_at.elapsed() > STEP_LIMIT {
+                        bail!("no switch for {} s; the models may fit together", STEP_LIMIT.as_secs());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Looks at every node's memory, and returns the first node's metric `loads`.
+    async fn sample(&mut self, fleet: &mut Fleet, clients: &[Client], loads: &str) -> Result<f64> {
+        let mut first = None;
+        for (index, client) in clients.iter().enumerate() {
+            let node = fleet.mesh.node(index);
+            node.check_alive()?;
+            let (metrics, budget) = (client.metrics().await?, node.spec().memory_bytes);
+            let (ledger, rss) = (metrics.get("coel_memory_bytes")? as u64, node.peak_rss_bytes().unwrap_or(0));
+            if ledger > budget || (rss > budget + PEAK_SLACK_BYTES && rss > self.peak_rss_bytes) {
+                self.overruns += 1;
+                let [ledger, rss, budget] = [ledger, rss, budget].map(Size);
+                self.note(format!(
+                    "{} has a ledger of {ledger} and peaked at {rss} with a budget of {budget}",
+                    node.name()
+                ));
+            }
+            (self.budget_bytes, self.samples) = (budget, self.samples + 1);
+            (self.peak_ledger_bytes, self.peak_rss_bytes) =
+                (self.peak_ledger_bytes.max(ledger), self.peak_rss_bytes.max(rss));
+            first = first.or(Some(metrics.get(loads)?));
+        }
+        first.context("there is no node")
+    }
+
+    fn judge(&mut self, request: &Value, reply: Transcript) {
+        let model = request["model"].as_str().unwrap_or_default().to_owned();
+        self.requests += 1;
+        let mistake = match (&reply.error, self.expected.get(&request.to_string())) {
+            (Some(error), _) => Some(error.to_string()),
+            _ if reply.tokens.len() != OUTPUT_TOKENS => Some(format!("the reply has {} tokens", reply.tokens.len())),
+            (None, first) => {
+                first.and_then(|first| reply.first_difference(first)).map(|at| format!("token {at} differs"))
+            }
+        };
+        if let Some(mistake) = mistake {
+            self.failed += 1;
+            return self.note(format!("a request for {model} after {} switches: {mistake}", self.switches));
+        }
+        let waits = self.waits.entry(model.clone()).or_default();
+        waits.push(reply.first_token_s());
+        self.first_token_s.insert(model, waits.median());
+        self.longest_wait_s = self.longest_wait_s.max(reply.first_token_s());
+        self.expected.entry(request.to_string()).or_insert(reply);
+    }
+
+    fn note(&mut self, failure: String) {
+        self.failures.extend((self.failures.len() < FAILURES_SHOWN).then_some(failure));
+    }
+
+    pub fn failures(&self) -> Vec<String> {
+        self.failures.clone()
+    }
+
+    pub fn summary(&self) -> String {
+        let waits: Vec<_> =
+            self.first_token_s.iter().map(|(model, wait)| format!("{model} {} s", cell(*wait, 2))).collect();
+        format!(
+            "The switches took {:.0} s. With a budget of {} on each node, ledgers peaked at {} and resident memory at {}.\n\
+             Median time to the first token: {}; the longest was {:.1} s.",
+            self.seconds,
+            Size(self.budget_bytes),
+            Size(self.peak_ledger_bytes),
+            Size(self.peak_rss_bytes),
+            waits.join(", "),
+            self.longest_wait_s
+        )
+    }
+}
+
+/// One client: sends one of `requests` to a random node, pauses, and goes on until it is `stopped`.
+async fn ask(
+    nodes: Vec<Client>,
+    requests: Vec<Value>,
+    seed: u64,
+    replies: mpsc::Sender<(Value, Result<Transcript>)>,
+    stopped: watch::Receiver<bool>,
+) {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    while !*stopped.borrow() {
+        let (Some(node), Some(request)) = (nodes.choose(&mut rng), requests.choose(&mut rng)) else { return };
+        if replies.send((request.clone(), node.start(request.clone()).finish().await)).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(rng.random_range(0..PAUSE_MS_MAX))).await;
+    }
+}
