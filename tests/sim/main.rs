@@ -13,10 +13,11 @@
 //! | [`load`] | other programs that use a machine's CPU and memory |
 //! | [`slow`] | slow links, slow disks and large entries |
 //! | [`model`], [`answers`] | a model without tensors, and answers made with it |
+//! | [`models`] | several models that take turns in one mesh |
 //! | [`stages`] | the stage protocol, in a world of its own |
 //!
 //! `COEL_HISTORIES` sets how many histories run, `COEL_SEED` the first one; `COEL_SLOW_HISTORIES` how many run under each slow condition.
-//! `COEL_STAGE_HISTORIES` sets how many run for the stage protocol.
+//! `COEL_STAGE_HISTORIES` sets how many run for the stage protocol, and `COEL_MODEL_HISTORIES` how many with several models.
 
 mod answers;
 mod checker;
@@ -24,6 +25,7 @@ mod clock;
 mod history;
 mod load;
 mod model;
+mod models;
 mod network;
 mod node;
 mod scenarios;

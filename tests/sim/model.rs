@@ -27,10 +27,11 @@ fn experts() -> impl Iterator<Item = ExpertId> {
 /// What every node knows of the model.
 pub fn facts() -> ModelFacts {
     static FACTS: OnceLock<ModelFacts> = OnceLock::new();
-    FACTS.get_or_init(make_facts).clone()
+    FACTS.get_or_init(|| make_facts(MODEL, experts(), EXACT_BYTES)).clone()
 }
 
-fn make_facts() -> ModelFacts {
+/// A model whose `experts` each have `exact_bytes`.
+pub fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_bytes: u64) -> ModelFacts {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture");
     let config = std::fs::read_to_string(dir.join("config.json")).expect("the bundled model's configuration");
     let config = ModelConfig::parse(&config).expect("a configuration");
@@ -45,10 +46,12 @@ fn make_facts() -> ModelFacts {
         architecture: "simulated".into(),
         files: Vec::new(),
         trunk: vec![PartEntry { name: "head".into(), slices: slices("head", [1000, 300, 200]) }],
-        experts: experts().map(|id| (id, slices(&id.to_string(), [EXACT_BYTES, 50, 40]))).collect(),
+        experts: experts
+            .map(|id| (id, slices(&id.to_string(), [exact_bytes, exact_bytes * 5 / 16, exact_bytes / 4])))
+            .collect(),
     };
     let sizes = ModelSizes::of_manifest(&manifest, 10, &config);
-    ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
+    ModelFacts { id, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 
 /// What registers it.

@@ -30,11 +30,12 @@ use crate::checker::{Checker, trace};
 use crate::clock::WallClock;
 use crate::load::{self, Outside};
 use crate::model::{self, MODEL};
+use crate::models::{Advert, Driver, Memory, Scene};
 use crate::network::{Event, LogTransport, Machine, Network, Port};
 
 const TICK: Duration = Duration::from_millis(250);
 const LEADER_PERIOD: Duration = Duration::from_millis(500);
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
+pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
 /// How long the others may take to take over the experts of a node that leaves.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
 /// An invite ends after this time, by the clock of the member that gave it.
@@ -84,6 +85,8 @@ pub struct Setup {
     pub ended: Endings,
     /// Other programs on the machine. Without any, the node does not sample it.
     pub outside: Option<Outside>,
+    /// Set if the mesh has several models.
+    pub scene: Option<Scene>,
 }
 
 /// The processes that end by themselves.
@@ -128,6 +131,9 @@ pub struct Node {
     pub refusals: Arc<AtomicU64>,
     /// Its own latest status and allowance.
     pub perceived: Arc<Mutex<(Status, Allowance)>>,
+    /// In a mesh with several models: what it knows of them, and its tasks once the log is open.
+    pub models: Memory,
+    pub driver: Arc<Mutex<Option<Driver>>>,
     /// The allowances that it has heard of.
     allowances: Arc<Mutex<BTreeMap<NodeId, Allowance>>>,
     /// While it hands over what it holds and leaves.
@@ -168,6 +174,8 @@ pub fn start(setup: Setup, origin: Origin) -> Node {
         liveness: Arc::default(),
         refusals: Arc::default(),
         perceived: Arc::new(Mutex::new((Status::from_bits(0xffff), Allowance::default()))),
+        models: Memory::default(),
+        driver: Arc::default(),
         allowances: Arc::default(),
         departs: Arc::default(),
         changed: Arc::default(),
@@ -192,6 +200,12 @@ async fn run(setup: Setup, node: Node, inbox: mpsc::UnboundedReceiver<Event>, or
     }
     setup.simulation.spawn(follow_leader(setup.clone(), log.clone()));
     setup.simulation.spawn(suspect(node.clone(), log.clone()));
+    if let Some(scene) = setup.scene.clone() {
+        setup.simulation.spawn(stay(setup.clone(), node.clone(), log.clone()));
+        let driver = Driver::start(setup, node.clone(), log, scene);
+        *node.driver.lock().unwrap() = Some(driver);
+        return;
+    }
     setup.simulation.spawn(lead(setup.clone(), node.clone(), log.clone()));
     setup.simulation.spawn(host(setup.clone(), node.clone(), log.clone()));
     setup.simulation.spawn(come_back(setup.clone(), log.clone()));
@@ -458,7 +472,7 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
                 if let Some(log) = node.log() {
                     let (status, allowance) = *node.perceived.lock().unwrap();
                     told.extend(gossip.handle(state::Input::SetStatus(status), now, &mut rng));
-                    let facts = (log.node_id(), log.progress(), allowance);
+                    let facts = (log.node_id(), log.progress(), allowance, node.models.advert());
                     let facts = coel_store::cbor::to_vec(&facts).expect("plain data").into();
                     told.extend(gossip.handle(state::Input::SetFacts(facts, true), now, &mut rng));
                 }
@@ -488,8 +502,11 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
                     }
                     state::Output::Changed(peer) => {
                         let facts = gossip.record(&peer).and_then(|record| record.facts.as_ref());
-                        let said = facts.and_then(|facts| coel_store::cbor::from_slice(&facts.value, 1000).ok());
-                        let Some((id, progress, allowance)) = said else { continue };
+                        let said = facts.and_then(|facts| coel_store::cbor::from_slice(&facts.value, 4000).ok());
+                        let Some((id, progress, allowance, advert)) = said else { continue };
+                        if let Some::<Advert>(advert) = advert {
+                            node.models.hear(id, advert, now);
+                        }
                         node.allowances.lock().unwrap().insert(id, allowance);
                         if let (Some(log), false) = (node.log(), faults.remembers_nothing) {
                             log.heard(id, progress);
@@ -530,7 +547,9 @@ async fn follow_state(setup: Setup, node: Node, log: Log, members: Members) {
     loop {
         let state = states.borrow_and_update().clone();
         if !state.members.is_empty() {
-            setup.checker.applied(setup.simulation.elapsed(), setup.process, &me, &state);
+            // With several models, the default's placement is replaced now and then. `models` checks those placements.
+            let unplaced = setup.scene.is_some().then(|| Arc::new(State { placement: None, ..State::clone(&state) }));
+            setup.checker.applied(setup.simulation.elapsed(), setup.process, &me, unplaced.as_ref().unwrap_or(&state));
             let peers = state.members.values().filter_map(|member| peer_id(&member.peer));
             *members.lock().unwrap() = Some(peers.collect());
             node.changed.send_replace(());
@@ -570,7 +589,7 @@ async fn suspect(node: Node, log: Log) {
 }
 
 /// The mesh as this node sees it; every node offers the same room.
-fn facts(node: &Node, log: &Log, room: u64) -> MeshFacts {
+pub fn facts(node: &Node, log: &Log, room: u64) -> MeshFacts {
     let state = log.state().borrow().clone();
     let liveness = node.liveness.lock().unwrap().clone();
     let member = |(&id, member): (&NodeId, &coel_store::Member)| {

@@ -26,6 +26,7 @@ use crate::checker::{Checker, Disturbance, trace};
 use crate::clock::WallClock;
 use crate::load::Outside;
 use crate::model;
+use crate::models::Scene;
 use crate::network::{Link, Machine, Network};
 use crate::node::{self, Ended, Endings, Faults, Folder, INVITE_TTL_MS, Node, Origin, Setup};
 
@@ -75,6 +76,8 @@ pub struct World {
     pub hosts: Vec<Host>,
     /// Other programs, by machine. A process sees the entry that is there when it starts.
     pub outside: BTreeMap<usize, Outside>,
+    /// Set if the mesh has several models.
+    pub scene: Option<Scene>,
     /// The mesh, once there is one: the last one, where a person had it go on from a survivor.
     mesh: Option<MeshId>,
     /// In thousandths, how much faster or slower than time a clock may be.
@@ -111,6 +114,7 @@ impl World {
             rng,
             hosts: Vec::new(),
             outside: BTreeMap::new(),
+            scene: None,
             mesh: None,
             drift,
             fsync: Duration::from_micros(200)..ms(15),
@@ -215,6 +219,7 @@ impl World {
             clock: host.clock.clone(),
             ended: self.ended.clone(),
             outside: self.outside.get(&machine).cloned(),
+            scene: self.scene.clone(),
         };
         self.simulation.set_clock(setup.process, host.pace);
         self.hosts[machine].started_ms = self.hosts[machine].clock.now_ms();
