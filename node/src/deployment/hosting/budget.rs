@@ -56,12 +56,18 @@ impl From<Limits> for Budget {
 }
 
 impl Budget {
-    /// What an engine that cannot free memory may take within the budget `next`, if the most that its ledger has been,
-    /// `peak_bytes`, fits. It keeps its KV cache and its scratch memory. With offload it has divided the GPU for good.
-    pub fn moved_into(self, next: Self, peak_bytes: u64) -> Option<Self> {
+    /// What an engine that cannot free memory may take within the budget `next`, if the `peak_bytes` that it has taken of its
+    /// device fit. It keeps its KV cache and its scratch memory.
+    ///
+    /// With offload it has divided the GPU for good, so it stays only if that division is no limit. `host_bytes` is then the most
+    /// that it can need of the host.
+    pub fn moved_into(self, next: Self, peak_bytes: u64, host_bytes: Option<u64>) -> Option<Self> {
         let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
-        let offloads = self.granted.offload_bytes.or(next.granted.offload_bytes).is_some();
-        let fits = !offloads && self.scratch_bytes + peak_bytes <= next.granted.memory_bytes;
+        let fits_host = match (self.granted.offload_bytes, next.granted.offload_bytes) {
+            (Some(_), Some(host)) => host_bytes.is_some_and(|bytes| bytes <= host),
+            (before, after) => before == after,
+        };
+        let fits = fits_host && self.scratch_bytes + peak_bytes <= next.granted.fixed_budget().1;
         ((fits || moved == self) && self.granted.kv_tokens <= next.granted.kv_tokens).then_some(moved)
     }
 
@@ -436,17 +442,22 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_engine_stays_if_all_that_it_ever_took_fits_and_it_does_not_offload() {
+    fn a_gpu_engine_stays_if_all_that_it_ever_took_fits() {
         let budget = |vram, host, kv_tokens| Budget {
             granted: on_gpu(Limits { kv_tokens, ..request(None, None).limits }, vram, host),
             scratch_bytes: 10,
         };
         let (plain, offloading) = (budget(100, None, 4096), budget(100, Some(50), 4096));
-        assert_eq!(plain.moved_into(budget(60, None, 8192), 50), Some(budget(60, None, 4096)));
-        assert_eq!(plain.moved_into(budget(60, None, 4096), 51), None);
-        assert_eq!(plain.moved_into(budget(60, None, 1024), 1), None, "the share was planned with less KV cache");
-        assert_eq!([plain.moved_into(offloading, 1), offloading.moved_into(plain, 1)], [None; 2]);
-        assert_eq!(offloading.moved_into(offloading, 140), Some(offloading));
+        assert_eq!(plain.moved_into(budget(60, None, 8192), 50, None), Some(budget(60, None, 4096)));
+        assert_eq!(plain.moved_into(budget(60, None, 4096), 51, None), None);
+        assert_eq!(plain.moved_into(budget(60, None, 1024), 1, None), None, "the share was planned with less KV cache");
+        assert_eq!([plain.moved_into(offloading, 1, Some(1)), offloading.moved_into(plain, 1, Some(1))], [None; 2]);
+        assert_eq!(offloading.moved_into(offloading, 140, None), Some(offloading));
+        let stays = |gpu, host| offloading.moved_into(budget(60, Some(30), 4096), gpu, host).is_some();
+        assert_eq!(
+            [stays(50, Some(30)), stays(51, Some(30)), stays(50, Some(31)), stays(1, None)],
+            [true, false, false, false]
+        );
     }
 
     #[test]

@@ -133,7 +133,14 @@ impl Hosting {
                 let experts = sizes.experts_bytes(now.granted.experts.highest());
                 bytes = bytes.max(sizes.fixed_bytes_with(pool, now.granted.kv, model.trunk) + experts);
             }
-            return Some((now.moved_into(budget, bytes)?, model.trunk));
+            let (mut host_bytes, experts) = (None, sizes.experts_bytes(Precision::Exact));
+            if now.granted.offload_bytes.is_some() {
+                let cache_bytes = model.engine.offload_stats().device.budget_bytes;
+                bytes = sizes.fixed_bytes_with(pool, now.granted.kv, model.trunk) + cache_bytes;
+                // The GPU has room for every expert, so another division of it would gain nothing.
+                host_bytes = (cache_bytes >= experts).then(|| sizes.offload_fixed_bytes(model.trunk) + experts);
+            }
+            return Some((now.moved_into(budget, bytes, host_bytes)?, model.trunk));
         }
         let (limits, (held, _)) = (budget.net(), self.node.loaded.held_on(model.device));
         let experts = (model.engine.held_bytes(), held.values().copied().max());
