@@ -5,7 +5,8 @@ use std::time::Instant;
 use coel_store::Placement;
 
 pub use crate::experts::obtainable::{explain_unobtainable as out_of_reach, obtainable as had};
-use crate::leader::unavailable::{Since, Unavailable};
+use crate::facts::since::Since;
+use crate::leader::unavailable::Unavailable;
 
 #[doc(hidden)]
 impl Since {

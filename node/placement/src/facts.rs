@@ -4,4 +4,5 @@ pub(crate) mod context;
 pub(crate) mod devices;
 pub(crate) mod governor;
 pub(crate) mod inputs;
+pub(crate) mod since;
 pub(crate) mod trunks;

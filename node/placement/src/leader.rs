@@ -22,10 +22,10 @@ use self::placing::PlanInputs;
 use self::rollout::Step;
 use self::staging::Staging;
 use self::target::Target;
-use self::unavailable::Since;
 use crate::cost::report::HomeReport;
 use crate::facts::context::MeshContext;
 use crate::facts::inputs::MeshFacts;
+use crate::facts::since::Since;
 
 /// A voter that is down this long gives its vote to a learner, if there is one.
 const UNSEAT_AFTER: Duration = Duration::from_secs(30);

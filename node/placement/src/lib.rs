@@ -68,8 +68,9 @@ pub use facts::governor::{Allowance, Governor};
 pub use facts::inputs::{
     Liveness, MemberFacts, MeshFacts, ModelFacts, Unplaceable, can_hold, can_spare, model_to_serve,
 };
+pub use facts::since::Since;
 pub use leader::flips::Flips;
-pub use leader::unavailable::{Since, Unavailable, restore_coverage};
+pub use leader::unavailable::{Unavailable, restore_coverage};
 pub use leader::{Decisions, Effect, Leader, LeaderReport};
 pub use plan::{Candidate, Current, Plan};
 pub use proposal::alternatives::{Alternative, Change};

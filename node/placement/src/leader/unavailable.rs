@@ -1,31 +1,20 @@
 //! Unavailable members: how long the mesh waits for them, and what it may do meanwhile.
 //!
-//! Owns [`Since`] and [`restore_coverage`]. Most members that vanish come back: a process restarts, a cable or a radio fails for a
+//! Owns [`Unavailable`] and [`restore_coverage`]. Most members that vanish come back: a process restarts, a cable or a radio fails for a
 //! moment. Planning without such a member makes the others fetch, slice and load what it held, at fewer bits where room is short, and
 //! its return makes them do as much again. So the mesh at first waits. Invariants: while it waits, no placed replica moves or changes
 //! its precision; an expert that no live node serves gets another replica only where there is room for it at its precision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision};
 
 use crate::budget::ExpertSizes;
+use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 use crate::plan::Candidate;
 use crate::usage::popularity::Popularity;
-
-/// Once a node is down this long, other nodes with room take over the experts that it alone served. Not zero, since a restart is
-/// quicker than a download.
-pub(crate) const COVER_AFTER: Duration = Duration::from_secs(2);
-/// Once a node is down this long, the mesh plans without it. About the time that the others need to fetch or slice, and to load, what
-/// it held (one thread slices 14 GB of weights in 40 s, and reads and verifies them in less): waiting as long as the move takes is at
-/// most twice as bad as having known beforehand. A process restarts well within it, and so does a small machine.
-pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(30);
-
-/// Since when a condition has held for each member.
-#[derive(Debug, Default)]
-pub struct Since(BTreeMap<NodeId, Instant>);
 
 /// Members that are not there.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -44,20 +33,6 @@ impl Unavailable {
 }
 
 impl Since {
-    /// Notes for which members the condition holds now.
-    pub fn update(&mut self, members: &BTreeSet<NodeId>, now: Instant) {
-        self.0.retain(|node, _| members.contains(node));
-        for &node in members {
-            self.0.entry(node).or_insert(now);
-        }
-    }
-
-    /// Members for which the condition has held for at least this long.
-    pub fn longer_than(&self, time: Duration, now: Instant) -> BTreeSet<NodeId> {
-        let long = self.0.iter().filter(|(_, since)| now.duration_since(**since) >= time);
-        long.map(|(&node, _)| node).collect()
-    }
-
     /// Where the condition is being down: which members are waited for and which are given up. Members that have only just vanished
     /// are in neither set. Only a holder of something in `placed` is worth waiting for.
     pub fn unavailable(&self, placed: Option<&Placement>, now: Instant) -> Unavailable {
@@ -135,6 +110,8 @@ impl Room {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use coel_store::{Bounds, Epoch, ModelId, Replica};
 
     use super::*;

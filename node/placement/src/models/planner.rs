@@ -7,7 +7,7 @@ use coel_store::{ModelId, NodeId, Resident, Update, Wish};
 
 use super::facts::Facts;
 use super::round::{Round, Settled};
-use crate::leader::unavailable::{COVER_AFTER, REPLACE_AFTER, Since};
+use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 
 /// A model whose last request ended less than this ago is busy: its client may be about to send the next one.
 pub(super) const GAP: Duration = Duration::from_millis(100);
