@@ -1,13 +1,14 @@
-//! Several models on the same disks: a removal frees only what is its own, and neither `gc` nor `leave` loses a last copy.
+//! Several models on the same disks: a removal frees only what is its own, neither `gc` nor `leave` loses a last copy,
+//! and models take turns within a disk budget.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use coel_store::Manifest;
 use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_testnet::node::{NodeSpec, Start};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, is_down, lone_node, spec, turn, until};
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, is_down, launcher, lone_node, spec, turn, until};
 
 /// The bundled model with one other expert, so that it shares all blobs but those and its manifest.
 fn variant() -> Copy {
@@ -119,4 +120,29 @@ async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
     coel_at(&a, ["weights", "gc"]).await.printed();
     coel_at(&a, ["weights", "fetch", "--model", "second", "--all"]).await.printed();
     assert!(coel_at(&a, ["chat", "--model", "second", QUESTION]).await.printed().contains("Paris"));
+}
+
+#[tokio::test]
+async fn models_take_turns_on_a_disk_that_holds_only_one_of_them() {
+    let _turn = turn().await;
+    let other = Copy::new();
+    other.edit_weights(|header, data| {
+        for offsets in header.values().filter_map(|tensor| tensor.get("data_offsets")) {
+            data[offsets[0].as_u64().unwrap() as usize] ^= 1;
+        }
+    });
+    let with = |name, flags: &[&str]| NodeSpec { flags: flags.iter().map(Into::into).collect(), ..spec(name) };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(with("a", &["--store-only"])).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![with("b", &["--disk", "36MiB", "--precision", "exact"])], &invite).await.unwrap();
+    let [a, b] = [0, 1].map(|node| mesh.nodes()[node].data());
+    import(&a, &fixture(), "first").await;
+    import(&a, &other.dir(), "second").await;
+    until_known(&mut mesh, 1, 2).await;
+    for model in ["second", "first"] {
+        assert!(coel_at(&b, ["chat", "--model", model, QUESTION]).await.printed().contains("Paris"));
+        let sizes = files(&b).into_iter().filter_map(|id| blob_path(&b, &id).metadata().ok());
+        assert!(sizes.map(|file| file.len()).sum::<u64>() <= 36 << 20);
+    }
 }

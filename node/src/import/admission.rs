@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
+use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
 
@@ -80,6 +81,9 @@ impl Application {
         let alike = candidates.iter().map(|model| model.meta.id);
         let outcomes: Vec<_> = alike.chain([NEW_MODEL]).chain(self.lost.iter().copied()).map(check).collect();
         match outcomes.into_iter().reduce(|first, next| if next.is_ok() { next } else { first }) {
+            Some(Err(_)) if log.state.models.len() >= MODELS_MAX && candidates.is_empty() => {
+                Err(format!("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first"))
+            }
             Some(Err(_)) if is_default_taken && candidates.is_empty() => {
                 Err(format!("the mesh has another model or an alias called '{}'; give this one a --name", self.called))
             }
