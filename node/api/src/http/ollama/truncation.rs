@@ -2,23 +2,42 @@
 
 use coel_model::text::chat::{Conversation, Message};
 
-use crate::service::{Prompt, Service};
+use crate::service::{ModelState, Prompt, Service, ServiceError};
 
 /// The reply gets a quarter of the context, but no more than this.
 const REPLY_TOKENS_MAX: usize = 2048;
 
 /// Drops as few turns as leave room for the reply, and returns the number of messages dropped. System messages and the last user
 /// turn always stay. A chat that cannot be counted is left for the service to refuse.
+///
+/// # Errors
+/// The model had to be loaded to know its context, and could not be.
 pub(super) async fn truncate(
     service: &dyn Service,
     model: &str,
     chat: &mut Conversation,
     max_tokens: Option<usize>,
-) -> usize {
+) -> Result<usize, ServiceError> {
+    let mut kept = fitting(service, model, chat, max_tokens).await;
+    // Until a model is loaded, only the minimum size of its KV cache is known.
+    if kept.is_some() && service.model_state(model) != ModelState::Loaded {
+        service.load(model).await?;
+        kept = fitting(service, model, chat, max_tokens).await;
+    }
+    Ok(kept.map_or(0, |kept| std::mem::replace(&mut chat.messages, kept).len() - chat.messages.len()))
+}
+
+/// The messages that fit, unless all do.
+async fn fitting(
+    service: &dyn Service,
+    model: &str,
+    chat: &Conversation,
+    max_tokens: Option<usize>,
+) -> Option<Vec<Message>> {
     let first = chat.messages.iter().position(|message| message.role != "system").unwrap_or_default();
     let turns = (first + 1..chat.messages.len()).filter(|at| chat.messages[*at].role == "user");
     let starts: Vec<_> = [0].into_iter().chain(turns).collect();
-    let Some(context) = service.max_model_len(model) else { return 0 };
+    let context = service.max_model_len(model)?;
     let limit = context - (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX));
     let kept = |start: usize| -> Vec<Message> {
         let (before, after) = chat.messages.split_at(start);
@@ -32,10 +51,9 @@ pub(super) async fn truncate(
         match service.count(model, prompt).await {
             Ok(tokens) if tokens <= limit => high = tried,
             Ok(_) => low = tried + 1,
-            Err(_) => return 0,
+            Err(_) => return None,
         }
         tried = low.midpoint(high);
     }
-    let messages = kept(starts[low]);
-    std::mem::replace(&mut chat.messages, messages).len() - chat.messages.len()
+    (low > 0).then(|| kept(starts[low]))
 }

@@ -141,8 +141,9 @@ impl Service for Script {
         self.details.clone()
     }
 
-    fn max_model_len(&self, _model: &str) -> Option<usize> {
-        self.max_model_len
+    fn max_model_len(&self, model: &str) -> Option<usize> {
+        // A node's KV cache grows when the model is loaded.
+        self.max_model_len.map(|tokens| if self.model_state(model) == ModelState::Loaded { tokens } else { tokens / 2 })
     }
 
     fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
