@@ -43,7 +43,7 @@ use crate::config::{DataArgs, StartArgs, spelling};
 use crate::control::Scope;
 use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
-/// One Mixture-of-Experts language model, served by the machines you already have.
+/// Mixture-of-Experts language models, served by the machines you already have.
 #[derive(Debug, Parser)]
 #[command(name = "coel", version = crate::base::system::release(), arg_required_else_help = true)]
 struct Cli {
@@ -225,7 +225,7 @@ enum Model {
         #[arg(long)]
         name: Option<String>,
     },
-    /// Register the models stored on this node's disk, after the placement log was lost.
+    /// Register a model that is stored on this node's disk, after the placement log was lost.
     Restore {
         #[command(flatten)]
         client: ClientArgs,
