@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_api::service::ServiceError;
-use coel_store::{ModelId, Replicated, Wish};
+use coel_store::{ModelId, Replicated, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
@@ -136,8 +136,9 @@ impl Admitter {
             || !agreed.models.contains_key(&model)
             || extensions.wishes.get(&model) == Some(&Wish::Remove);
         state.has_started |= resident.is_none();
+        // The whole log is published after the model's projection, so it may not have the first model yet.
         let is_sole = !state.is_removing
-            && self.0.whole_mesh.state().models.len() == 1
+            && self.0.whole_mesh.state().models.len() <= 1
             && resident.is_some_and(|resident| resident.shares.is_none() && resident.drain.is_none());
         if !is_sole {
             (state.waits, state.sole_since) = (true, None);
@@ -265,10 +266,16 @@ impl Admitter {
         let (no_quorum, is_member_down) = (view.quorum_lost(), !view.down().is_empty());
         if turn == Turn::Queued {
             let Replicated { state, extensions, .. } = self.0.whole_mesh.log().replicated().borrow().clone();
+            // A member that cannot write to the log never reports its drain, even without requests.
+            let has_requests = |(model, resident): (&ModelId, &Resident)| {
+                let Some(drain) = &resident.drain else { return false };
+                let mut awaited = view.members_of(*model).into_iter().filter(|(node, _)| !drain.drained.contains(node));
+                awaited.any(|(_, it)| it.requests_running > 0 || it.requests_waiting > 0)
+            };
             return Observed {
                 status: "the leader has not loaded it".into(),
                 progress: extensions.revision,
-                is_behind_requests: extensions.residency(&state).values().any(|resident| resident.drain.is_some()),
+                is_behind_requests: extensions.residency(&state).iter().any(has_requests),
                 no_quorum,
                 is_member_down,
                 ..Observed::default()
@@ -277,9 +284,12 @@ impl Admitter {
         let labels = view.state().labels();
         let of_peer =
             members.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
-        let problem = readiness.problem.clone().or(of_peer).or_else(|| self.0.readiness.leader_report().problem);
+        // The leader plans without a node that has long waited for its memory, and may find the others too small.
+        let waits_for_memory = self.0.readiness.waits_for_memory();
+        let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
+        let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
         Observed {
-            is_behind_requests: problem.is_none() && self.0.readiness.waits_for_memory(),
+            is_behind_requests: problem.is_none() && waits_for_memory,
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
             status: problem.unwrap_or_else(|| readiness.to_string()),
             progress: members.values().fold(readiness.bytes_held, |sum, it| sum.wrapping_add(it.bytes_held)),

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use coel_api::service::ServiceError;
 
-/// The time without progress while something is wrong. Nodes restart, and the leader plans around them.
-const TROUBLED_MAX: Duration = Duration::from_secs(30);
+/// The time without progress while something is wrong. At each load the leader waits 30 s before it plans around an absent host.
+const TROUBLED_MAX: Duration = Duration::from_secs(60);
+/// How long a member that is down is waited for, if the model does not fit without it.
+const UNLOADABLE_MAX: Duration = Duration::from_secs(30);
 /// The time without progress while nothing is known to be wrong.
 const STALLED_MAX: Duration = Duration::from_secs(600);
 
@@ -56,7 +58,7 @@ impl Patience {
         self.troubled_since = (is_troubled || unloadable.is_some()).then(|| self.troubled_since.unwrap_or(now));
         let is_over = match self.troubled_since {
             // Other models' loads and drains do not help one that does not fit.
-            Some(since) if unloadable.is_some() => now - since >= TROUBLED_MAX,
+            Some(since) if unloadable.is_some() => now - since >= UNLOADABLE_MAX,
             Some(since) => now - since.max(advanced) >= TROUBLED_MAX,
             None => now - advanced >= STALLED_MAX,
         };
@@ -84,8 +86,13 @@ mod tests {
         assert_eq!(fails_at(|s| Observed { progress: s / 20, is_troubled: true, ..seen() }), None);
         assert_eq!(fails_at(|_| Observed { is_behind_requests: true, ..seen() }), None);
         assert_eq!(fails_at(|s| Observed { progress: s.min(5), ..seen() }), Some((605, loading())));
-        assert_eq!(fails_at(|s| Observed { is_troubled: s >= 100, ..seen() }), Some((130, loading())));
+        assert_eq!(fails_at(|s| Observed { is_troubled: s >= 100, ..seen() }), Some((160, loading())));
         assert_eq!(fails_at(|s| Observed { is_troubled: s % 30 > 0, ..seen() }), Some((600, loading())));
+    }
+
+    #[test]
+    fn a_request_outlasts_the_leaders_wait_for_an_absent_host() {
+        assert_eq!(fails_at(|s| Observed { progress: s.saturating_sub(35), is_troubled: true, ..seen() }), None);
     }
 
     #[test]
