@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::PlacementDetails;
+use super::models::has_never_shared;
 use crate::base::metrics::{LoadMetrics, Metrics, ModelFigures};
 use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
@@ -14,8 +15,7 @@ use crate::placement::model_to_serve;
 pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, budget_bytes: u64) {
     let (default, all) = (deployments.default(), deployments.all());
     let (view, state) = (&default.view, default.view.state());
-    let resident = default.model.and_then(|id| view.extensions().resident(&state, id));
-    let has_whole_budget = default.model.is_none() || resident.is_some_and(|resident| resident.shares.is_none());
+    let has_whole_budget = has_never_shared(&deployments.view().extensions());
     let granted = default.loaded.granted().filter(|_| has_whole_budget);
     let budget_bytes = granted.map_or(budget_bytes, |limits| limits.memory_bytes);
     metrics.epoch.set(state.epoch().0 as i64);

@@ -1,7 +1,7 @@
 //! The status document of a node with several models: one model's document, with the figures of the whole node and a list of all.
 
 use coel_api::service::ModelInfo;
-use coel_store::{ModelId, Replicated};
+use coel_store::{Extensions, ModelId, Replicated};
 use serde::{Deserialize, Serialize};
 
 use super::devices::{sum_ledgers, total_ledger};
@@ -19,6 +19,12 @@ pub struct RemovalStatus {
     pub name: String,
     /// The labels of the members that have not yet deleted its weights.
     pub waiting_for: Vec<String>,
+}
+
+/// Whether the mesh's one model has always had the nodes' whole budgets. The present residency does not tell: nodes keep a former
+/// share for a moment after the log has given the model all of their memory.
+pub(super) fn has_never_shared(unscoped: &Extensions) -> bool {
+    unscoped.revision == 0
 }
 
 impl StatusView {
@@ -44,11 +50,10 @@ impl StatusView {
             let waiting_for = awaited.map(|node| labels.of(*node)).collect();
             extra.removals.push(RemovalStatus { id: id.to_string(), name: removed.name.clone(), waiting_for });
         }
-        let resident = selected.model.and_then(|id| extensions.resident(&state, id));
-        if selected.model.is_none() || resident.is_some_and(|resident| resident.shares.is_none()) {
+        if has_never_shared(&extensions) {
             return status;
         }
-        // The model has only a share of these, or nothing.
+        // The model may have only a share of these, or nothing.
         let all = deployments.all();
         base.own.memory_bytes = deployments.ledger_bytes();
         base.own.ledger = sum_ledgers(all.iter().filter_map(|one| total_ledger(&one.loaded)));
