@@ -10,7 +10,7 @@ use super::MeshView;
 use crate::base::system::run_blocking;
 use crate::placement::models::ModelPlanner;
 
-/// The pause after an update that the log did not take, unless something changes first.
+/// The pause after an update that the log did not take, unless it was planned from an outdated residency.
 const RETRY: Duration = Duration::from_millis(250);
 
 /// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its clocks.
@@ -27,6 +27,7 @@ pub(crate) async fn run(view: MeshView) {
         direct.mark_unchanged();
         let (seen, facts) = (gossiped(&view), view.model_inputs());
         view.heard().retain(|node| facts.state.members.contains_key(node));
+        let revision = facts.extensions.revision;
         let step;
         (planner, step) = run_blocking(move || {
             let step = planner.step(&facts, Instant::now());
@@ -37,7 +38,13 @@ pub(crate) async fn run(view: MeshView) {
         if let Some(update) = step.update {
             match view.update(update).await {
                 Ok(()) => info!("{}", step.reason),
-                Err(error) => info!(%error, "cannot change which models are loaded; planning again"),
+                Err(error) => {
+                    info!(%error, "cannot change which models are loaded; planning again");
+                    // A refused entry wakes this loop too, and the same facts would give the same update.
+                    if replicated.borrow().extensions.revision == revision {
+                        sleep(RETRY).await;
+                    }
+                }
             }
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
