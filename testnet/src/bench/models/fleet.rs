@@ -134,11 +134,7 @@ impl Fleet {
             let invite = self.mesh.invite(NODES as u32 - 1).await?;
             self.mesh.join_from(1, &invite).await?;
         } else {
-            self.each("load", [0]).await?;
-            self.unload_others().await?;
-            for node in 0..NODES {
-                self.mesh.node(node).stop().await;
-            }
+            self.stop().await?;
             for node in 0..NODES {
                 self.mesh.node(node).set_memory(memory_bytes);
                 self.mesh.node(node).start(&Start::Again).await?;
@@ -150,7 +146,19 @@ impl Fleet {
         Ok(())
     }
 
-    /// A stopped node that has only `model`, and no peers.
+    /// Stops the nodes if they run, with only the first model loaded.
+    pub async fn stop(&mut self) -> Result<()> {
+        if self.mesh.node(0).is_running() {
+            self.each("load", [0]).await?;
+            self.unload_others().await?;
+        }
+        for node in 0..NODES {
+            self.mesh.node(node).stop().await;
+        }
+        Ok(())
+    }
+
+    /// A stopped node that has only `model`, and no peers. It has the first node's identity, so the two cannot run at once.
     pub async fn lone_node(&self, model: usize) -> Result<Mesh> {
         let mut mesh = Mesh::new(self.mesh.launcher().clone())?;
         let node = mesh.add(self.spec(0, self.roomy_bytes()))?;
@@ -177,7 +185,7 @@ impl Fleet {
         Ok(())
     }
 
-    pub async fn unload_others(&self) -> Result<()> {
+    async fn unload_others(&self) -> Result<()> {
         self.each("unload", 1..self.models.len()).await
     }
 

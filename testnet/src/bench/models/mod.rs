@@ -1,7 +1,7 @@
 //! What sharing a mesh costs its models: `coel-testnet bench models`.
 //!
-//! The models are imported once, and every mesh starts from a copy of that data folder. Each figure compares two setups in
-//! adjacent samples, because a machine's speed drifts within seconds.
+//! The models are imported once, and every mesh starts from a copy of that data folder. Each figure alternates between its
+//! two setups, because a machine's speed drifts within seconds.
 
 mod fleet;
 mod speed;
@@ -86,17 +86,12 @@ impl Models {
     }
 
     async fn measure(&self, fleet: &mut Fleet, results: &mut Results, progress: &mut Progress) -> Result<()> {
-        if self.rows.iter().any(|row| *row != Row::Switches) {
-            fleet.restart(fleet.roomy_bytes(), progress).await?;
+        if self.rows.contains(&Row::FirstToken) {
+            results.first_token = FirstToken::measure(fleet, self.rounds, progress).await?;
         }
         if self.rows.contains(&Row::Decode) {
+            fleet.restart(fleet.roomy_bytes(), progress).await?;
             results.decode = Some(Decode::measure(fleet, self.rounds, progress).await?);
-        }
-        if self.rows.contains(&Row::FirstToken) {
-            // The first model is last, so that its reloads do not disturb the others.
-            for model in (0..fleet.models.len()).rev() {
-                results.first_token.insert(0, FirstToken::measure(fleet, model, self.rounds, progress).await?);
-            }
         }
         if self.rows.contains(&Row::Switches) {
             fleet.restart(fleet.tight_bytes(), progress).await?;
@@ -126,7 +121,7 @@ impl Results {
             row(
                 format!("first token of {model} unloaded, over a cold start"),
                 measured,
-                cell(ratio.median(), 2),
+                cell(*ratio, 2),
                 "at most 1.2",
             );
         }

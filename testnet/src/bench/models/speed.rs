@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, Model};
 use crate::bench::samples::Samples;
 use crate::cluster::client::Client;
 use crate::cluster::node::{Node, Start};
@@ -36,7 +36,7 @@ impl Decode {
         let (mut decode, client) = (Self { model: fleet.models[0].name.clone(), ..Self::default() }, fleet.client()?);
         progress.step("decode beside idle models");
         for round in 0..rounds {
-            progress.count("rounds", round.into(), rounds.into());
+            progress.count("measuring, rounds", round.into(), rounds.into());
             let mut speeds = [Samples::default(), Samples::default()];
             for is_alone in [round % 2 == 0, round % 2 == 1] {
                 fleet.each(if is_alone { "unload" } else { "load" }, 1..fleet.models.len()).await?;
@@ -68,30 +68,48 @@ pub(super) struct FirstToken {
     pub unloaded_s: Samples,
     /// From the start of the process of a node that has only this model.
     pub cold_start_s: Samples,
-    /// Of each round.
-    pub ratio: Samples,
+    /// Of the medians.
+    pub ratio: Option<f64>,
 }
 
 impl FirstToken {
-    pub async fn measure(fleet: &mut Fleet, model: usize, rounds: u8, progress: &mut Progress) -> Result<Self> {
-        let mut first = Self { model: fleet.models[model].name.clone(), ..Self::default() };
-        progress.step(format!("first token of {}", first.model));
-        let (mut lone, client) = (fleet.lone_node(model).await?, fleet.client()?);
-        fleet.each("load", 0..fleet.models.len()).await?;
-        for round in 0..rounds {
-            progress.count("rounds", round.into(), rounds.into());
-            fleet.each("unload", [model]).await?;
-            fleet.rest().await?;
-            let request = fleet.models[model].request(PROMPT_TOKENS, 1);
-            let cold_start_s = cold_start_s(lone.node(0), &request).await?;
-            lone.node(0).stop().await;
-            let unloaded_s = client.complete(request).await?.first_token_s();
-            first.cold_start_s.push(cold_start_s);
-            first.unloaded_s.push(unloaded_s);
-            first.ratio.push(unloaded_s / cold_start_s);
+    /// Measures every model. Half of the cold starts come before the mesh runs, and half after it has stopped.
+    pub async fn measure(fleet: &mut Fleet, rounds: u8, progress: &mut Progress) -> Result<Vec<Self>> {
+        let mut all: Vec<Self> = fleet.names().into_iter().map(|model| Self { model, ..Self::default() }).collect();
+        progress.step("cold starts");
+        let mut lone = Vec::new();
+        for (model, first) in all.iter_mut().enumerate() {
+            lone.push(fleet.lone_node(model).await?);
+            first.start_cold(lone[model].node(0), &mut fleet.models[model], rounds / 2).await?;
         }
-        progress.done(&format!("the first token of {} is measured", first.model));
-        Ok(first)
+        progress.done("cold starts are measured");
+        fleet.restart(fleet.roomy_bytes(), progress).await?;
+        progress.step("requests for unloaded models");
+        // The first model is last, so that it does not fetch copies while the others are measured.
+        for (model, first) in all.iter_mut().enumerate().rev() {
+            fleet.each("load", 0..fleet.models.len()).await?;
+            for _ in 0..rounds {
+                fleet.each("unload", [model]).await?;
+                fleet.rest().await?;
+                let request = fleet.models[model].request(PROMPT_TOKENS, 1);
+                first.unloaded_s.push(fleet.client()?.complete(request).await?.first_token_s());
+            }
+        }
+        fleet.stop().await?;
+        for (model, first) in all.iter_mut().enumerate() {
+            first.start_cold(lone[model].node(0), &mut fleet.models[model], rounds.div_ceil(2)).await?;
+            first.ratio = first.unloaded_s.over(&first.cold_start_s);
+        }
+        progress.done("first tokens are measured");
+        Ok(all)
+    }
+
+    async fn start_cold(&mut self, node: &mut Node, model: &mut Model, times: u8) -> Result<()> {
+        for _ in 0..times {
+            self.cold_start_s.push(cold_start_s(node, &model.request(PROMPT_TOKENS, 1)).await?);
+            node.stop().await;
+        }
+        Ok(())
     }
 }
 

@@ -91,7 +91,7 @@ impl Switches {
                     let count = 2 * (self.sample(fleet, &clients, &loads).await? - before) as u32;
                     if count > self.switches {
                         (self.switches, switched_at) = (count, Instant::now());
-                        progress.count("switches", count.into(), switches.into());
+                        progress.count("under load, switches", count.into(), switches.into());
                     }
                     self.seconds = begun.elapsed().as_secs_f64();
                     stop.send_replace(self.switches >= switches);
