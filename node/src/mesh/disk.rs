@@ -87,7 +87,31 @@ impl Disk {
     pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
         let budget = self.blobs.usage().budget_bytes?;
         let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes;
-        Some(budget.saturating_sub(kept_bytes.next_multiple_of((budget / STEPS).max(1))))
+        // Otherwise a loaded model would raise its precision into the space that was freed for another one.
+        let (log, mut awaited_bytes) = (self.log(), 0u64);
+        for other in log.state.models.keys().copied().filter(|other| *other != model && self.runs_here(&log, *other)) {
+            let held_bytes = self.occupied(move |id| id == other).await.kept_bytes;
+            awaited_bytes += self.floor_bytes(&log, other).saturating_sub(held_bytes);
+        }
+        let left = |taken: u64| budget.saturating_sub(taken.next_multiple_of((budget / STEPS).max(1)));
+        Some(left(kept_bytes + awaited_bytes).max(self.floor_bytes(&log, model).min(left(kept_bytes))))
+    }
+
+    /// The disk that a loaded model needs here at most for its trunk and its smallest experts.
+    fn floor_bytes(&self, log: &Replicated, model: ModelId) -> u64 {
+        let (Some(meta), Some(resident)) = (self.registry.get(model), log.extensions.resident(&log.state, model))
+        else {
+            return 0;
+        };
+        let (offer, sizes) = (self.view.offer().for_model(model).get(), &meta.sizes);
+        if offer.has_all_of(model) {
+            return 0;
+        }
+        let experts = meta.manifest.experts.values().map(|slices| slices.base.as_ref().unwrap_or(&slices.exact).bytes);
+        let exchange_bytes = 2 * sizes.largest_expert_bytes(Precision::Exact);
+        let bytes =
+            sizes.disk_fixed_bytes(offer.trunk.unwrap_or(Precision::Exact)) + experts.sum::<u64>() + exchange_bytes;
+        resident.share(self.view.node()).map_or(bytes, |share| bytes.min(share))
     }
 
     /// The bytes that only `model` takes of the budget: for good, and besides that while it is loaded.
