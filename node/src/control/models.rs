@@ -119,6 +119,10 @@ pub(super) async fn handle(
                     "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
                 ));
             }
+            // Repeating the command would remove the next default too.
+            if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
+                return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
+            }
             let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
             let labels = view.state().labels();
             let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
