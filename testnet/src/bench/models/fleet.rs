@@ -123,9 +123,11 @@ impl Fleet {
     /// Starts the nodes, for the first time or again, with this much memory each and only the first model loaded.
     pub async fn restart(&mut self, memory_bytes: u64, progress: &mut Progress) -> Result<()> {
         progress.step("starting three nodes");
-        if self.mesh.nodes().is_empty() {
+        let is_new = self.mesh.nodes().is_empty();
+        if is_new {
+            // The first node is alone at first, so it needs memory for the whole model.
             for node in 0..NODES {
-                self.mesh.add(self.spec(node, memory_bytes))?;
+                self.mesh.add(self.spec(node, self.roomy_bytes()))?;
             }
             clone_data(&self.imported, &self.mesh.nodes()[0].data())?;
             self.mesh.node(0).start(&Start::Again).await?;
@@ -133,7 +135,9 @@ impl Fleet {
             self.unload_others().await?;
             let invite = self.mesh.invite(NODES as u32 - 1).await?;
             self.mesh.join_from(1, &invite).await?;
-        } else {
+            stages::wait_for(&mut self.mesh, Goal::SERVING).await?;
+        }
+        if !is_new || memory_bytes != self.roomy_bytes() {
             self.stop().await?;
             for node in 0..NODES {
                 self.mesh.node(node).set_memory(memory_bytes);
