@@ -10,7 +10,9 @@ use coel_testnet::disk::copy_folder;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 
-use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, last_words, lone_node, mesh, spec, turn, until};
+use crate::support::{
+    Copy, MODEL, QUESTION, coel_at, fixture, guarded, last_words, lone_node, mesh, spec, turn, until,
+};
 
 const ANSWER: &str = "The capital of France is Paris.";
 
@@ -224,6 +226,9 @@ async fn a_node_that_is_alone_and_lost_its_log_serves_its_model_again_from_slice
     until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
     let before = answer(&mesh, 0).await;
     coel_at(&data, ["model", "restore"]).await.refused(1, &["has its model"]);
+    let other = Copy::new();
+    other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
+    coel_at(&data, ["model", "import", other.dir().to_str().unwrap(), "--name", "other"]).await.printed();
 
     mesh.node(0).stop().await;
     std::fs::rename(data.join("log"), data.join("damaged")).unwrap();
@@ -231,7 +236,8 @@ async fn a_node_that_is_alone_and_lost_its_log_serves_its_model_again_from_slice
     coel_at(&data, ["model", "precision", "q8"]).await.printed();
     let restored = coel_at(&data, ["model", "restore", "--name", MODEL]).await;
     assert!(restored.printed().starts_with(MODEL), "{}", restored.printed());
-    until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
+    let status = until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
+    assert_eq!(status.models.len(), 2, "gc would delete a model that is not restored");
     assert_eq!(answer(&mesh, 0).await, before);
     mesh.shut_down().await;
 }

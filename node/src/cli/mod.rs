@@ -225,7 +225,7 @@ enum Model {
         #[arg(long)]
         name: Option<String>,
     },
-    /// Register a model that is stored on this node's disk, after the placement log was lost.
+    /// Register the models stored on this node's disk, after the placement log was lost.
     Restore {
         #[command(flatten)]
         client: ClientArgs,

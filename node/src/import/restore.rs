@@ -20,11 +20,24 @@ const NAME: &str = "model";
 /// Digits of its id that tell a further model from the one called [`NAME`].
 const ID_DIGITS: usize = 8;
 
-/// Registers the unregistered model of which this node has most experts, under `name`.
+/// Registers every unregistered model on this disk, so that `gc` and the quota spare its weights. The one of which this node has
+/// most experts gets `name`, and is returned.
 ///
 /// # Errors
 /// In words: why there is none, or why the mesh does not take it, and what to do.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
+    let (first, further) = restore_next(importer, name).await?;
+    for _ in 0..further {
+        if let Err(why) = restore_next(importer, None).await {
+            warn!("another model on this disk is not restored: {why}");
+            break;
+        }
+    }
+    Ok(first)
+}
+
+/// Registers one model, and counts those that are left.
+async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(ModelInfo, usize), String> {
     importer.view.quorum_lost().map_or(Ok(()), Err)?;
     let (blobs, log) = (importer.blobs.clone(), importer.view.log().replicated().borrow().clone());
     let mut found = run_blocking(move || find(&blobs)).await;
@@ -66,10 +79,7 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
     let registered = importer.view.update(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
     info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");
-    if !found.is_empty() {
-        warn!(models = found.len(), "this disk has weights of further models; `coel model restore` registers the next");
-    }
-    Ok(ModelInfo { id: id.to_string(), name })
+    Ok((ModelInfo { id: id.to_string(), name }, found.len()))
 }
 
 /// A model on this disk, and how many of its parts are here.

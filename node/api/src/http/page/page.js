@@ -70,7 +70,7 @@ function say(how, words) {
   renew(find("#health"), ...words);
 }
 
-/** Follows the picked model until the connection ends. Returns true if that is because another one was picked. */
+/** Follows the picked model until the connection ends. Returns true if the page is to reconnect at once, for another model. */
 async function follow() {
   let parts = {};
   const connection = new AbortController();
@@ -102,6 +102,8 @@ async function follow() {
       // By itself, so that a fault in it is none of the connection's.
       queueMicrotask(show);
     }
+    // The node ends the stream of a model that was removed.
+    if (model && parts.health) return true;
   } catch {
     // Told below, whatever broke it.
   } finally {
