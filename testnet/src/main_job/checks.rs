@@ -74,7 +74,8 @@ fn fetched(report: &Report) -> impl Iterator<Item = String> {
     report.nodes.iter().enumerate().filter_map(|(index, node)| {
         let expected = if index == 0 { 0 } else { node.bytes_assigned };
         let lossless = node.precisions.exact == node.experts;
-        let wrong = match lossless || index == 0 {
+        // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
+        let wrong = match (lossless && report.epoch <= 1) || index == 0 {
             true => node.bytes_fetched != expected,
             false => node.bytes_fetched < expected,
         };
@@ -94,7 +95,9 @@ fn shared(report: &Report, expected: &Expected) -> impl Iterator<Item = String> 
     let fits = move |node: &NodeReport| expected.budget.experts_in(node.memory_budget_bytes);
     let wrong = move |node: &&NodeReport| {
         let lossless = node.precisions.exact == node.experts;
-        node.experts == 0 && experts > 0 || lossless && node.experts > fits(node).min(experts)
+        // `fits` counts with the largest expert, and those of a GGUF file differ in size. The ledger is checked in bytes.
+        node.experts == 0 && experts > 0
+            || lossless && node.experts >= experts && node.experts > fits(node).min(experts)
     };
     report
         .nodes
@@ -211,6 +214,23 @@ mod tests {
             change(&mut report);
             let failures = failures(&report, &EXPECTED).join("; ");
             assert!(failures.contains(named), "{named}: {failures}");
+        }
+    }
+
+    #[test]
+    fn a_node_may_hold_more_small_experts_than_large_ones_would_fit() {
+        let (mut report, budget) = (run(), Budget { experts: 4, ..EXPECTED.budget });
+        (report.nodes[1].experts, report.nodes[1].precisions.exact) = (3, 3);
+        assert_eq!(shared(&report, &Expected { budget, ..EXPECTED }).count(), 0);
+    }
+
+    #[test]
+    fn more_than_the_assigned_bytes_may_be_fetched_only_after_a_new_placement() {
+        let mut report = run();
+        report.nodes[1].bytes_fetched = 11;
+        for (epoch, failures) in [(1, 1), (9, 0)] {
+            report.epoch = epoch;
+            assert_eq!(fetched(&report).count(), failures, "epoch {epoch}");
         }
     }
 
