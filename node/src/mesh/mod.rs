@@ -9,6 +9,7 @@
 //! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
 //! - `models`: views of single models, and what the members say of each.
+//! - `sources`: which members have which weights, and where this node may get a blob.
 //! - [`updates`]: reads and updates the log's extensions through the view.
 //! - `releases`: members that run another release.
 //! - [`quorum`]: whether the voters can agree on anything; pure.
@@ -47,6 +48,7 @@ pub(crate) mod releases;
 pub mod reports;
 pub(crate) mod residency;
 pub(crate) mod routing;
+mod sources;
 pub(crate) mod split;
 pub mod standing;
 pub mod suspicion;
