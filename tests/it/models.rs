@@ -251,11 +251,10 @@ async fn a_small_model_is_whole_on_one_node_while_a_large_one_spans_two() {
     // Each node has only one of the checkpoints.
     nodes[1].import(&dir, "small").await;
     nodes[1].model(&["load", "small"]).await;
-    let is_settled = |models: &BTreeMap<_, ModelSummary>| {
-        is_in_memory(&models["large"]) && models.get("small").is_some_and(|small| !small.nodes.is_empty())
-    };
-    let models = nodes[0].until(is_settled).await;
+    // Check the first placement, without waiting for the large model: a model in use may get a second copy 10 s later.
+    let models = nodes[0].until(|models| models.get("small").is_some_and(|small| !small.nodes.is_empty())).await;
     assert_eq!(models["small"].nodes.len(), 1, "{models:#?}");
+    nodes[0].until(|models| is_in_memory(&models["large"])).await;
     let small = nodes[1].reply(Some("small")).await;
     for node in &nodes {
         assert_eq!([node.reply(None).await, node.reply(Some("small")).await], [alone.clone(), small.clone()]);
