@@ -32,12 +32,12 @@ use crate::cluster::mesh::Mesh;
 use crate::faults::fault::Fault;
 use crate::laboratory::command::Run;
 use crate::laboratory::{optimum, predictions};
-use crate::main_job::checks;
 use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
 use crate::main_job::report::Report;
 use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
+use crate::main_job::{assigned, checks};
 use crate::progress::{Progress, print_report};
 use crate::system::namespaces;
 use crate::system::process::{Launcher, NODE_ARGUMENT};
@@ -379,15 +379,16 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let usage = Usage::of(mesh, remote.as_ref()).await?;
     let staging = Staging::of(mesh, &job.model, &answer).await?;
     let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none(), staging.is_staged()).await?;
-    let check = match (args.split, &remote) {
-        (Split::Experts, None) => checks::failures,
-        (Split::Experts, Some(_)) => checks::pull_failures,
-        _ => checks::any_split_failures,
+    let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report)?);
+    let of_mesh = match (args.split, &remote) {
+        (Split::Experts, None) => checks::import_failures(&report, &expected, sizes),
+        (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes),
+        _ => checks::any_split_failures(&report, &expected),
     };
     let summary = if staging.is_staged() { staging.summary(report.tokens_per_s) } else { report.summary() };
     let parts = [report.table().to_string(), summary, usage.text()].into_iter().chain(execution.text());
     let tables = parts.collect::<Vec<_>>().join("\n");
-    let failures = [check(&report, &job.expected(&budget)), usage.failures(), execution.failures(), staging.failures()];
+    let failures = [of_mesh, usage.failures(), execution.failures(), staging.failures()];
     verdict(&failures.concat()).inspect_err(|_| note(&tables))?;
     let mut document = serde_json::to_value(&report)?;
     usage.add_to(&mut document);

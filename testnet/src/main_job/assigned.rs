@@ -9,6 +9,9 @@ use anyhow::{Context, Result};
 use coel_node::status::Status;
 use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
 
+use crate::main_job::checks::BlobSizes;
+use crate::main_job::report::Report;
+
 /// A registered model, by its blobs.
 #[derive(Debug)]
 pub struct Assigned {
@@ -41,6 +44,17 @@ impl Assigned {
         let trunk = self.manifest.trunk_bytes(trunk.unwrap_or(Precision::Exact));
         self.manifest_bytes + trunk + files.chain(experts).sum::<u64>()
     }
+}
+
+/// Reads the sizes of a run's model from its first node's data folder.
+pub(crate) fn blob_sizes(report: &Report) -> Result<BlobSizes> {
+    let first = report.nodes.first().context("the report has no node")?;
+    let Assigned { manifest, .. } = Assigned::read(Path::new(&first.data), &report.model)?;
+    let parts = manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values());
+    Ok(BlobSizes {
+        smallest_expert_bytes: manifest.experts.values().map(|slices| slices.exact.bytes).min().unwrap_or(0),
+        slice_bytes: parts.flat_map(|slices| slices.base.iter().chain(&slices.refine)).map(|blob| blob.bytes).sum(),
+    })
 }
 
 /// Where a data folder keeps the manifest of a model: with the blobs, since it is one.

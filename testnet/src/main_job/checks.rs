@@ -20,16 +20,32 @@ pub struct Expected {
     pub replicas: usize,
 }
 
-/// Every property that does not hold, in words; empty for a run in which every step truly happened.
+/// What the checks need of a model's manifest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct BlobSizes {
+    /// The experts of a GGUF file differ in size.
+    pub smallest_expert_bytes: u64,
+    /// The Q4 and Q8 slices of all weights.
+    pub slice_bytes: u64,
+}
+
+/// Every property that does not hold, in words; empty for a run in which every step truly happened. Assumes experts of equal
+/// size, and that no node fetched slices before exact weights.
 pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
-    let mut failures = common_failures(report, expected);
-    failures.extend(fetched(report));
+    let sizes = BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0 };
+    import_failures(report, expected, sizes)
+}
+
+/// The same for any model that the first node imported.
+pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
+    let mut failures = common_failures(report, expected, sizes);
+    failures.extend(fetched(report, sizes));
     failures
 }
 
 /// The same after a pull, where each node begins with the parts that it downloaded.
-pub(crate) fn pull_failures(report: &Report, expected: &Expected) -> Vec<String> {
-    let mut failures = common_failures(report, expected);
+pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
+    let mut failures = common_failures(report, expected, sizes);
     let unassigned = report.nodes.iter().filter(|node| node.bytes_assigned == 0);
     failures.extend(unassigned.map(|node| format!("nothing is assigned to {}", node.name)));
     failures
@@ -41,11 +57,11 @@ pub(crate) fn any_split_failures(report: &Report, expected: &Expected) -> Vec<St
     failures.into_iter().flatten().chain(within_budget(report)).collect()
 }
 
-fn common_failures(report: &Report, expected: &Expected) -> Vec<String> {
+fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
     let mut failures = Vec::new();
     failures.extend(answered(report));
     failures.extend(covered(report, expected));
-    failures.extend(shared(report, expected));
+    failures.extend(shared(report, expected, sizes));
     failures.extend(rows(report, expected));
     failures.extend(agreed(report));
     failures.extend(within_budget(report));
@@ -70,15 +86,17 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 
 /// The importer had everything already; the others fetched what they were assigned, each byte once. Where experts are held at
 /// fewer bits, what they are held at may have changed as nodes joined: then at least that much.
-fn fetched(report: &Report) -> impl Iterator<Item = String> {
-    report.nodes.iter().enumerate().filter_map(|(index, node)| {
+fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
+    // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
+    let extra = if report.epoch > 1 { sizes.slice_bytes } else { 0 };
+    report.nodes.iter().enumerate().filter_map(move |(index, node)| {
         let expected = if index == 0 { 0 } else { node.bytes_assigned };
-        let lossless = node.precisions.exact == node.experts;
-        // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
-        let wrong = match (lossless && report.epoch <= 1) || index == 0 {
-            true => node.bytes_fetched != expected,
-            false => node.bytes_fetched < expected,
+        let most = match index {
+            0 => 0,
+            _ if node.precisions.exact == node.experts => expected + extra,
+            _ => u64::MAX,
         };
+        let wrong = !(expected..=most).contains(&node.bytes_fetched);
         let wrong = wrong || node.bytes_assigned == 0;
         wrong.then(|| {
             let NodeReport { name, bytes_fetched, bytes_assigned, .. } = node;
@@ -90,14 +108,12 @@ fn fetched(report: &Report) -> impl Iterator<Item = String> {
 }
 
 /// Nobody holds the model alone, where the budget says so and nothing is held at fewer bits.
-fn shared(report: &Report, expected: &Expected) -> impl Iterator<Item = String> {
-    let Budget { experts, .. } = expected.budget;
-    let fits = move |node: &NodeReport| expected.budget.experts_in(node.memory_budget_bytes);
+fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterator<Item = String> {
+    let budget @ Budget { experts, .. } = Budget { expert_bytes: sizes.smallest_expert_bytes, ..expected.budget };
+    let fits = move |node: &NodeReport| budget.experts_in(node.memory_budget_bytes);
     let wrong = move |node: &&NodeReport| {
         let lossless = node.precisions.exact == node.experts;
-        // `fits` counts with the largest expert, and those of a GGUF file differ in size. The ledger is checked in bytes.
-        node.experts == 0 && experts > 0
-            || lossless && node.experts >= experts && node.experts > fits(node).min(experts)
+        node.experts == 0 && experts > 0 || lossless && node.experts > fits(node).min(experts)
     };
     report
         .nodes
@@ -218,19 +234,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_hold_more_small_experts_than_large_ones_would_fit() {
-        let (mut report, budget) = (run(), Budget { experts: 4, ..EXPECTED.budget });
-        (report.nodes[1].experts, report.nodes[1].precisions.exact) = (3, 3);
-        assert_eq!(shared(&report, &Expected { budget, ..EXPECTED }).count(), 0);
+    fn a_node_may_hold_as_many_experts_as_the_smallest_would_fit() {
+        let expected = Expected { budget: Budget { experts: 9, ..EXPECTED.budget }, ..EXPECTED };
+        let mut report = run();
+        for (smallest_expert_bytes, held, failures) in [(2, 2, 0), (2, 3, 1), (1, 4, 0), (1, 5, 1)] {
+            (report.nodes[1].experts, report.nodes[1].precisions.exact) = (held, held);
+            let sizes = BlobSizes { smallest_expert_bytes, slice_bytes: 0 };
+            assert_eq!(shared(&report, &expected, sizes).count(), failures, "{held} of {smallest_expert_bytes} bytes");
+        }
     }
 
     #[test]
-    fn more_than_the_assigned_bytes_may_be_fetched_only_after_a_new_placement() {
-        let mut report = run();
-        report.nodes[1].bytes_fetched = 11;
-        for (epoch, failures) in [(1, 1), (9, 0)] {
-            report.epoch = epoch;
-            assert_eq!(fetched(&report).count(), failures, "epoch {epoch}");
+    fn only_slices_may_be_fetched_in_addition_and_only_after_a_new_placement() {
+        let (mut report, sizes) = (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 5 });
+        for (epoch, bytes, failures) in [(1, 10, 0), (1, 11, 1), (9, 15, 0), (9, 16, 1), (9, 9, 1)] {
+            (report.epoch, report.nodes[1].bytes_fetched) = (epoch, bytes);
+            assert_eq!(fetched(&report, sizes).count(), failures, "{bytes} bytes by epoch {epoch}");
         }
     }
 

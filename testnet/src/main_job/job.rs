@@ -27,7 +27,7 @@ use crate::cluster::stages::{self, Goal};
 use crate::cluster::steps::{POLL, STEP_LIMIT, register};
 pub use crate::cluster::steps::{import, settle};
 use crate::faults::fault::{self, Fault};
-use crate::main_job::assigned::Assigned;
+use crate::main_job::assigned::{self, Assigned};
 use crate::main_job::checks::{self, Expected};
 use crate::main_job::report::{OutsideFacts, Report};
 use crate::progress::Progress;
@@ -273,7 +273,7 @@ impl Job {
     /// # Errors
     /// Every step that did not truly happen.
     pub fn verify(&self, report: &Report, budget: &Budget) -> Result<()> {
-        verdict(&checks::failures(report, &self.expected(budget)))
+        verdict(&checks::import_failures(report, &self.expected(budget), assigned::blob_sizes(report)?))
     }
 
     pub(crate) fn expected(&self, budget: &Budget) -> Expected {
