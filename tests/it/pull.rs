@@ -119,11 +119,12 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     let hub = hub().await;
     let mut mesh = mesh(&hub, &["a", "b"]).await;
     let (data, (weights, described)) = (mesh.nodes()[0].data(), bytes());
-    hub.limit(weights / 4);
+    // So slow that the pull lasts until it has been seen.
+    hub.limit(weights / 60);
     let pulling = start(&data, ["model", "pull", REPOSITORY]);
     let shows = |status: &Status| {
-        let waits = status.readiness.waiting_for.as_ref();
-        status.importing.as_ref().is_some_and(|importing| importing.done > 0) && waits.unwrap().contains(REPOSITORY)
+        status.importing.as_ref().is_some_and(|importing| importing.done > 0)
+            && status.readiness.waiting_for.as_ref().is_some_and(|waits| waits.contains(REPOSITORY))
     };
     for node in [0, 1] {
         until(&mut mesh, node, "it shows the pull", shows).await;
@@ -136,6 +137,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     let again = coel_at(&data, ["model", "pull", REPOSITORY]);
     let other = async {
         until(&mut mesh, 1, "it helps again", shows).await;
+        hub.limit(weights / 4);
         coel_at(&mesh.nodes()[1].data(), ["model", "pull", REPOSITORY]).await
     };
     let (one, two) = tokio::join!(again, other);

@@ -173,11 +173,10 @@ async fn load(
     }
 }
 
-/// Commits the update and waits until this node has applied it, so that the user's next command sees it.
+/// Commits the update and waits until it is applied, so that the user's next command sees it.
 async fn commit(view: &MeshView, update: Update) -> Result<(), String> {
     view.update_for_person(update).await.map_err(|error| error.to_string())?;
-    // The update is committed whether or not the barrier succeeds.
-    let _ = view.update_for_person(Update::Sync).await;
+    view.until_applied_everywhere().await;
     Ok(())
 }
 

@@ -120,6 +120,8 @@ pub async fn import(
     let source = dir.display().to_string();
     let turn = importer.imports.begin(&source, |same| progress(&same.what, same.done, same.total)).await?;
     let _tracker = importer.blobs.track();
+    // A follower that lags would take a registered checkpoint for a new one, and then find its name taken.
+    importer.view.catch_up().await;
     let application = Application::new(importer, name.clone(), called.clone()).await;
     // It lasts for as long as the work on another thread does, which ends soon after this future.
     let shown = turn.clone();
@@ -169,6 +171,7 @@ async fn register(
         Ok(()) => {
             info!(%id, name, "registered");
             importer.registry.keep_copy(id, &extra_files).await;
+            importer.view.until_applied_everywhere().await;
             Ok(ModelInfo { id: id.to_string(), name })
         }
         Err(error @ UpdateError::Refused(_)) => Err(error.to_string()),

@@ -78,6 +78,7 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     }
     let registered = importer.view.update(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
+    importer.view.until_applied_everywhere().await;
     info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");
     Ok((ModelInfo { id: id.to_string(), name }, found.len()))
 }

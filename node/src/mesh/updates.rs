@@ -1,10 +1,17 @@
 //! Reads and updates the log's [`Extensions`] through a [`MeshView`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use coel_gossip::Liveness;
 use coel_store::{Extensions, Update, UpdateRefusal};
+use tokio::time::timeout;
 
+use super::advert::log_of;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
+
+/// How long a command waits for other members to apply its update. One that lags further catches up later.
+const SPREAD_MAX: Duration = Duration::from_secs(2);
 
 /// Why the log did not apply an update.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +43,25 @@ impl MeshView {
             outcome = self.log().update(update, PROPOSE_DEADLINE) => outcome.map_err(ProposalError::Failed)?.map_err(UpdateError::Refused),
             why = self.until_quorum_lost() => Err(ProposalError::QuorumLost { why }.into()),
         }
+    }
+
+    /// Waits until this node has applied everything that is committed by now, or until that fails.
+    pub(crate) async fn catch_up(&self) {
+        if self.leader() != Some(self.node()) {
+            let _ = self.update_for_person(Update::Sync).await;
+        }
+    }
+
+    /// Catches up, and briefly waits until the members that are up have too. The user's next request may go to any of them.
+    pub(crate) async fn until_applied_everywhere(&self) {
+        self.catch_up().await;
+        let (mesh, index, mut changes) = (self.log().mesh_id(), self.log().progress().applied.index, self.changes());
+        let any_lags = || {
+            let peers = self.peers();
+            let mut logs = peers.values().filter(|peer| peer.liveness == Liveness::Up).filter_map(log_of);
+            logs.any(|(of, _, progress)| of == mesh && progress.applied.index < index)
+        };
+        let _ = timeout(SPREAD_MAX, async { while any_lags() && changes.changed().await {} }).await;
     }
 
     /// Like [`Self::propose_for_person`]: fails as soon as too few voters respond.

@@ -97,6 +97,8 @@ pub async fn pull(
     let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
     let called = name.clone().or_else(|| default_name(location.folder()?));
     let called = called.unwrap_or_else(|| location.model_name());
+    // The member that this node has just helped may have registered the model.
+    importer.view.catch_up().await;
     let application = Application::new(importer, name.clone(), called.clone()).await;
     // Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
     let is_meant = |model: &Known| name.as_ref().is_none_or(|name| *name == model.name);
