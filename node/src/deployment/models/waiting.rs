@@ -10,6 +10,8 @@ use coel_api::service::ServiceError;
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
 /// How long a member that is down is waited for, if the model does not fit without it.
 const UNLOADABLE_MAX: Duration = Duration::from_secs(30);
+/// How long a reason to refuse must last. This node hears late that a pin or a training run has ended, or that a voter is back.
+const REFUSAL_GRACE: Duration = Duration::from_secs(3);
 /// The time without progress while nothing is known to be wrong.
 const STALLED_MAX: Duration = Duration::from_secs(600);
 
@@ -37,6 +39,7 @@ pub(super) struct Patience {
     /// The last progress, and when it was first seen.
     progress: Option<(u64, Instant)>,
     troubled_since: Option<Instant>,
+    refused_since: Option<Instant>,
 }
 
 impl Patience {
@@ -44,11 +47,13 @@ impl Patience {
     pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
         let Observed { status, progress, is_behind_requests, is_troubled, no_quorum, unloadable, is_member_down } =
             observed;
-        if let Some(why) = no_quorum {
-            return Err(ServiceError::NotReady(format!("the model cannot be loaded now: {why}")));
-        }
-        if let Some(message) = unloadable.clone().filter(|_| !is_member_down) {
-            return Err(ServiceError::Invalid { param: Some("model"), message });
+        let refusal = match (no_quorum, unloadable.clone().filter(|_| !is_member_down)) {
+            (Some(why), _) => Some(ServiceError::NotReady(format!("the model cannot be loaded now: {why}"))),
+            (None, shortage) => shortage.map(|message| ServiceError::Invalid { param: Some("model"), message }),
+        };
+        self.refused_since = refusal.is_some().then(|| self.refused_since.unwrap_or(now));
+        if let Some((refusal, since)) = refusal.zip(self.refused_since) {
+            return if now - since >= REFUSAL_GRACE { Err(refusal) } else { Ok(()) };
         }
         let advanced = match self.progress {
             Some((before, at)) if before == progress && !is_behind_requests => at,
@@ -96,14 +101,21 @@ mod tests {
     }
 
     #[test]
-    fn a_model_that_does_not_fit_is_refused_at_once_unless_a_member_may_return() {
+    fn a_model_that_does_not_fit_is_refused_soon_unless_a_member_may_return() {
         let too_large = |is_member_down| {
             fails_at(|s| Observed { unloadable: Some("too large".into()), is_member_down, progress: s, ..seen() })
         };
         let message = String::from("too large");
         assert_eq!(too_large(true), Some((30, ServiceError::NotReady(message.clone()))));
-        assert_eq!(too_large(false), Some((0, ServiceError::Invalid { param: Some("model"), message })));
+        assert_eq!(too_large(false), Some((3, ServiceError::Invalid { param: Some("model"), message })));
         let no_quorum = fails_at(|s| Observed { no_quorum: (s > 3).then(|| "no quorum".into()), ..seen() });
-        assert!(matches!(no_quorum, Some((4, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
+        assert!(matches!(no_quorum, Some((7, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
+    }
+
+    #[test]
+    fn outdated_news_of_a_pin_or_of_the_quorum_fails_no_request() {
+        let at_times = |s: u64| (s % 10 < 3).then(|| "outdated".to_owned());
+        assert_eq!(fails_at(|s| Observed { unloadable: at_times(s), progress: s, ..seen() }), None);
+        assert_eq!(fails_at(|s| Observed { no_quorum: at_times(s), progress: s, ..seen() }), None);
     }
 }

@@ -90,11 +90,14 @@ impl Work {
 
     async fn run(&mut self, job: Job) -> Result<Outcome, Fault> {
         let model = self.model()?;
-        let mut outcome = match job {
-            Job::Resume(job) => self.resume(&model, job).await?,
-            Job::Run(job) => self.compute(&model, job).await?,
+        let outcome = match job {
+            Job::Resume(job) => self.resume(&model, job).await,
+            Job::Run(job) => self.compute(&model, job).await,
             _ => return Err(Fault::Internal("it was given an unknown kind of job".into())),
         };
+        // An engine that is shut down drops its calls to other nodes. The request continues on the next engine.
+        let is_retired = || model.engine.is_stopped() || self.model().is_err();
+        let mut outcome = outcome.map_err(|fault| if is_retired() { Fault::NotServing } else { fault })?;
         // The trunk may have been replaced meanwhile.
         let trunk = self.model().map_or(model.trunk, |now| now.trunk.min(model.trunk));
         outcome.classes.push(model.class(&[trunk].into()));

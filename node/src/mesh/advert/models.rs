@@ -68,9 +68,10 @@ impl ModelAdvert {
         self.offer.store_only || self.basis.map_or(wanted.share_bytes.is_none(), |basis| basis == wanted)
     }
 
-    /// Whether plans and routes would be made differently from the two.
+    /// Whether plans, routes or refusals would differ between the two.
     fn offers_other_than(&self, other: &Self) -> bool {
         (&self.offer, self.basis, &self.stage_offer) != (&other.offer, other.basis, &other.stage_offer)
+            || self.demand.kept != other.demand.kept
     }
 }
 
