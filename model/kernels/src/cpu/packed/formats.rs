@@ -92,7 +92,7 @@ formats! {
     }
 
     Q80, Q8_0, EIGHT_BITS, |block, put| {
-        let mut levels = run::<V>(block.at(2));
+        let mut levels = V::eight_words(block.at(2));
         for level in &mut levels {
             *level = level.xor(bytes(128));
         }
@@ -127,9 +127,9 @@ formats! {
             // Six bits less 32, as signed bytes.
             *codes = codes.and(bytes(15)).or(top.shr(shift).shl(4).and(bytes(0x30))).add(bytes(96)).xor(bytes(128));
         }
-        let high = run::<V>(block);
+        let high = V::eight_words(block);
         for half in 0..2 {
-            let low = run::<V>(block.at(32 + 32 * half));
+            let low = V::eight_words(block.at(32 + 32 * half));
             for group in 4 * half..4 * half + 4 {
                 // The third bit stands for 4, and levels are stored plus 32 like those of Q6_K.
                 let mut rest = field(high, group as i32, 1);
@@ -145,7 +145,7 @@ formats! {
     Q4K, Q4_K, FOUR_BITS, |block, put| {
         let mut scales = KScales::<V>::read(block);
         for pair in 0..4 {
-            let both = run::<V>(block.at(16 + 32 * pair));
+            let both = V::eight_words(block.at(16 + 32 * pair));
             put!(Cell { levels: field(both, 0, 15), constants: scales.next() });
             put!(Cell { levels: field(both, 4, 15), constants: scales.next() });
             scales.end_pair(pair);
@@ -153,9 +153,9 @@ formats! {
     }
 
     Q5K, Q5_K, FIVE_BITS, |block, put| {
-        let (mut scales, mut high) = (KScales::<V>::read(block), run::<V>(block.at(16)));
+        let (mut scales, mut high) = (KScales::<V>::read(block), V::eight_words(block.at(16)));
         for pair in 0..4 {
-            let both = run::<V>(block.at(48 + 32 * pair));
+            let both = V::eight_words(block.at(48 + 32 * pair));
             put!(Cell { levels: join(field(both, 0, 15), field(high, -4, 16)), constants: scales.next() });
             put!(Cell { levels: join(field(both, 4, 15), field(high, -3, 16)), constants: scales.next() });
             scales.end_pair(pair);
@@ -168,10 +168,10 @@ formats! {
     Q6K, Q6_K, SIX_BITS, |block, put| {
         let (unit, codes) = (V::words(block.at(194))[3].shr(16).widen_f16(), V::words(block.at(192)));
         for half in 0..2 {
-            let (high, first) = (run::<V>(block.at(128 + 32 * half)), run::<V>(block.at(64 * half)));
+            let (high, first) = (V::eight_words(block.at(128 + 32 * half)), V::eight_words(block.at(64 * half)));
             let (early, late) = (codes[2 * half], codes[2 * half + 1]);
             put!(six_bits(field(first, 0, 15), field(high, -4, 0x30), unit, early));
-            let second = run::<V>(block.at(64 * half + 32));
+            let second = V::eight_words(block.at(64 * half + 32));
             put!(six_bits(field(second, 0, 15), field(high, -2, 0x30), unit, early.shr(16)));
             put!(six_bits(field(first, 4, 15), field(high, 0, 0x30), unit, late));
             put!(six_bits(field(second, 4, 15), field(high, 2, 0x30), unit, late.shr(16)));
@@ -258,14 +258,6 @@ unsafe fn six_bits<V: Vector>(low: [V; QUADS], high: [V; QUADS], unit: V, codes:
 unsafe fn bytes<V: Vector>(byte: u8) -> V {
     // SAFETY: the caller enables the instruction set.
     unsafe { V::splat(u32::from_ne_bytes([byte; 4])) }
-}
-
-/// 32 bytes of each row.
-#[inline(always)]
-unsafe fn run<V: Vector>(rows: Rows) -> [V; QUADS] {
-    // SAFETY: the caller's promises.
-    let ([a, b, c, d], [e, f, g, h]) = unsafe { (V::words(rows), V::words(rows.at(16))) };
-    [a, b, c, d, e, f, g, h]
 }
 
 /// Each byte shifted right by `shift` (left if negative), then masked.

@@ -16,7 +16,7 @@ use super::{
     formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, QUADS, SIX_BITS, Sink, field},
     vector::{Dot, Rows, Vector},
 };
-use crate::cpu::{activations::Group, isa::fetch};
+use crate::cpu::{activations::Group, isa::fetch_far};
 
 /// Groups that are unpacked at a time: one block of the largest types.
 pub(super) const CHUNK: usize = 8;
@@ -120,7 +120,7 @@ macro_rules! unpacker {
 
 pub(super) use {kernel, unpacker};
 
-/// Prefetches the next block of rows in address order while this one is computed. The hardware does not follow sixteen
+/// Prefetches a later block of rows in address order while this one is computed. The hardware does not follow sixteen
 /// short interleaved rows. Requests are spread evenly over the work, since a burst of them stalls the core.
 #[derive(Clone, Copy)]
 pub(super) struct Prefetch {
@@ -130,7 +130,7 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Starts at the share of the next block that `done` groups of one row have, and advances by that of `step` groups.
+    /// Starts at the share of that block that `done` groups of one row have, and advances by that of `step` groups.
     #[inline(always)]
     pub(super) fn new<F: Format>(block: Block<'_>, done: usize, step: usize) -> Self {
         let bytes = |groups: usize| (groups * GROUP * F::ENCODING.block_bytes()).div_ceil(F::ENCODING.block_cols());
@@ -140,7 +140,7 @@ impl Prefetch {
     #[inline(always)]
     fn advance(&mut self) {
         for line in 0..self.step.div_ceil(64) {
-            fetch(self.next.wrapping_add(64 * line));
+            fetch_far(self.next.wrapping_add(64 * line));
         }
         self.next = self.next.wrapping_add(self.step);
     }

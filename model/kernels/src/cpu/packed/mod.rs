@@ -24,7 +24,7 @@ use coel_weights::{matrix::Matrix, packed::Encoding, slices::BLOCK_ROWS};
 
 use super::{
     activations::View,
-    isa::{Isa, Level},
+    isa::{Isa, Level, fetch_far},
     sliced::Sums,
 };
 
@@ -42,12 +42,15 @@ mod vector;
 #[cfg(target_arch = "x86_64")]
 mod x86;
 
+/// The least distance at which weights are prefetched. A block of a narrow matrix is done before memory answers.
+const AHEAD_BYTES_MIN: usize = 8192;
+
 /// [`BLOCK_ROWS`] rows of a matrix whose encoding has an integer kernel.
 #[derive(Clone, Copy)]
 struct Block<'a> {
     encoding: Encoding,
     bytes: &'a [u8],
-    /// The distance in bytes to the memory that is prefetched: the next block, or zero in the last one.
+    /// The distance in bytes to the memory that is prefetched: a later block, or zero in the last ones.
     ahead: usize,
 }
 
@@ -96,7 +99,12 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
         padded[..bytes.len()].copy_from_slice(bytes);
         bytes = &padded;
     }
-    let ahead = if first + BLOCK_ROWS < matrix.rows() { len } else { 0 };
+    let blocks_ahead = AHEAD_BYTES_MIN.div_ceil(len.max(1));
+    if block == 0 {
+        // No earlier block has prefetched these.
+        (0..blocks_ahead * len).step_by(64).for_each(|at| fetch_far(bytes.as_ptr().wrapping_add(at)));
+    }
+    let ahead = if first + blocks_ahead * BLOCK_ROWS < matrix.rows() { blocks_ahead * len } else { 0 };
     // SAFETY: shapes and rows agree by the assertions, and the caller vouches for the instruction set.
     unsafe { kernel(Block { encoding, bytes, ahead }, x, rows, sums) }
 }

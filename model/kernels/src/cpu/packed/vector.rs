@@ -31,6 +31,13 @@ pub(super) trait Vector: Copy {
 
     /// Transposes 16 bytes of each of `LANES` rows: vector `k` has word `k` of every row.
     unsafe fn words(rows: Rows) -> [Self; 4];
+    /// The same for 32 bytes.
+    #[inline(always)]
+    unsafe fn eight_words(rows: Rows) -> [Self; 8] {
+        // SAFETY: the caller's promises.
+        let ([a, b, c, d], [e, f, g, h]) = unsafe { (Self::words(rows), Self::words(rows.at(16))) };
+        [a, b, c, d, e, f, g, h]
+    }
     unsafe fn splat(value: u32) -> Self;
     /// `bytes` in every run of four lanes.
     unsafe fn repeat(bytes: [u8; 16]) -> Self;

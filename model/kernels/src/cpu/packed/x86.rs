@@ -75,6 +75,22 @@ impl Vector for __m256i {
     }
 }
 
+/// Transposes the 4 x 4 words in each 128-bit quarter.
+#[inline(always)]
+unsafe fn transpose_512([a, b, c, d]: [__m512i; 4]) -> [__m512i; 4] {
+    // SAFETY: the caller enables the instruction set.
+    unsafe {
+        let (ab, cd) = (_mm512_unpacklo_epi32(a, b), _mm512_unpacklo_epi32(c, d));
+        let (ab_late, cd_late) = (_mm512_unpackhi_epi32(a, b), _mm512_unpackhi_epi32(c, d));
+        [
+            _mm512_unpacklo_epi64(ab, cd),
+            _mm512_unpackhi_epi64(ab, cd),
+            _mm512_unpacklo_epi64(ab_late, cd_late),
+            _mm512_unpackhi_epi64(ab_late, cd_late),
+        ]
+    }
+}
+
 impl Vector for __m512i {
     const LANES: usize = 16;
 
@@ -88,15 +104,24 @@ impl Vector for __m512i {
                 *vector = _mm512_inserti32x4::<2>(*vector, load(rows, row + 8));
                 *vector = _mm512_inserti32x4::<3>(*vector, load(rows, row + 12));
             }
-            let [a, b, c, d] = by_row;
-            let (ab, cd) = (_mm512_unpacklo_epi32(a, b), _mm512_unpacklo_epi32(c, d));
-            let (ab_late, cd_late) = (_mm512_unpackhi_epi32(a, b), _mm512_unpackhi_epi32(c, d));
-            [
-                _mm512_unpacklo_epi64(ab, cd),
-                _mm512_unpackhi_epi64(ab, cd),
-                _mm512_unpacklo_epi64(ab_late, cd_late),
-                _mm512_unpackhi_epi64(ab_late, cd_late),
-            ]
+            transpose_512(by_row)
+        }
+    }
+
+    /// Half as many loads as two calls of `words`.
+    #[inline(always)]
+    unsafe fn eight_words(rows: Rows) -> [Self; 8] {
+        // SAFETY: the caller enables the instruction set, and vouches for the memory.
+        unsafe {
+            let (mut early, mut late) = ([_mm512_setzero_si512(); 4], [_mm512_setzero_si512(); 4]);
+            for (row, (early, late)) in early.iter_mut().zip(&mut late).enumerate() {
+                let low = _mm512_inserti64x4::<1>(_mm512_castsi256_si512(load(rows, row)), load(rows, row + 4));
+                let high = _mm512_inserti64x4::<1>(_mm512_castsi256_si512(load(rows, row + 8)), load(rows, row + 12));
+                *early = _mm512_shuffle_i32x4::<0b10_00_10_00>(low, high);
+                *late = _mm512_shuffle_i32x4::<0b11_01_11_01>(low, high);
+            }
+            let ([a, b, c, d], [e, f, g, h]) = (transpose_512(early), transpose_512(late));
+            [a, b, c, d, e, f, g, h]
         }
     }
 
