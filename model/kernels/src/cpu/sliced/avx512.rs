@@ -7,16 +7,13 @@
 use std::arch::x86_64::*;
 
 use super::{Cells, Sums, View, tile_rows};
-use crate::cpu::isa::fetch;
+use crate::cpu::isa::fetch_far;
 use coel_weights::slices::{BASE_CELL, NIBBLES, REFINE_CELL, constants};
 
 /// Rows of the largest tile: as many accumulators as leave room for the eight vectors of a cell.
 const TILE: usize = 16;
-/// The smallest tile that asks for cells ahead, at Q4 and at Q8; smaller ones lose by it (measured on Zen 4).
-const TILES_AHEAD: [usize; 2] = [3, 6];
-/// Cells between the one in use and the one asked for from memory, by tiles that compute so long on a cell that the
-/// hardware's own prefetching falls behind.
-const CELLS_AHEAD: usize = 6;
+/// How far ahead cells are prefetched. The hardware's prefetching falls behind when gate and up alternate (measured on Zen 4).
+const BYTES_AHEAD: usize = 4096;
 
 /// # Safety
 /// The machine has the instruction set; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
@@ -63,16 +60,11 @@ unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_
         let high = _mm512_set1_epi8(0xF0u8 as i8);
         for group in 0..cells.groups {
             let base = cells.base.as_ptr().add(group * BASE_CELL);
-            let ahead = R >= TILES_AHEAD[usize::from(REFINED)];
-            if ahead {
-                fetch_ahead::<BASE_CELL>(base);
-            }
+            fetch_ahead::<BASE_CELL>(base);
             let mut levels = [_mm512_setzero_si512(); 8];
             if REFINED {
                 let refine = cells.refine.unwrap_unchecked().as_ptr().add(group * REFINE_CELL);
-                if ahead {
-                    fetch_ahead::<REFINE_CELL>(refine);
-                }
+                fetch_ahead::<REFINE_CELL>(refine);
                 for pair in 0..4 {
                     let upper = _mm512_loadu_si512(base.add(64 * pair).cast());
                     let lower = _mm512_loadu_si512(refine.add(64 * pair).cast());
@@ -109,10 +101,10 @@ unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_
     }
 }
 
-/// Asks for the cell of `CELL` bytes that is used [`CELLS_AHEAD`] after `cell`; it may be past the end of everything.
+/// Prefetches the `CELL` bytes that are [`BYTES_AHEAD`] after `cell`. They may be past the end of the slice.
 #[inline(always)]
 fn fetch_ahead<const CELL: usize>(cell: *const u8) {
-    for line in 0..CELL / 64 {
-        fetch(cell.wrapping_add(CELLS_AHEAD * CELL + 64 * line));
+    for line in 0..CELL.div_ceil(64) {
+        fetch_far(cell.wrapping_add(BYTES_AHEAD + 64 * line));
     }
 }
