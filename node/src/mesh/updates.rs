@@ -12,6 +12,8 @@ use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 
 /// How long a command waits for other members to apply its update. One that lags further catches up later.
 const SPREAD_MAX: Duration = Duration::from_secs(2);
+/// The same for this node, which applies nothing while its disk is full.
+const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 /// Why the log did not apply an update.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +50,7 @@ impl MeshView {
     /// Waits until this node has applied everything that is committed by now, or until that fails.
     pub(crate) async fn catch_up(&self) {
         if self.leader() != Some(self.node()) {
-            let _ = self.update_for_person(Update::Sync).await;
+            let _ = timeout(CATCH_UP_MAX, self.update_for_person(Update::Sync)).await;
         }
     }
 

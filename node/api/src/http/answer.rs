@@ -18,10 +18,8 @@ use super::openai::{Asked, tools};
 use super::reply::{self, Accepted, Callable, Completion, Reply, Shape, Spell, Wishes};
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
-use crate::service::{GenerateRequest, ModelState, Prompt, Readiness, ServiceError};
+use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readiness, ServiceError};
 
-/// How long a stream waits for its model before it begins with keep-alives.
-const LOAD_SILENCE: Duration = Duration::from_secs(2);
 /// How often a request that is not accepted yet checks whether it waits for its model.
 const STATE_CHECK: Duration = Duration::from_millis(100);
 /// Tool calls in a chat's history, and likewise tool results. With 8 tokens each, they fill a context of 128K.

@@ -35,6 +35,9 @@ pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub use prompt_usage::PromptUsage;
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
 
+/// How long a stream waits for its model before it begins with keep-alives. An error after that has no HTTP status of its own.
+pub const LOAD_SILENCE: std::time::Duration = std::time::Duration::from_secs(4);
+
 /// What to continue.
 #[derive(Debug, Clone)]
 pub enum Prompt {

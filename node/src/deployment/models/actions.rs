@@ -25,6 +25,8 @@ impl Deployments {
         let residence = deployment.admitter.with(|state| state.admission.residence());
         if !matches!(residence, Residence::Loaded { .. }) || self.replicated().extensions.wishes.contains_key(&id) {
             let view = self.view().clone();
+            // Another node may just have lifted a pin.
+            view.catch_up().await;
             if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
                 return Err(why);
             }

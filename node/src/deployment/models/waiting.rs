@@ -4,14 +4,15 @@
 
 use std::time::{Duration, Instant};
 
-use coel_api::service::ServiceError;
+use coel_api::service::{LOAD_SILENCE, ServiceError};
 
 /// The time without progress while something is wrong. At each load the leader waits 30 s before it plans around an absent host.
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
 /// How long a member that is down is waited for, if the model does not fit without it.
 const UNLOADABLE_MAX: Duration = Duration::from_secs(30);
 /// How long a reason to refuse must last. This node hears late that a pin or a training run has ended, or that a voter is back.
-const REFUSAL_GRACE: Duration = Duration::from_secs(3);
+/// It ends well before a stream begins, so that the refusal keeps its status.
+const REFUSAL_GRACE: Duration = Duration::from_secs(LOAD_SILENCE.as_secs() / 2);
 /// The time without progress while nothing is known to be wrong.
 const STALLED_MAX: Duration = Duration::from_secs(600);
 
@@ -107,14 +108,14 @@ mod tests {
         };
         let message = String::from("too large");
         assert_eq!(too_large(true), Some((30, ServiceError::NotReady(message.clone()))));
-        assert_eq!(too_large(false), Some((3, ServiceError::Invalid { param: Some("model"), message })));
+        assert_eq!(too_large(false), Some((2, ServiceError::Invalid { param: Some("model"), message })));
         let no_quorum = fails_at(|s| Observed { no_quorum: (s > 3).then(|| "no quorum".into()), ..seen() });
-        assert!(matches!(no_quorum, Some((7, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
+        assert!(matches!(no_quorum, Some((6, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
     }
 
     #[test]
     fn outdated_news_of_a_pin_or_of_the_quorum_fails_no_request() {
-        let at_times = |s: u64| (s % 10 < 3).then(|| "outdated".to_owned());
+        let at_times = |s: u64| (s % 10 < 2).then(|| "outdated".to_owned());
         assert_eq!(fails_at(|s| Observed { unloadable: at_times(s), progress: s, ..seen() }), None);
         assert_eq!(fails_at(|s| Observed { no_quorum: at_times(s), progress: s, ..seen() }), None);
     }
