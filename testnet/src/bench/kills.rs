@@ -142,7 +142,9 @@ impl Arena {
         let goal = if replicated { Goal::REPLICATED } else { Goal::STAGED };
         stages::assemble(&mut mesh, &bundled::model()?, goal, &mut Progress::new()).await?;
         let rng = SmallRng::seed_from_u64(seed.wrapping_mul(2).wrapping_add(replicated.into()));
-        Ok(Self { mesh, goal: goal.at_once(), rng, tally: Tally { replicated, ..Tally::default() } })
+        // A restarted node's withdrawal of its replicas may still be on its way into the log, which no status shows.
+        let goal = Goal { stable_for: Duration::from_millis(500), ..goal };
+        Ok(Self { mesh, goal, rng, tally: Tally { replicated, ..Tally::default() } })
     }
 
     async fn run(&mut self, kills: usize, oracle: &Mutex<Oracle>) -> Result<()> {

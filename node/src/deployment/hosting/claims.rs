@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, State, Update};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
@@ -36,7 +37,8 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         let (is_loaded, mut is_refused) = (resident(&view).is_some(), false);
         let command = correction_with(&agreed, view.node(), &now, serving, loaded.whole().is_some());
         if let Some(command) = command.filter(|_| is_loaded) {
-            match view.propose(command).await {
+            let Some(proposed) = unless_outdated(&view, &mut held, view.propose(command)).await else { continue };
+            match proposed {
                 // This node's own copy of the state has it in a moment.
                 Ok(_) => {}
                 // The placement has changed meanwhile, and so has what there is to say.
@@ -55,11 +57,14 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         if let Some((model, _)) = model_to_serve(&agreed).filter(|_| is_loaded && agreed.members.contains_key(&node))
             && let Some(stages) = stage_correction(deployed.deployment(model), node, stages)
                 .or_else(|| lost_trunk(&view, &agreed, deployed.deployment(model)).then(BTreeMap::new))
-            && let Err(error) = view.update(Update::Running { model, node, stages }).await
         {
-            debug!(%error, "the log cannot be told which stages run; trying again");
-            sleep(RETRY).await;
-            continue;
+            let report = view.update(Update::Running { model, node, stages });
+            let Some(reported) = unless_outdated(&view, &mut running, report).await else { continue };
+            if let Err(error) = reported {
+                debug!(%error, "the log cannot be told which stages run; trying again");
+                sleep(RETRY).await;
+                continue;
+            }
         }
         let changed = tokio::select! {
             changed = extensions.changed() => changed,
@@ -84,6 +89,19 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
                 break;
             }
         }
+    }
+}
+
+/// Abandons a report that has to wait for a leader once its `source` changes. A node that restarts during an election would
+/// otherwise withdraw what it has loaded again by then, and its peers would refuse requests until its next report.
+async fn unless_outdated<S, T>(
+    view: &MeshView,
+    source: &mut watch::Receiver<S>,
+    report: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        reported = report => Some(reported),
+        Ok(()) = source.changed(), if view.leader().is_none() => None,
     }
 }
 
