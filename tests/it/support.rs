@@ -8,6 +8,7 @@ mod turns;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use coel_model::nn::rounding::WireMode;
@@ -34,8 +35,10 @@ const POLL: Duration = Duration::from_millis(100);
 pub const MODEL: &str = "coel-tiny";
 pub const QUESTION: &str = "What is the capital of France?";
 
+/// The binary under test: the one that cargo built, or the `coel-testnet` that `COEL_UNDER_TEST` names.
 pub fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_coel-under-test"))
+    static CHOSEN: LazyLock<Option<PathBuf>> = LazyLock::new(|| std::env::var_os("COEL_UNDER_TEST").map(Into::into));
+    CHOSEN.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_coel-under-test")))
 }
 
 pub fn launcher() -> Launcher {
