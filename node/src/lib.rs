@@ -34,6 +34,8 @@ pub mod config;
 pub mod control;
 mod deployment;
 pub mod import;
+#[doc(hidden)]
+pub mod internal;
 pub mod mesh;
 mod monitor;
 pub mod perception;

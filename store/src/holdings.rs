@@ -1,15 +1,15 @@
-//! Which expert blobs lie on a node's disk.
+//! Which weight blobs are on a node's disk.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{BlobId, ModelId};
-use crate::manifest::{Manifest, Slice};
+use crate::manifest::{Manifest, Slice, Slices};
 
 /// Longest list that is gossiped. A model of more experts is taken to be obtainable everywhere.
 const BITS_BYTES_MAX: usize = 8 << 10;
 const SLICES: [Slice; 3] = [Slice::Exact, Slice::Base, Slice::Refine];
 
-/// What a node has of a model's experts on its disk.
+/// What a node has of a model's experts and trunk on its disk.
 ///
 /// A blob that was found damaged counts as held: nobody gave it up, so it is a fault to report by name and no reason to plan
 /// without it.
@@ -19,23 +19,19 @@ pub struct Holdings {
     /// Three bits for each expert in the order of the manifest: exact, base, refine.
     #[serde(with = "serde_bytes")]
     bits: Vec<u8>,
+    /// The same for each part of the trunk.
+    #[serde(default, with = "serde_bytes")]
+    trunk: Vec<u8>,
 }
 
 impl Holdings {
     /// The holdings of a node that `has` these blobs; `None` where the list would be too long to gossip.
     pub fn of(model: ModelId, manifest: &Manifest, has: impl Fn(&BlobId) -> bool) -> Option<Self> {
-        let mut bits = vec![0u8; (SLICES.len() * manifest.experts.len()).div_ceil(8)];
-        if bits.len() > BITS_BYTES_MAX {
-            return None;
-        }
-        for (index, slices) in manifest.experts.values().enumerate() {
-            let blobs = [Some(&slices.exact), slices.base.as_ref(), slices.refine.as_ref()];
-            for (slice, blob) in blobs.into_iter().enumerate() {
-                let at = SLICES.len() * index + slice;
-                bits[at / 8] |= u8::from(blob.is_some_and(|blob| has(&blob.id))) << (at % 8);
-            }
-        }
-        Some(Self { model, bits })
+        (SLICES.len() * manifest.experts.len() <= 8 * BITS_BYTES_MAX).then(|| Self {
+            model,
+            bits: bits_of(manifest.experts.values(), &has),
+            trunk: bits_of(manifest.trunk.iter().map(|part| &part.slices), &has),
+        })
     }
 
     /// The model whose experts these are.
@@ -45,7 +41,25 @@ impl Holdings {
 
     /// Whether the node holds this slice of the expert at `index` in the order of the manifest.
     pub fn has(&self, index: usize, slice: Slice) -> bool {
-        let at = SLICES.len() * index + SLICES.iter().position(|one| *one == slice).unwrap_or(0);
-        self.bits.get(at / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
+        is_set(&self.bits, index, slice)
     }
+
+    /// Whether the node holds this slice of the trunk part at `index` in the order of the manifest.
+    pub fn has_trunk(&self, index: usize, slice: Slice) -> bool {
+        is_set(&self.trunk, index, slice)
+    }
+}
+
+fn bits_of<'a>(parts: impl ExactSizeIterator<Item = &'a Slices>, has: impl Fn(&BlobId) -> bool) -> Vec<u8> {
+    let mut bits = vec![0u8; (SLICES.len() * parts.len()).div_ceil(8)];
+    let blobs = parts.flat_map(|slices| [Some(&slices.exact), slices.base.as_ref(), slices.refine.as_ref()]);
+    for (at, blob) in blobs.enumerate() {
+        bits[at / 8] |= u8::from(blob.is_some_and(|blob| has(&blob.id))) << (at % 8);
+    }
+    bits
+}
+
+fn is_set(bits: &[u8], index: usize, slice: Slice) -> bool {
+    let at = SLICES.len() * index + SLICES.iter().position(|one| *one == slice).unwrap_or(0);
+    bits.get(at / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
 }

@@ -42,6 +42,8 @@ mod cost;
 mod experts;
 mod facts;
 pub mod ids;
+#[doc(hidden)]
+pub mod internal;
 mod leader;
 pub mod models;
 mod plan;

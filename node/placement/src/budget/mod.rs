@@ -13,6 +13,7 @@ mod offer;
 mod quantized;
 pub(crate) mod speed_report;
 mod stage_offer;
+pub(crate) mod trunk_sources;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
