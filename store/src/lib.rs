@@ -35,6 +35,8 @@ mod compat;
 mod disk;
 mod holdings;
 pub mod ids;
+#[doc(hidden)]
+pub mod internal;
 pub mod log;
 pub mod manifest;
 pub mod precision;

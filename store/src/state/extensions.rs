@@ -246,6 +246,13 @@ pub enum Update {
         /// Why its placement changed.
         moves: Vec<Move>,
     },
+    /// Replaces [`Deployment::considered`]. Only the leader may propose it.
+    Considered {
+        /// A registered model.
+        model: ModelId,
+        /// The bytes of memory that each node offered. Nodes that are not members are ignored.
+        offers: BTreeMap<NodeId, u64>,
+    },
 }
 
 impl Update {
@@ -271,6 +278,7 @@ impl Update {
             Self::Reside(_) => "reside",
             Self::Drained { .. } => "drained",
             Self::Freed { .. } => "freed",
+            Self::Considered { .. } => "considered",
             Self::Sync => "sync",
             Self::Command { command, .. } => command.name(),
         }

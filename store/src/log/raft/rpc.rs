@@ -27,7 +27,7 @@ pub const RPC_BYTES_MAX: usize = 8 << 20;
 
 /// The version of these messages and of the entries that they carry. It changes with any version that members compare, so
 /// that different releases exchange no log traffic.
-const VERSION: u8 = 15;
+const VERSION: u8 = 16;
 
 /// The first byte of every call and reply.
 pub const RPC_VERSION: u8 = VERSION;

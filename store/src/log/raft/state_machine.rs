@@ -30,9 +30,10 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// The format of new snapshots, which is their first field. Format 4 has one loaded model, format 3 no deployments,
+/// The format of new snapshots, which is their first field. Format 5 has no considered offers.
+/// Format 4 has one loaded model, format 3 no deployments,
 /// format 2 no extensions, and format 1 no such field.
-pub const SNAPSHOT_FORMAT: u32 = 5;
+pub const SNAPSHOT_FORMAT: u32 = 6;
 /// Longest encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
@@ -331,8 +332,8 @@ mod tests {
         let (replicated, mut history) = (replay(Replicated::default(), [entry]), History::default());
         assert_eq!(replicated.extensions.replicas(), 3);
         history.push(replicated.state.applied, 1);
-        let newer = cbor::to_vec(&(6, &*replicated.state, &history)).unwrap();
-        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 6"));
+        let newer = cbor::to_vec(&(7, &*replicated.state, &history)).unwrap();
+        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 7"));
         let bytes = snapshot_bytes(&replicated, &history).unwrap();
         assert_eq!(contents(&bytes, Some(log_id(7))), Ok((replicated, history)));
         assert!(contents(&[0], None).is_err());

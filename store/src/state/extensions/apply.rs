@@ -5,7 +5,7 @@
 //!
 //! | update | author |
 //! |---|---|
-//! | `Routing`, `RoutingCheckpoint`, `Moves`, `ModelMoves`, `Prepare`, `Deploy`, `Reside` | the leader that put it into the log, a member |
+//! | `Routing`, `RoutingCheckpoint`, `Moves`, `ModelMoves`, `Prepare`, `Deploy`, `Considered`, `Reside` | the leader that put it into the log, a member |
 //! | `Fetched`, `Running`, `Drained`, `Freed` | the node that the update names |
 //! | `Replicas`, `Freeze`, `FreezeModel`, `RegisterModel`, `Split`, `Adapter`, `SetDefault`, `Alias`, `Pin`, `Wish`, `Sync` | any member |
 //! | `Command` | the author of the command in it |
@@ -29,7 +29,7 @@ type Step = Result<(), UpdateRefusal>;
 fn authority(update: &Update) -> Authority {
     match update {
         Update::Routing { .. } | Update::RoutingCheckpoint { .. } | Update::Moves(_) => Authority::Leader,
-        Update::Prepare { .. } | Update::Deploy { .. } => Authority::Leader,
+        Update::Prepare { .. } | Update::Deploy { .. } | Update::Considered { .. } => Authority::Leader,
         Update::Fetched { node, .. } | Update::Running { node, .. } => Authority::Node(*node),
         Update::Replicas(_) | Update::Freeze(_) | Update::RegisterModel { .. } => Authority::Member,
         Update::Split(_) | Update::Adapter { .. } => Authority::Member,
@@ -178,6 +178,7 @@ pub(crate) fn update_outcome(
         Update::Adapter { model, name, expect, versions } => {
             deploy::adapter(state, extensions, *model, name, expect, versions)?;
         }
+        Update::Considered { model, offers } => deploy::considered(state, extensions, *model, offers)?,
         Update::SetDefault(model) => models::set_default(state, extensions, *model)?,
         Update::Alias { name, model } => models::alias(state, extensions, name, *model)?,
         Update::Pin { model, pinned } => models::pin(state, extensions, *model, *pinned)?,

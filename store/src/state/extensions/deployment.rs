@@ -181,6 +181,8 @@ pub struct Deployment {
     pub revisions: u64,
     /// The versions of each adapter by name, the current one last.
     pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
+    /// The members whose offers the deployed plan was made with, and the bytes of memory that each offered.
+    pub considered: BTreeMap<NodeId, u64>,
 }
 
 impl Deployment {
@@ -194,10 +196,11 @@ impl Deployment {
         stages_of(&self.stages, node)
     }
 
-    /// Drops the reports of former members, and a pending layout that needs one. Their stages stay until the leader replaces
+    /// Drops the reports and offers of former members, and a pending layout that needs one. Their stages stay until the leader replaces
     /// them, because a deployment without stages would have every node load the whole trunk.
     pub(super) fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         self.running.retain(|slot, _| is_member(&slot.node));
+        self.considered.retain(|node, _| is_member(node));
         self.pending.take_if(|pending| !pending.layout.nodes().all(|node| is_member(&node)));
     }
 }

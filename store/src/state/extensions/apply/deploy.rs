@@ -97,6 +97,18 @@ pub(super) fn deploy(
     })
 }
 
+pub(super) fn considered(
+    state: &State,
+    extensions: &mut Extensions,
+    model: ModelId,
+    offers: &BTreeMap<NodeId, u64>,
+) -> Step {
+    change(state, extensions, model, |deployment| {
+        deployment.considered.clone_from(offers);
+        deployment.considered.retain(|node, _| state.members.contains_key(node));
+    })
+}
+
 pub(super) fn running(
     state: &mut State,
     extensions: &mut Extensions,

@@ -117,6 +117,18 @@ fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() 
 }
 
 #[test]
+fn the_leader_records_the_offers_of_members_until_they_leave() {
+    let mut mesh = Mesh::new();
+    let considered = || Update::Considered { model: MODEL, offers: [(A, 10), (B, 20), (NodeId(7), 30)].into() };
+    assert!(matches!(mesh.update(B, considered()), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. }))));
+    mesh.update(A, considered()).unwrap();
+    mesh.deploy(Layout::default()).unwrap();
+    assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10), (B, 20)].into());
+    crate::apply_command(&mut mesh.0, &mut mesh.1, &Command::Leave { node: B }, None);
+    assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10)].into());
+}
+
+#[test]
 fn invalid_layouts_and_wrong_authors_are_refused() {
     let mut mesh = Mesh::new();
     let mut why = |layout| mesh.deploy(layout).unwrap_err().to_string();

@@ -1,0 +1,1 @@
+//! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
