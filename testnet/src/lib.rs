@@ -26,6 +26,8 @@ mod checkpoint;
 mod cli;
 mod cluster;
 mod faults;
+#[doc(hidden)]
+pub mod internal;
 pub mod laboratory;
 mod main_job;
 pub mod network;

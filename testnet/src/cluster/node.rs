@@ -40,7 +40,7 @@ pub struct NodeSpec {
     pub name: String,
     /// `--memory`.
     pub memory_bytes: u64,
-    /// `--kv-tokens`.
+    /// `--kv-tokens`, or 0 for the node's default.
     pub kv_tokens: usize,
     /// More flags, as they are. `--listen` replaces the usual addresses.
     pub flags: Vec<OsString>,
@@ -222,7 +222,9 @@ impl Node {
         let is_alone = self.host.is_some() && !self.is_second;
         flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());
         flag("--memory", self.spec.memory_bytes.to_string().into());
-        flag("--kv-tokens", self.spec.kv_tokens.to_string().into());
+        if self.spec.kv_tokens > 0 {
+            flag("--kv-tokens", self.spec.kv_tokens.to_string().into());
+        }
         flag("--name", self.name().into());
         flag("--mdns", "false".into());
         let executor = self.launcher.executor();
@@ -253,9 +255,7 @@ impl Node {
         };
         // A flag of the node's own counts more.
         command.env("COEL_DEVICE", "cpu");
-        command.env("COEL_SPLIT", self.launcher.split().name());
-        // The nodes share one machine, so each would take the others for outside load.
-        command.env("COEL_SHED", "false");
+        command.envs(self.launcher.node_settings());
         if !self.senses_load {
             command.env("COEL_TEST_LOAD", LOAD_FILE);
         }

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 use coel_node::cli::console::note;
 use coel_node::control::Request;
 use coel_node::status::{FullStatus, Status};
+use coel_store::Precision;
 
 use super::client::Client;
 use super::layout::Layout;
@@ -37,11 +38,24 @@ pub struct Goal {
     pub is_replicated: bool,
     /// How long the placement must have stayed the same.
     pub stable_for: Duration,
+    /// Whether all weights must be at the checkpoint's precision.
+    pub(crate) is_exact: bool,
+    /// The fewest replicas of each expert, if there are no stages.
+    pub(crate) replicas: usize,
+    /// The fewest voters.
+    pub(crate) voters: usize,
 }
 
 impl Goal {
     /// Any split, stable for long enough that the planner has seen every node.
-    pub const SERVING: Self = Self { stages: 0, is_replicated: false, stable_for: Duration::from_secs(2) };
+    pub const SERVING: Self = Self {
+        stages: 0,
+        is_replicated: false,
+        stable_for: Duration::from_secs(2),
+        is_exact: false,
+        replicas: 0,
+        voters: 0,
+    };
     /// A split by layers.
     pub const STAGED: Self = Self { stages: 2, ..Self::SERVING };
     /// A split by layers that survives the loss of any node.
@@ -63,6 +77,8 @@ impl Goal {
             let has_trunk = status.own.ledger.is_some_and(|ledger| ledger.trunk_bytes > 0);
             let assigned = status.placement.values().flatten().filter(|replica| replica.node == status.node_id);
             let is_replicated = layout.stages.iter().all(|stage| layout.survives(&stage.node));
+            let experts = status.placement.values().flatten().map(|replica| replica.precision);
+            let mut precisions = experts.chain(status.nodes.iter().filter_map(|node| node.trunk));
             let missing = if let Some((other, _)) = views.iter().find(|(other, _)| !is_up(&other.name)) {
                 format!("{} is not up", other.name)
             } else if !status.readiness.ready {
@@ -77,6 +93,12 @@ impl Goal {
                 format!("there are {} stages instead of {}", layout.stages.len(), self.stages)
             } else if self.is_replicated && !is_replicated {
                 format!("not every stage has a replica: {:?}", layout.stages)
+            } else if self.is_exact && precisions.any(|precision| precision != Precision::Exact) {
+                "weights are quantized, although the budgets hold them exactly".into()
+            } else if layout.stages.is_empty() && status.replicas_min < self.replicas {
+                format!("there are {} replicas instead of {}", status.replicas_min, self.replicas)
+            } else if status.nodes.iter().filter(|node| node.voter).count() < self.voters {
+                format!("there are fewer than {} voters", self.voters)
             } else if (status.epoch, &layout.stages) != (views[0].0.epoch, &views[0].1.stages) {
                 "the log is replicating".into()
             } else {
@@ -233,7 +255,13 @@ mod tests {
         };
         let two = [("node-2", 0, 3), ("node-3", 3, 6)];
         assert_eq!(missing(Goal::STAGED, json!({}), &two, false), "");
+        let auto = Goal { is_exact: true, replicas: 2, voters: 3, ..Goal::SERVING };
+        assert_eq!(missing(auto, json!({"replicas_min": 1}), &two, false), "");
+        let quantized = json!({"placement": {"a": [{"node": 2, "precision": "q8", "serves": "q8", "ready": true}]}});
         for (found, expected) in [
+            (missing(auto, quantized, &two, false), "quantized"),
+            (missing(auto, json!({"replicas_min": 1}), &[], false), "1 replicas instead of 2"),
+            (missing(Goal { voters: 5, ..auto }, json!({}), &[], false), "voters"),
             (missing(Goal::STAGED, json!({}), &[], false), "0 stages"),
             (missing(Goal::STAGED, json!({}), &two, true), "stages are loading"),
             (missing(Goal::STAGED, json!({}), &[("node-1", 0, 3), two[1]], false), "stages are loading"),

@@ -52,9 +52,12 @@ pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSiz
 }
 
 /// The same where the planner could split by layers. Nodes may then have fetched for an earlier layout, or hold nothing.
-pub(crate) fn any_split_failures(report: &Report, expected: &Expected) -> Vec<String> {
-    let failures = [answered(report), covered(report, &Expected { replicas: 1, ..*expected }), agreed(report)];
-    failures.into_iter().flatten().chain(within_budget(report)).collect()
+pub(crate) fn any_split_failures(report: &Report, expected: &Expected, is_staged: bool) -> Vec<String> {
+    // Stages are replicated only on nodes that the route leaves free.
+    let replicas = if is_staged { 1 } else { expected.replicas };
+    let failures = [answered(report), covered(report, &Expected { replicas, ..*expected }), agreed(report)];
+    let rows = if is_staged { Vec::new() } else { rows(report, expected) };
+    failures.into_iter().flatten().chain(rows).chain(within_budget(report)).collect()
 }
 
 fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
@@ -251,6 +254,16 @@ mod tests {
             (report.epoch, report.nodes[1].bytes_fetched) = (epoch, bytes);
             assert_eq!(fetched(&report, sizes).count(), failures, "{bytes} bytes by epoch {epoch}");
         }
+    }
+
+    #[test]
+    fn without_stages_any_split_needs_replicas_and_remote_rows() {
+        let mut report = run();
+        assert_eq!(any_split_failures(&report, &EXPECTED, false), [""; 0]);
+        (report.replicas_min, report.nodes[2].rows_remote, report.nodes[2].rows_local) = (1, 0, 24);
+        let failures = any_split_failures(&report, &EXPECTED, false).join("; ");
+        assert!(failures.contains("ready replica") && failures.contains("by a peer"), "{failures}");
+        assert_eq!(any_split_failures(&report, &EXPECTED, true), [""; 0]);
     }
 
     #[test]

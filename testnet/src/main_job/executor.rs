@@ -3,6 +3,7 @@
 use anyhow::Result;
 use coel_model::kernels::is_batch_invariant;
 use coel_model::serve::setup::ExecutorKind;
+use coel_store::Split;
 use serde_json::Value;
 
 use crate::ask::Answer;
@@ -19,28 +20,21 @@ pub(crate) struct Execution {
     classes: Vec<(String, Option<String>)>,
     /// From the reply's usage record.
     batch_invariant: Option<bool>,
-    /// With burn or stages: the reply against tuned kernels, or why they were not compared.
+    /// With burn or possible stages: the reply against tuned kernels, or why they were not compared.
     reference: Option<Result<Comparison, &'static str>>,
 }
 
 impl Execution {
-    /// Asks the nodes for their classes and, with burn or stages, computes the reference. `is_local` says whether the job's folder has
+    /// Asks the nodes for their classes and, with burn or possible stages, computes the reference. `is_local` says whether the job's folder has
     /// the weights.
-    pub async fn of(
-        mesh: &Mesh,
-        job: &Job,
-        budget: &Budget,
-        answer: &Answer,
-        is_local: bool,
-        is_staged: bool,
-    ) -> Result<Self> {
+    pub async fn of(mesh: &Mesh, job: &Job, budget: &Budget, answer: &Answer, is_local: bool) -> Result<Self> {
         let executor = mesh.launcher().executor();
         let mut classes = Vec::new();
         for node in mesh.nodes() {
             classes.push((node.name().to_owned(), node.status().await?.device));
         }
         let usage = &answer.usage["coel"];
-        let reference = if executor == ExecutorKind::Tuned && !is_staged {
+        let reference = if executor == ExecutorKind::Tuned && mesh.launcher().split() == Split::Experts {
             None
         } else if !is_local {
             Some(Err("the checkpoint is not in a local folder"))
@@ -94,7 +88,7 @@ impl Execution {
         }
     }
 
-    /// With burn or stages, a line that says what the reply was compared with.
+    /// With burn or possible stages, a line that says what the reply was compared with.
     pub fn text(&self) -> Option<String> {
         const REFERENCE: &str = "greedy decoding on tuned kernels in one process";
         let finding = match self.reference.as_ref()? {

@@ -15,7 +15,7 @@ use coel_node::cli::console::note;
 use coel_node::config::Size;
 use coel_node::control::Request;
 use coel_node::status::Status;
-use coel_store::{Bounds, Split, free_disk_bytes};
+use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
 use crate::ask::{self, Answer};
 use crate::checkpoint::budget::Budget;
@@ -97,6 +97,18 @@ impl Job {
         }
     }
 
+    /// What the mesh shall come to if the planner chooses the split.
+    pub(crate) fn auto_goal(&self, budget: &Budget) -> Goal {
+        // Where the budgets only just hold one copy, rounding decides.
+        let fits = self.percent >= 100 || budget.replicas_wanted(self.nodes, self.percent * 9 / 10) > 0;
+        Goal {
+            is_exact: fits && self.precision.highest() == Precision::Exact,
+            replicas: self.wanted(budget).replicas,
+            voters: voters_among(self.nodes),
+            ..if self.nodes == 1 { Goal::SERVING.at_once() } else { Goal::SERVING }
+        }
+    }
+
     /// Everything up to a mesh that is ready to be asked.
     ///
     /// # Errors
@@ -170,7 +182,8 @@ impl Job {
         }
         if split != Split::Experts {
             progress.step("placing the model and fetching it");
-            let layouts = stages::wait_for(mesh, if must_split { Goal::STAGED } else { Goal::SERVING }).await?;
+            let goal = if must_split { Goal::STAGED } else { self.auto_goal(budget) };
+            let layouts = stages::wait_for(mesh, goal).await?;
             progress.done(&format!("the last node's route is {}", layouts[self.nodes - 1].route));
             return Ok(());
         }

@@ -47,6 +47,8 @@ pub struct Launcher {
     program: PathBuf,
     executor: ExecutorKind,
     split: Split,
+    /// Nodes get no `--shed`, and no `--split` unless it differs from their default.
+    has_node_defaults: bool,
 }
 
 impl Launcher {
@@ -60,7 +62,12 @@ impl Launcher {
 
     /// Another program whose main function is [`crate::main`].
     pub fn of(program: impl Into<PathBuf>) -> Self {
-        Self { program: program.into(), executor: ExecutorKind::default(), split: Split::Experts }
+        Self {
+            program: program.into(),
+            executor: ExecutorKind::default(),
+            split: Split::Experts,
+            has_node_defaults: false,
+        }
     }
 
     /// Starts nodes with this executor, unless their own flags name one.
@@ -81,6 +88,21 @@ impl Launcher {
 
     pub(crate) fn split(&self) -> Split {
         self.split
+    }
+
+    pub(crate) fn with_node_defaults(self) -> Self {
+        Self { split: Split::Auto, has_node_defaults: true, ..self }
+    }
+
+    /// The variables that configure every node. A node's own flags take precedence.
+    pub(crate) fn node_settings(&self) -> Vec<(&'static str, &'static str)> {
+        let split = ("COEL_SPLIT", self.split.name());
+        match (self.has_node_defaults, self.split) {
+            (true, Split::Auto) => Vec::new(),
+            (true, _) => vec![split],
+            // The nodes share one machine, so each would take the others for outside load.
+            (false, _) => vec![split, ("COEL_SHED", "false")],
+        }
     }
 
     /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read.
