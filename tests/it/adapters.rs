@@ -257,7 +257,7 @@ async fn a_request_through_stages_keeps_its_version_when_it_is_removed_and_a_sta
 async fn a_later_member_serves_an_adapter_after_a_restart_without_the_node_that_published_it() {
     let _turn = turn().await;
     let node = |name| spec(name, 2 * shares().whole(), &shares());
-    let mut mesh = mesh(Split::Experts, vec![node("a")], Goal::SERVING.at_once()).await;
+    let mut mesh = mesh(Split::Auto, vec![node("a")], Goal::SERVING.at_once()).await;
     let facts = folder(&mesh, "facts", &random_adapter(2, 1));
     adapter(&mesh, 0, &["import", &facts]).await;
     let expected = reply(&mesh, 0, FACTS).await;
@@ -278,7 +278,7 @@ async fn a_later_member_serves_an_adapter_after_a_restart_without_the_node_that_
 async fn precision_follows_the_training_data_and_an_adapter_beyond_the_budget_is_refused() {
     let _turn = turn().await;
     let node = NodeSpec { name: "a".into(), memory_bytes: shares().percent(40), kv_tokens: 512, ..NodeSpec::default() };
-    let mut mesh = mesh(Split::Experts, vec![node], Goal::SERVING.at_once()).await;
+    let mut mesh = mesh(Split::Auto, vec![node], Goal::SERVING.at_once()).await;
     let precisions = |status: &Status| -> BTreeMap<String, Precision> {
         status.placement.iter().map(|(expert, replicas)| (expert.clone(), replicas[0].precision)).collect()
     };

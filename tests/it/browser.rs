@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
-use crate::support::guarded;
+use crate::support::{guarded, skip};
 
 /// Debian's names for it, and others'. The first is smaller, and all that tests need.
 const PROGRAMS: [&str; 4] = ["chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"];
@@ -31,8 +31,7 @@ impl Browser {
     /// `None` where there is no Chromium, unless `COEL_REQUIRE_CHROMIUM` is set.
     pub async fn start() -> Option<Self> {
         let Some((process, pipe)) = PROGRAMS.iter().find_map(|program| launch(program)) else {
-            assert!(std::env::var_os("COEL_REQUIRE_CHROMIUM").is_none(), "install one of {PROGRAMS:?}");
-            eprintln!("THE PAGE WAS NOT TESTED: there is no Chromium; install one of {PROGRAMS:?}");
+            skip("COEL_REQUIRE_CHROMIUM", &format!("the dashboard needs one of {PROGRAMS:?}"));
             return None;
         };
         let pipe = BufReader::new(UnixStream::from_std(pipe).unwrap());

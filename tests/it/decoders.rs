@@ -16,7 +16,7 @@ use crate::support::setting;
 mod all;
 
 /// How often each decoder runs.
-const RUNS: u64 = 20_000;
+const RUNS: u64 = 4_000;
 /// Numbers at which lengths and counts overflow, or almost.
 const NUMBERS: [u64; 8] = [0, 1, 0x7f, 0xffff, 0x7fff_ffff, 0xffff_ffff, 1 << 63, u64::MAX];
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
+use coel_node::control::{Request, ask};
 use coel_node::status::FullStatus;
 use coel_store::Precision;
 use serde_json::{Value, json};
@@ -15,18 +16,17 @@ use crate::support::{coel_at, fixture, get, guarded, post, start, turn};
 
 const MIB: u64 = 1 << 20;
 
-/// The testnet's nodes all have `--kv-tokens`; this one has not.
+/// A node of a mesh that is split by experts, where each node chooses a precision for its whole trunk.
 fn node(data: &Path, command: &[&str], memory_bytes: u64) -> Child {
     let memory = memory_bytes.to_string();
     let flags = ["--memory", &memory, "--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false"];
-    start(data, command.iter().chain(&flags))
+    start(data, command.iter().chain(&flags).chain(&["--split", "experts"]))
 }
 
 async fn until(data: &Path, wanted: impl Fn(&FullStatus) -> bool) -> FullStatus {
     guarded(async {
         loop {
-            let printed = coel_at(data, ["status", "--json"]).await.stdout;
-            if let Some(status) = serde_json::from_str(&printed).ok().filter(&wanted) {
+            if let Some(status) = ask(data, &Request::Status, |_, _, _| ()).await.ok().filter(&wanted) {
                 return status;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -3,6 +3,7 @@
 
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::status::Status;
+use coel_store::Split;
 use coel_testnet::ask::{self, Answer};
 use coel_testnet::budget::Budget;
 use coel_testnet::job::{import, settle};
@@ -26,7 +27,7 @@ async fn replies(precision: &str, percent: u64) -> [(Status, Answer); 2] {
             ..NodeSpec::default()
         }
     });
-    let (mut mesh, progress) = (Mesh::new(launcher()).unwrap(), &mut Progress::new());
+    let (mut mesh, progress) = (Mesh::new(launcher().with_split(Split::Experts)).unwrap(), &mut Progress::new());
     mesh.create(tuned).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![burn], &invite).await.unwrap();

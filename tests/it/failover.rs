@@ -7,13 +7,14 @@ use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_testnet::ask::{self, AskError};
 use coel_testnet::job::settle;
+use coel_testnet::layout::Route;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 use coel_testnet::progress::Progress;
 use tokio::sync::Notify;
 
 use crate::golden::Alone;
-use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, exclusive_turn, fixture, mesh, turn, until};
+use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, mesh, turn, until};
 
 const ANSWER: &str = "The capital of France is Paris.";
 /// Long enough to kill a node well before the answer ends.
@@ -22,9 +23,34 @@ const LONG_TOKENS: usize = 120;
 const PIECES: usize = 10;
 
 #[tokio::test]
-async fn any_one_of_three_may_die_at_any_time() {
+async fn an_answer_outlives_a_node_that_never_returns() {
     let _turn = turn().await;
-    let (mut mesh, job, budget) = mesh(3, 70).await;
+    let (mut mesh, ..) = mesh(3, 70).await;
+    let (api, prompt) = (mesh.nodes()[0].api().unwrap(), Alone::new().story());
+    let whole = continue_tokens(&api, &prompt, LONG_TOKENS, |_| ()).await.unwrap();
+    // The peer that did most for that answer, as a stage or as a host of experts.
+    let (route, statuses) = (Route::of_usage(&whole.usage), mesh.statuses().await);
+    let peers = statuses.into_iter().skip(1).map(Result::unwrap);
+    let dead = peers.max_by_key(|peer| (route.uses(&peer.name), peer.own.rows_served)).unwrap();
+    let (victim, mut pieces) = (mesh.index_of(&dead.name).unwrap(), 0);
+    let answer = continue_tokens(&api, &prompt, LONG_TOKENS, |_| {
+        pieces += 1;
+        if pieces == PIECES {
+            mesh.node(victim).kill();
+        }
+    });
+    assert_eq!(answer.await.unwrap().tokens, whole.tokens);
+    until(&mut mesh, 0, "a placement without the dead node", |status| {
+        status.readiness.ready && status.placement.values().flatten().all(|replica| replica.node != dead.node_id)
+    })
+    .await;
+    assert_eq!(question(&api).await, ANSWER);
+}
+
+#[tokio::test]
+async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
+    let _turn = turn().await;
+    let (mut mesh, job, budget) = expert_mesh(3, 70).await;
     let wanted = job.wanted(&budget);
     let alone = Alone::new();
     let prompt = alone.story();
@@ -55,9 +81,6 @@ async fn any_one_of_three_may_die_at_any_time() {
         assert!(!mesh.node(victim).is_running());
         assert_eq!((&answer.tokens, &answer.text), (&whole.tokens, &whole.text), "{}", mesh.nodes()[victim].name());
         survivors_carry_on(&mut mesh, victim).await;
-        if victim == 2 {
-            its_experts_are_placed_elsewhere(&mut mesh, victim).await;
-        }
         back_in_service(&mut mesh, victim, wanted).await;
     }
 
@@ -85,59 +108,10 @@ async fn survivors_carry_on(mesh: &mut Mesh, victim: usize) {
     }
 }
 
-/// The experts of a node that stays away are placed elsewhere.
-async fn its_experts_are_placed_elsewhere(mesh: &mut Mesh, victim: usize) {
-    let dead = mesh.nodes()[victim].name().to_owned();
-    let what = format!("a new placement without {dead}");
-    let replaced = until(mesh, (victim + 1) % 3, &what, |status| {
-        let gone = status.nodes.iter().find(|node| node.name == dead);
-        status.coverage == 1.0 && gone.is_some_and(|gone| gone.experts == 0)
-    });
-    replaced.await;
-}
-
-#[tokio::test]
-async fn a_short_absence_makes_nothing_less_exact() {
-    let _turn = exclusive_turn().await;
-    // Two of the three nodes have no room for all experts at exact precision.
-    let (mut mesh, job, budget) = mesh(3, 40).await;
-    let wanted = job.wanted(&budget);
-    let all_exact = |status: &Status| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
-    until(&mut mesh, 0, "everything exactly", all_exact).await;
-    let before = mesh.nodes()[1].status().await.unwrap();
-    let away = mesh.nodes()[2].name().to_owned();
-    mesh.node(2).kill();
-    // The leader has planned without the absent node, and has left the placement as it is.
-    let led = until(&mut mesh, 0, "a leader that is there", |status| {
-        status.leader.is_some_and(|leader| {
-            status.nodes.iter().any(|node| node.node_id == leader && node.name != away && node.liveness != "down")
-        })
-    });
-    let led = led.await;
-    let leader = mesh.nodes().iter().position(|node| {
-        led.nodes.iter().any(|status| Some(status.node_id) == led.leader && status.name == node.name())
-    });
-    let awaited = |status: &Status| {
-        let is_awaited = |node: &&coel_node::status::NodeStatus| status.awaited.contains(&node.node_id);
-        status.nodes.iter().filter(is_awaited).any(|node| node.name == away)
-    };
-    until(&mut mesh, leader.unwrap(), "the wait for the absent node", awaited).await;
-    mesh.node(2).start(&Start::Again).await.unwrap();
-    if let Err(error) = settle(&mut mesh, wanted, &mut Progress::new()).await {
-        panic!("{error:#}\n{}", mesh.last_words().await);
-    }
-    let after = mesh.nodes()[1].status().await.unwrap();
-    assert!(all_exact(&after), "{:?}", after.nodes);
-    let on_survivors = |status: &Status| status.nodes[..2].iter().map(|node| node.experts).collect::<Vec<_>>();
-    assert_eq!(on_survivors(&after), on_survivors(&before));
-    assert_eq!(after.own.bytes_fetched, before.own.bytes_fetched);
-    assert_eq!(question(&mesh.nodes()[2].api().unwrap()).await, ANSWER);
-}
-
 #[tokio::test]
 async fn an_answer_outlives_the_silence_of_the_only_holder_of_an_expert() {
     let _turn = turn().await;
-    let (mut mesh, ..) = mesh(3, 40).await;
+    let (mut mesh, ..) = expert_mesh(3, 40).await;
     let all_exact = |status: &Status| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
     let status = until(&mut mesh, 0, "everything exactly", all_exact).await;
     let mut sole = status.placement.values().filter(|replicas| replicas.len() == 1).map(|replicas| replicas[0].node);

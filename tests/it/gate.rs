@@ -7,7 +7,7 @@ use coel_model::nn::batch::Want;
 use coel_model::serve::device::Device;
 use coel_model::serve::session::SessionOptions;
 use coel_model::tools::local::LocalModel;
-use coel_testnet::budget::Budget;
+use coel_store::Split;
 use coel_testnet::client::Client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
@@ -15,7 +15,7 @@ use coel_testnet::progress::Progress;
 use coel_testnet::stages::{self, Goal};
 use serde_json::json;
 
-use crate::support::{coel, fixture, guarded, launcher, spec, turn};
+use crate::support::{coel, fixture, guarded, launcher, sized, turn};
 
 const KL_MAX: f64 = 0.02;
 
@@ -75,11 +75,11 @@ async fn a_fitted_gate_avoids_the_slow_host_and_leaves_other_sessions_alone() {
 #[tokio::test]
 async fn a_node_fits_its_gate_to_its_own_requests() {
     let _turn = turn().await;
-    let memory_bytes = Budget::of(&fixture()).unwrap().bytes(60);
-    let mut mesh = Mesh::new(launcher()).unwrap();
+    // The gate bias avoids remote expert calls.
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let flags = vec!["--precision=exact".into(), format!("--gate-kl={KL_MAX}").into()];
-    mesh.add(NodeSpec { memory_bytes, flags, ..spec("gated") }).unwrap();
-    mesh.add(NodeSpec { memory_bytes, flags: vec!["--precision=exact".into()], ..spec("host") }).unwrap();
+    mesh.add(NodeSpec { flags, ..sized("gated", 60) }).unwrap();
+    mesh.add(NodeSpec { flags: vec!["--precision=exact".into()], ..sized("host", 60) }).unwrap();
     stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
 
     let samples = samples(&open().await);

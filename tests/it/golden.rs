@@ -3,7 +3,7 @@
 //! [`Alone`] runs the bundled checkpoint in this process, without any node: its routes, its tokens and its sizes in
 //! bytes are those that nodes must have routed, chosen and fetched. A different program made the golden file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use coel_model::kernels::kv::KvPrecision;
@@ -14,7 +14,6 @@ use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::GenerateParams;
 use coel_model::tools::generate::{Generation, LocalModel, LocalOptions};
-use coel_model::tools::popularity::{CALIBRATION_TEXT, WINDOW_TOKENS};
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::parts::parts;
 use coel_model::weights::slices::Precision;
@@ -91,28 +90,6 @@ impl Alone {
             None => true,
         });
         files.sum::<u64>() + wanted.map(|part| part.header().len() as u64 + part.data_bytes()).sum::<u64>()
-    }
-
-    /// The hot experts, as an import counts them: the smallest set that gets half of the rows routed on the built-in
-    /// text.
-    pub fn hot(&self) -> BTreeSet<String> {
-        let mut counts = BTreeMap::<String, usize>::new();
-        let tokens = self.model.text.tokenizer.encode(CALIBRATION_TEXT, true).unwrap();
-        for window in tokens.chunks(WINDOW_TOKENS) {
-            for expert in self.routes(window, 0) {
-                *counts.entry(expert).or_default() += 1;
-            }
-        }
-        let total: usize = counts.values().sum();
-        let mut ranked: Vec<_> = counts.into_iter().collect();
-        ranked.sort_by_key(|(_, rows)| std::cmp::Reverse(*rows));
-        let mut mass = 0;
-        let hot = ranked.into_iter().take_while(|(_, rows)| {
-            let short = 2 * mass < total;
-            mass += rows;
-            short
-        });
-        hot.map(|(expert, _)| expert).collect()
     }
 
     /// A token as OpenAI's log-probabilities spell it: as text, or else as bytes.

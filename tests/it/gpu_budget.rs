@@ -13,15 +13,14 @@ use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
 use coel_testnet::settle::Wanted;
 
-use crate::support::{MODEL, QUESTION, fixture, launcher, turn};
+use crate::support::{MODEL, QUESTION, fixture, launcher, skip, turn};
 
 #[tokio::test]
 async fn scratch_memory_counts_towards_vram_and_the_rest_is_offloaded() {
     let _turn = turn().await;
     let device = Device::Vulkan(0);
     if device::memory(device).is_none() {
-        assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "{device} does not report its memory");
-        return;
+        return skip("COEL_REQUIRE_VULKAN", &format!("{device} is missing, or does not report its memory"));
     }
     let folder = ModelFolder::open(&fixture()).unwrap();
     let scratch = gpu_memory(device, ExecutorKind::Tuned, Some(folder.spec())).unwrap().overhead;

@@ -152,7 +152,7 @@ pub async fn floods_harm_nobody(mesh: &mut Mesh, answer: &str) {
         let before = attempts.load(Ordering::Relaxed);
         guarded(async {
             while attempts.load(Ordering::Relaxed) < before + 500 {
-                tokio::task::yield_now().await
+                tokio::time::sleep(PERIOD).await;
             }
         })
         .await;
@@ -174,9 +174,8 @@ pub async fn floods_harm_nobody(mesh: &mut Mesh, answer: &str) {
 pub async fn idle_clients_leave_room_for_others(mesh: &mut Mesh) {
     let node = mesh.node(0);
     node.stop().await;
-    let (data, spec) = (node.data(), node.spec().clone());
-    let numbers = [spec.memory_bytes.to_string(), spec.kv_tokens.to_string()];
-    let place = ["--data", data.to_str().unwrap(), "--memory", &numbers[0], "--kv-tokens", &numbers[1]];
+    let (data, memory) = (node.data(), node.spec().memory_bytes.to_string());
+    let place = ["--data", data.to_str().unwrap(), "--memory", &memory];
     let listen = format!("/ip4/127.0.0.1/tcp/{}", node.port());
     let flags = ["up", "--listen", &listen, "--api", "127.0.0.1:0", "--mdns", "false", "--device", "cpu"];
     let limited = format!("ulimit -n {FEW_FILES}; exec \"$@\"");

@@ -1,7 +1,8 @@
 //! The unmodified `openai` and `anthropic` clients from PyPI against a mesh: the API's contract as client code sees it.
 //!
 //! The clients are installed into a virtual environment of its own below the build folder, once. On a machine without
-//! Python or without access to the package index this test fails, unless `COEL_SKIP_PYTHON=1` acknowledges that.
+//! Python or without access to the package index the test is skipped, unless `COEL_REQUIRE_PYTHON` is set.
+//! `COEL_SKIP_PYTHON=1` skips it without trying.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::support::{MODEL, QUESTION, get, mesh, post, turn};
+use crate::support::{MODEL, QUESTION, get, has_ipv6, mesh, post, report_skip, skip, turn};
 
 /// What clients of other servers send as a matter of course; the parser's own tests read the same table.
 const VARIATIONS: &str = include_str!("../../node/api/src/http/tests/variations.json");
@@ -49,11 +50,17 @@ async fn install(name: &str, requirements: &[&str]) -> Result<PathBuf, String> {
 
 /// Like [`install`]. `None` if that fails and the test may be skipped.
 pub async fn python_with(name: &str, requirements: &[&str]) -> Option<PathBuf> {
+    if std::env::var("COEL_SKIP_PYTHON").is_ok_and(|value| value == "1") {
+        report_skip("COEL_SKIP_PYTHON is set");
+        return None;
+    }
     let installed = install(name, requirements).await;
     if let Err(reason) = &installed {
-        eprintln!("THE CLIENTS WERE NOT TESTED: they could not be installed\n{reason}");
-        let known = std::env::var("COEL_SKIP_PYTHON").is_ok_and(|value| value == "1");
-        assert!(known, "install python3 with venv and allow PyPI, or set COEL_SKIP_PYTHON=1\n{reason}");
+        println!("{reason}");
+        skip(
+            "COEL_REQUIRE_PYTHON",
+            &format!("installing {requirements:?} needs python3 with venv, and access to PyPI"),
+        );
     }
     installed.ok()
 }
@@ -102,6 +109,8 @@ async fn ordinary_variations_of_a_request_are_answered() {
     }
     assert!(refused.is_empty(), "{refused:#?}");
     // `localhost` may be either address of this machine.
-    let there_too = api.replace("127.0.0.1", "[::1]");
-    assert_eq!(get(&format!("{there_too}/v1/models/")).await.0, 200);
+    if has_ipv6() {
+        let there_too = api.replace("127.0.0.1", "[::1]");
+        assert_eq!(get(&format!("{there_too}/v1/models/")).await.0, 200);
+    }
 }

@@ -9,9 +9,7 @@ use coel_testnet::node::{NodeSpec, Start};
 use serde_json::Value;
 
 use crate::precision::is_settled;
-use crate::support::{
-    Ended, QUESTION, coel_at, exclusive_turn, fixture, launcher, program, run, spec, turn, unloaded, until,
-};
+use crate::support::{Ended, QUESTION, coel_at, fixture, launcher, program, run, spec, turn, unloaded, until};
 
 const REPOSITORY: &str = "coel/tiny";
 
@@ -87,10 +85,10 @@ async fn the_commands_token_and_endpoint_count_and_stay_on_its_node() {
 
 #[tokio::test]
 async fn the_testnet_pulls_one_copy_with_one_resolve_per_node() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let (hub, home) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());
     let mut testnet = Command::new(program());
-    testnet.args(["--once", "--json", "--model", REPOSITORY]);
+    testnet.args(["--once", "--json", "--split", "auto", "--nodes", "2", "--model", REPOSITORY]);
     testnet.env("HF_ENDPOINT", hub.endpoint()).env("HF_HUB_CACHE", home.path()).env("HF_HUB_OFFLINE", "0");
     let report: Value = serde_json::from_str(run(testnet).await.printed()).unwrap();
     assert_eq!(report["answer"], "The capital of France is Paris.");
@@ -101,5 +99,5 @@ async fn the_testnet_pulls_one_copy_with_one_resolve_per_node() {
     }
     let is_resolve = |path: &str| path.contains("/resolve/") && path.ends_with(".safetensors");
     let resolves = hub.requests().iter().filter(|request| is_resolve(&request.path)).count();
-    assert_eq!(resolves, 4, "one for each node, and one for the testnet's look at the headers");
+    assert_eq!(resolves, 3, "one for each node, and one for the testnet's look at the headers");
 }

@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::precision::is_settled;
+use crate::precision::all_serve;
 use crate::support::{Copy, MODEL, coel_at, guarded, launcher, lone_node, setting, spec, turn, until};
 use crate::weights::{blob_path, hashes, ls, source};
 
@@ -100,7 +100,7 @@ impl Rig {
 
     async fn settle(&mut self) {
         for node in 0..NODES.len() {
-            until(&mut self.mesh, node, "serving", |status| is_settled(status) && status.nodes.len() == 2).await;
+            until(&mut self.mesh, node, "serving", |status| all_serve(status, 2)).await;
         }
     }
 

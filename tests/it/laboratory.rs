@@ -4,11 +4,11 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{exclusive_turn, has_namespaces, testnet, turn};
+use crate::support::{has_namespaces, testnet, turn};
 
 #[tokio::test]
 async fn a_scenario_reports_what_its_links_and_its_events_cost() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let test = "laboratory::a_scenario_reports_what_its_links_and_its_events_cost";
     if !has_namespaces(test, &["--net", "--mount"]).await {
         return;
@@ -38,15 +38,10 @@ async fn a_scenario_reports_what_its_links_and_its_events_cost() {
     }
 }
 
-#[tokio::test]
-async fn machines_that_lose_power_and_disks_that_go_bad_cost_no_acknowledged_command() {
+async fn loses_no_command(scenario: &str, test: &str) {
     let _turn = turn().await;
-    let test = "laboratory::machines_that_lose_power_and_disks_that_go_bad_cost_no_acknowledged_command";
-    if !has_namespaces(test, &["--net", "--mount"]).await {
-        return;
-    }
-    for scenario in ["power-cuts", "bad-disks"] {
-        let ended = testnet(["run", scenario, "--json"]).await;
+    if has_namespaces(test, &["--net", "--mount"]).await {
+        let ended = testnet(["run", scenario, "--json", "--split", "auto"]).await;
         let report: Value = serde_json::from_str(ended.printed()).unwrap();
         let agreement = &report["agreement"];
         assert!(agreement["acknowledged"].as_u64().unwrap() > 0 && agreement["lost"] == 0, "{report:#}");
@@ -54,8 +49,18 @@ async fn machines_that_lose_power_and_disks_that_go_bad_cost_no_acknowledged_com
 }
 
 #[tokio::test]
+async fn power_cuts_cost_no_acknowledged_command() {
+    loses_no_command("power-cuts", "laboratory::power_cuts_cost_no_acknowledged_command").await;
+}
+
+#[tokio::test]
+async fn bad_disks_cost_no_acknowledged_command() {
+    loses_no_command("bad-disks", "laboratory::bad_disks_cost_no_acknowledged_command").await;
+}
+
+#[tokio::test]
 async fn a_competing_process_makes_a_node_return_memory_and_the_transcript_says_why() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let test = "laboratory::a_competing_process_makes_a_node_return_memory_and_the_transcript_says_why";
     if !has_namespaces(test, &["--net", "--mount"]).await {
         return;

@@ -11,7 +11,7 @@ use coel_model::serve::expert_source::{Arrangement, ExpertOutputs, ExpertRequest
 use coel_model::serve::session::SessionOptions;
 use coel_model::tools::local::LocalModel;
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_testnet::budget::Budget;
+use coel_store::Split;
 use coel_testnet::client::Client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
@@ -22,7 +22,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{coel, fixture, launcher, seed, spec, turn};
+use crate::support::{coel, fixture, launcher, seed, sized, turn};
 
 /// Lines that are alike, so that some of their rows are.
 fn log(lines: usize, rng: &mut StdRng) -> String {
@@ -158,12 +158,12 @@ async fn eval_compares_each_setting_with_rounding_alone() {
 #[tokio::test]
 async fn a_node_counts_the_rows_that_it_fuses_and_prunes() {
     let _turn = turn().await;
-    let memory_bytes = Budget::of(&fixture()).unwrap().bytes(60);
-    let mut mesh = Mesh::new(launcher()).unwrap();
+    // Only the rows of expert calls are fused and pruned.
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let flags = ["--precision=exact", "--wire=int8", "--fuse=0.8"].map(Into::into).into();
     let env = vec![("COEL_PRUNE".into(), "0.05".into())];
-    mesh.add(NodeSpec { memory_bytes, flags, env, ..spec("lossy") }).unwrap();
-    mesh.add(NodeSpec { memory_bytes, flags: vec!["--precision=exact".into()], ..spec("default") }).unwrap();
+    mesh.add(NodeSpec { flags, env, ..sized("lossy", 60) }).unwrap();
+    mesh.add(NodeSpec { flags: vec!["--precision=exact".into()], ..sized("default", 60) }).unwrap();
     stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
 
     let request = json!({"prompt": log(30, &mut StdRng::seed_from_u64(1)), "max_tokens": 4, "temperature": 0});

@@ -17,7 +17,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::golden::Alone;
 use crate::support::{
-    MODEL, QUESTION, coel_at, exclusive_turn, get, guarded, lone_node, mesh, post, program, run, testnet, turn,
+    MODEL, QUESTION, coel_at, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh, post, program, run, testnet,
+    turn,
 };
 
 #[tokio::test]
@@ -60,7 +61,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
 #[tokio::test]
 async fn the_figures_are_those_of_the_routes_and_the_placement() {
     let _turn = exclusive_turn().await;
-    let (mut mesh, job, budget) = mesh(3, 70).await;
+    let (mut mesh, job, budget) = expert_mesh(3, 70).await;
     let before = statuses(&mut mesh).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
     job.verify(&report, &budget).unwrap();
@@ -102,38 +103,32 @@ async fn the_figures_are_those_of_the_routes_and_the_placement() {
     let apis = [0, 1].map(|node| mesh.nodes()[node].api().unwrap());
     a_second_turn_costs_its_new_tokens(&apis).await;
     people_can_ask(&mesh.nodes()[1].data(), &report.answer).await;
+}
+
+#[tokio::test]
+async fn strangers_get_nothing() {
+    let _turn = turn().await;
+    crate::strangers::get_nothing(&mut mesh(2, 100).await.0).await;
+}
+
+#[tokio::test]
+async fn a_split_model_gives_the_golden_tokens_and_withstands_floods_and_bad_requests() {
+    let _turn = turn().await;
+    let (mut mesh, ..) = mesh(3, 70).await;
+    let alone = Alone::new();
     crate::golden::continuations_are_equal(&mesh.nodes()[1].api().unwrap(), &alone).await;
-    crate::strangers::get_nothing(&mut mesh).await;
-    crate::hostile::floods_harm_nobody(&mut mesh, &report.answer).await;
+    crate::hostile::floods_harm_nobody(&mut mesh, &alone.answer(QUESTION).text).await;
     crate::bad_input::http_is_refused(&mesh.nodes()[0].api().unwrap()).await;
     assert_eq!(mesh.shut_down().await, Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn tighter_budgets_hold_every_expert_once_and_the_hot_ones_twice() {
-    let _turn = exclusive_turn().await;
-    let (mut mesh, _, budget) = mesh(3, 50).await;
-    let status = &statuses(&mut mesh).await[0];
-    assert_eq!(status.placement.len(), budget.experts);
-    let twice: BTreeSet<_> =
-        status.placement.iter().filter(|(_, replicas)| replicas.len() == 2).map(|(expert, _)| expert.clone()).collect();
-    assert!(status.placement.values().all(|replicas| (1..=2).contains(&replicas.len())));
-    let hot = Alone::new().hot();
-    assert!(!hot.is_empty() && hot.len() < budget.experts / 2);
-    assert!(hot.is_subset(&twice), "hot but held once: {:?}", hot.difference(&twice).collect::<Vec<_>>());
-    // No node has room left for one more expert.
-    assert_eq!(status.placement.values().map(Vec::len).sum::<usize>(), 3 * budget.experts_in(budget.bytes(50)));
-    let answer = ask::chat(&mesh.nodes()[2].api().unwrap(), MODEL, QUESTION, |_| ()).await.unwrap();
-    assert_eq!(answer.text, "The capital of France is Paris.");
-}
-
-#[tokio::test]
 async fn ctrl_c_and_even_a_kill_leave_no_process() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let folder = tempfile::Builder::new().prefix("c").tempdir_in("/tmp").unwrap();
     for signal in [libc::SIGINT, libc::SIGKILL] {
         let mut command = tokio::process::Command::new(program());
-        command.arg("--json").env("TMPDIR", folder.path()).kill_on_drop(true);
+        command.args(["--json", "--nodes", "2", "--split", "auto"]).env("TMPDIR", folder.path()).kill_on_drop(true);
         let mut testnet = command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap();
         let mut lines = BufReader::new(testnet.stdout.take().unwrap()).lines();
         let document = guarded(lines.next_line()).await.unwrap().expect("no document");

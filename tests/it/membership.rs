@@ -11,7 +11,7 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::hostile::Crowd;
 use crate::support::{
-    MODEL, QUESTION, coel, coel_at, fixture, guarded, last_words, lone_node, mesh, spec, start, turn, until,
+    MODEL, QUESTION, coel, coel_at, expert_mesh, fixture, has_ipv6, last_words, lone_node, mesh, spec, turn, until,
 };
 
 /// `coel join LINE` on a fresh folder, as a newcomer would.
@@ -217,8 +217,8 @@ async fn a_budget_below_the_trunk_is_refused_with_both_numbers() {
     assert!(coel_at(&data, ["model", "ls"]).await.code == Some(0), "the node lives on");
     mesh.node(0).stop().await;
 
-    // A newcomer that cannot even hold the trunk of the mesh's model does not stay.
-    let (mut mesh, _, _) = crate::support::mesh(1, 100).await;
+    // Under the expert split, a newcomer that cannot hold the trunk does not stay.
+    let (mut mesh, _, _) = expert_mesh(1, 100).await;
     let invite = mesh.invite(1).await.unwrap();
     let tiny = NodeSpec { memory_bytes: 1 << 20, ..spec("tiny") };
     // The node may answer before it finds out, or it may exit first; that depends on timing. It exits the same way in
@@ -250,31 +250,19 @@ async fn who_is_alone_in_a_mesh_may_join_another() {
 
 #[tokio::test]
 async fn ipv6_alone_is_enough() {
+    if !has_ipv6() {
+        return;
+    }
     let _turn = turn().await;
-    let folder = tempfile::Builder::new().prefix("coel-").tempdir_in("/tmp").unwrap();
-    let [first, second] = ["a", "b"].map(|name| folder.path().join(name));
-    let flags = ["--listen", "/ip6/::1/tcp/0", "--listen", "/ip6/::1/udp/0/quic-v1", "--api", "127.0.0.1:0"];
-    let flags = flags.into_iter().chain(["--mdns", "false", "--device", "cpu", "--memory", "1GiB"]);
-    let _first = start(&first, ["up", "--new"].into_iter().chain(flags.clone()));
-    let line = guarded(async {
-        loop {
-            let ended = coel_at(&first, ["invite"]).await;
-            if ended.code == Some(0) {
-                break ended.printed().to_owned();
-            }
-        }
-    });
-    let line = line.await;
-    let _second = start(&second, ["join", &line].into_iter().chain(flags));
-    guarded(async {
-        loop {
-            let ended = coel_at(&first, ["status", "--json"]).await;
-            let status: Status = serde_json::from_str(ended.printed()).unwrap();
-            let other = status.nodes.iter().find(|node| node.liveness == "up");
-            if other.is_some_and(|node| node.addresses.iter().all(|address| address.starts_with("/ip6/::1/"))) {
-                break;
-            }
-        }
+    let flags = ["--listen", "/ip6/::1/tcp/0", "--listen", "/ip6/::1/udp/0/quic-v1"];
+    let node = |name| NodeSpec { flags: flags.map(Into::into).into(), ..spec(name) };
+    let mut mesh = Mesh::new(crate::support::launcher()).unwrap();
+    mesh.create(node("a")).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![node("b")], &invite).await.unwrap();
+    until(&mut mesh, 0, "a peer over IPv6", |status| {
+        let other = status.nodes.iter().find(|node| node.liveness == "up");
+        other.is_some_and(|node| node.addresses.iter().all(|address| address.starts_with("/ip6/::1/")))
     })
     .await;
 }

@@ -5,14 +5,13 @@ use std::net::Ipv4Addr;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
-use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network::{self, Links};
 use coel_testnet::node::{NodeSpec, Start};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::golden::Alone;
-use crate::support::{MODEL, continue_tokens, fixture, guarded, has_namespaces, launcher, spec, turn, until};
+use crate::support::{MODEL, continue_tokens, fixture, guarded, has_namespaces, launcher, sized, turn, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Long enough to move well before the answer ends.
@@ -22,10 +21,9 @@ const TOKENS: usize = 120;
 async fn three_machines() -> (Mesh, Links) {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let (links, hosts) = network::hosts(NAMES.len() as u8, 1, mesh.folder()).await.unwrap();
-    let memory_bytes = Budget::of(&fixture()).unwrap().bytes(40);
     let flags = ["--listen", "/ip4/0.0.0.0/tcp/4600,/ip4/0.0.0.0/udp/4600/quic-v1", "--precision", "exact"];
     for (name, host) in NAMES.into_iter().zip(hosts) {
-        mesh.add(NodeSpec { memory_bytes, flags: flags.map(Into::into).into(), ..spec(name) }).unwrap().place(host);
+        mesh.add(NodeSpec { flags: flags.map(Into::into).into(), ..sized(name, 40) }).unwrap().place(host);
     }
     mesh.node(0).start(&Start::New).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
@@ -71,7 +69,9 @@ async fn an_answer_goes_on_when_its_home_changes_its_address() {
     // With the first word the cable is pulled, and the machine comes back at another address.
     let (pulled, is_pulled) = oneshot::channel();
     let mut once = Some((pulled, links.clone()));
+    let (count, pieces) = watch::channel(0);
     let answer = ask(Box::new(move || {
+        count.send_modify(|count| *count += 1);
         if let Some((pulled, links)) = once.take() {
             links.lock().cut_off(&[1]);
             pulled.send(()).unwrap();
@@ -79,13 +79,13 @@ async fn an_answer_goes_on_when_its_home_changes_its_address() {
     }));
     let moves = async {
         is_pulled.await.unwrap();
-        let (new, rows) = (host.change_address().unwrap(), home.status().await.unwrap().own.rows_remote);
+        let moved = (host.change_address().unwrap(), *pieces.borrow());
         links.lock().cut_off(&[]);
-        (new, rows)
+        moved
     };
-    let (answer, (new, rows)) = tokio::join!(answer, moves);
+    let (answer, (new, before)) = tokio::join!(answer, moves);
     assert_eq!(answer.unwrap().unwrap().tokens, whole.tokens);
-    assert!(home.status().await.unwrap().own.rows_remote > rows, "peers have computed the rest");
+    assert!(*pieces.borrow() > before, "the answer was under way during the move");
     is_found(&mut mesh, 1, new).await;
 }
 

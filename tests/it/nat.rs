@@ -5,16 +5,14 @@ use std::time::Duration;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
-use coel_testnet::budget::Budget;
+use coel_store::Split;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network::link::Shape;
 use coel_testnet::network::nat::{self, Ports};
 use coel_testnet::network::{self, Host, Links};
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::node::Start;
 
-use crate::support::{
-    MODEL, QUESTION, exclusive_turn, fixture, guarded, has_namespaces, launcher, run, skip, spec, turn, until,
-};
+use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher, run, sized, skip, turn, until};
 
 const NAMES: [&str; 3] = ["public", "home", "away"];
 /// From one home to another, within a country.
@@ -46,25 +44,25 @@ struct Homes {
     only_https: bool,
     /// Share of the experts for which each node has room.
     percent: u64,
+    split: Split,
 }
 
-const USUAL: Homes = Homes { ports: Ports::Kept, only_https: false, percent: 50 };
+const USUAL: Homes = Homes { ports: Ports::Kept, only_https: false, percent: 50, split: Split::Auto };
 
 /// Two nodes behind NATs join, the second one by an invite of the first. Then they reach each other as told, and answers need them all.
-async fn joins(Homes { ports, only_https, percent }: Homes, relay: Option<&str>) -> (Mesh, Links) {
-    let mut mesh = Mesh::new(launcher()).unwrap();
+async fn joins(Homes { ports, only_https, percent, split }: Homes, relay: Option<&str>) -> (Mesh, Links) {
+    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
     let folder = mesh.folder().to_owned();
     let (links, hosts) = network::hosts(NAMES.len() as u8, 1, &folder).await.unwrap();
     for way in (0..NAMES.len()).flat_map(|from| (0..NAMES.len()).map(move |to| (from, to))) {
         links.lock().link(way.0, way.1).reshape(Shape { delay: DELAY, ..Shape::default() });
     }
-    let budget = Budget::of(&fixture()).unwrap();
     for (index, (name, host)) in NAMES.into_iter().zip(hosts).enumerate() {
         if only_https && index > 0 {
             nat::allow_only_https(&host).unwrap();
         }
         let host: Host = if index == 0 { host } else { nat::behind(host, ports, &folder).await.unwrap() };
-        mesh.add(NodeSpec { memory_bytes: budget.bytes(percent), ..spec(name) }).unwrap().place(host);
+        mesh.add(sized(name, percent)).unwrap().place(host);
     }
     if only_https {
         let listen = "/ip4/0.0.0.0/tcp/4600,/ip4/0.0.0.0/udp/4600/quic-v1,/ip4/0.0.0.0/tcp/443";
@@ -94,7 +92,7 @@ async fn joins(Homes { ports, only_https, percent }: Homes, relay: Option<&str>)
         if relay.is_some() || packets() > ATTEMPTS {
             break;
         }
-        assert_eq!(answer(&mesh, 2).await, answers[0]);
+        assert_eq!([answer(&mesh, 1).await, answer(&mesh, 2).await], [answers[0].as_str(); 2]);
     }
     assert!(relay.is_some() || packets() > ATTEMPTS, "{} packets are no path", packets());
     let doctor = ["doctor", "--data"].map(Into::into).into_iter().chain([mesh.nodes()[2].data().into_os_string()]);
@@ -109,7 +107,7 @@ async fn joins(Homes { ports, only_https, percent }: Homes, relay: Option<&str>)
 
 #[tokio::test]
 async fn nodes_behind_two_nats_find_a_direct_path() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     if has_nats("nat::nodes_behind_two_nats_find_a_direct_path").await {
         joins(USUAL, None).await;
     }
@@ -137,7 +135,9 @@ async fn chats_go_on_beside_a_relay_that_drops_half() {
     if !has_nats("nat::chats_go_on_beside_a_relay_that_drops_half").await {
         return;
     }
-    let (mut mesh, links) = joins(Homes { ports: Ports::Random, percent: 70, ..USUAL }, Some(NAMES[0])).await;
+    // Expert calls avoid the replica behind the bad link.
+    let (mut mesh, links) =
+        joins(Homes { ports: Ports::Random, percent: 70, split: Split::Experts, ..USUAL }, Some(NAMES[0])).await;
     for index in [0, 1] {
         until(&mut mesh, index, "two replicas of every expert", |status| status.replicas_min == 2).await;
     }
@@ -158,7 +158,7 @@ async fn chats_go_on_beside_a_relay_that_drops_half() {
 
 async fn has_nats(test: &str) -> bool {
     if !nat::is_there() {
-        skip("iptables is not installed");
+        skip("COEL_REQUIRE_NAMESPACES", "iptables is not installed");
         return false;
     }
     has_namespaces(test, &["--net"]).await

@@ -8,7 +8,7 @@ use coel_testnet::mesh::Mesh;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::support::{Copy, QUESTION, coel_at, exclusive_turn, fixture, launcher, mesh, spec, turn};
+use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, mesh, spec, turn};
 
 fn picture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("page").join(name)
@@ -25,13 +25,13 @@ async fn add_to_requests(browser: &mut Browser, fields: Value) {
 
 #[tokio::test]
 async fn a_mesh_is_seen_and_asked_in_a_browser() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
-    let (mut mesh, _, _) = mesh(3, 70).await;
+    let (mut mesh, _, _) = mesh(3, 100).await;
     browser.resize(1280, 900, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
     browser
-        .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 2 replicas.'")
+        .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 3 replicas.'")
         .await;
     browser.until("document.querySelectorAll('#each tbody tr').length === 3").await;
     // Three machines, and the round trips between them.

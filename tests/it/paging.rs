@@ -7,6 +7,7 @@ use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::{Counts, Status};
+use coel_store::Split;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
 use coel_testnet::checks::RSS_SLACK_BYTES;
@@ -94,7 +95,8 @@ async fn metric(api: &str, name: &str) -> f64 {
 async fn what_memories_do_not_hold_is_served_from_disks_until_they_do() {
     let _turn = turn().await;
     let (all, largest) = expert_bytes();
-    let mut mesh = Mesh::new(launcher()).unwrap();
+    // `stages` tests paging in a split by layers.
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("a", 30, Some(64 << 20))).await.unwrap();
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();

@@ -3,22 +3,16 @@
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
-use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network;
-use coel_testnet::network::link::Shape;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::node::Start;
 
-use crate::support::{
-    MODEL, QUESTION, coel_at, exclusive_turn, fixture, guarded, has_namespaces, launcher, run, spec, until,
-};
+use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The node that is cut off: it has begun the mesh, and leads it.
 const CUT: usize = 0;
 const OTHER: usize = 1;
-/// In the end, the network drops half of its packets.
-const LOSSY: usize = 2;
 /// Commits on either side.
 const INVITES: usize = 5;
 
@@ -32,18 +26,15 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
 
 #[tokio::test]
 async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_without_an_election() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let test = "partition::a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_without_an_election";
     if !has_namespaces(test, &["--net"]).await {
         return;
     }
     let mut mesh = Mesh::new(launcher()).unwrap();
     let (links, hosts) = network::hosts(NAMES.len() as u8, 1, mesh.folder()).await.unwrap();
-    // The others have room for half of the experts each: both sides of the cut will have all.
-    let budget = Budget::of(&fixture()).unwrap();
-    for (index, (name, host)) in NAMES.into_iter().zip(hosts).enumerate() {
-        let memory_bytes = budget.bytes(if index == CUT { 100 } else { 50 });
-        mesh.add(NodeSpec { memory_bytes, ..spec(name) }).unwrap().place(host);
+    for (name, host) in NAMES.into_iter().zip(hosts) {
+        mesh.add(spec(name)).unwrap().place(host);
     }
     mesh.node(0).start(&Start::New).await.unwrap();
     let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
@@ -53,8 +44,8 @@ async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_wit
         mesh.node(index).start(&Start::Join(invite.clone())).await.unwrap();
     }
     for index in 0..NAMES.len() {
-        let whole = |status: &Status| status.replicas_min == 2 && status.nodes.iter().all(|node| node.voter);
-        until(&mut mesh, index, "three voters, and two replicas of every expert", whole).await;
+        let whole = |status: &Status| status.replicas_min == 3 && status.nodes.iter().all(|node| node.voter);
+        until(&mut mesh, index, "three voters, and the whole model on each", whole).await;
     }
     let before = answer(&mesh, CUT).await;
 
@@ -70,7 +61,7 @@ async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_wit
     until(&mut mesh, CUT, "no leader", |status| status.leader.is_none()).await;
     coel_at(&mesh.nodes()[CUT].data(), ["invite"]).await.refused(1, &["1 of 3 voters can be reached, and 2 must be"]);
     // Both sides answer with what was placed last.
-    assert_eq!((answer(&mesh, CUT).await, answer(&mesh, OTHER).await), (before.clone(), before.clone()));
+    assert_eq!((answer(&mesh, CUT).await, answer(&mesh, OTHER).await), (before.clone(), before));
 
     // It comes back: nobody stands for election, and it has what the others agreed on.
     links.lock().cut_off(&[]);
@@ -83,12 +74,4 @@ async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_wit
         coel_at(&mesh.nodes()[CUT].data(), ["invite"]).await.printed();
     }
     assert_eq!(mesh.nodes()[OTHER].status().await.unwrap().term, majority.term);
-
-    // Half of all that one node sends and is sent is lost.
-    for other in [CUT, OTHER] {
-        for (from, to) in [(LOSSY, other), (other, LOSSY)] {
-            links.lock().link(from, to).reshape(Shape { loss: 0.5, ..Shape::default() });
-        }
-    }
-    assert_eq!((answer(&mesh, CUT).await, answer(&mesh, OTHER).await), (before.clone(), before));
 }

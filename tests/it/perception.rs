@@ -3,13 +3,12 @@
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
+use coel_store::Split;
 use coel_testnet::ask;
-use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
 
 use crate::precision::is_settled;
-use crate::support::{MODEL, QUESTION, exclusive_turn, fixture, get, guarded, launcher, spec, until};
+use crate::support::{MODEL, QUESTION, exclusive_turn, fixture, get, guarded, launcher, sized, spec, until};
 
 const HOME: usize = 2;
 
@@ -28,14 +27,14 @@ async fn chat(mesh: &Mesh) -> (String, [u64; 2]) {
 #[tokio::test]
 async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
     let _turn = exclusive_turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
+    // Expert calls choose among replicas.
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("a")).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
-    let home = NodeSpec { memory_bytes: Budget::of(&fixture()).unwrap().bytes(0), ..spec("home") };
-    mesh.join(vec![home], &invite).await.unwrap();
+    mesh.join(vec![sized("home", 0)], &invite).await.unwrap();
     let is_replicated = |status: &Status| status.readiness.ready && is_settled(status) && status.replicas_min == 2;
     until(&mut mesh, HOME, "two replicas of every expert", is_replicated).await;
     let (expected, _) = chat(&mesh).await;

@@ -6,12 +6,12 @@ use std::path::Path;
 use coel_node::placement::{JudgedBy, PipelinePlan, Proposal};
 use serde_json::Value;
 
-use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, fixture, mesh};
+use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, expert_mesh, fixture};
 
 #[tokio::test]
 async fn a_plan_is_judged_by_the_tokens_of_each_home() {
     let _turn = exclusive_turn().await;
-    let (mesh, _, budget) = mesh(3, 70).await;
+    let (mesh, _, budget) = expert_mesh(3, 70).await;
     let data = mesh.nodes()[0].data();
     let plan =
         async || -> Proposal { serde_json::from_str(coel_at(&data, ["plan", "--json"]).await.printed()).unwrap() };

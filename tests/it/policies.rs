@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::support::{coel, exclusive_turn, fixture, turn};
+use crate::support::{coel, fixture, turn};
 
 /// Writes the beginnings of the held-out texts to `folder`.
 fn texts(folder: &tempfile::TempDir, characters: usize) -> Vec<PathBuf> {
@@ -21,7 +21,7 @@ fn texts(folder: &tempfile::TempDir, characters: usize) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn policies_are_compared_at_equal_bytes() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     let questions = folder.path().join("questions");
     let question = r#"{"question": "Tell me the capital of Greece.", "answer": "The capital of Greece is Athens."}"#;

@@ -13,7 +13,7 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::golden::Alone;
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, continue_tokens, exclusive_turn, fixture, get, guarded, launcher, mesh, spec, turn,
+    Copy, MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, launcher, mesh, spec, turn,
     until,
 };
 
@@ -46,8 +46,9 @@ fn held<'a>(manifest: &'a Manifest, status: &Status, node: u64) -> BTreeMap<Expe
 
 #[tokio::test]
 async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
-    let _turn = exclusive_turn().await;
-    let (mut mesh, job, budget) = mesh(3, 20).await;
+    let _turn = turn().await;
+    // Stages would share the trunk, and have room for exact experts.
+    let (mut mesh, job, budget) = expert_mesh(2, 30).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
     job.verify(&report, &budget).unwrap();
     let status = mesh.nodes()[1].status().await.unwrap();
@@ -72,11 +73,11 @@ async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
     assert!(all.exact < 144 && all.q8 > 0, "{all:?}");
 
     // The usage names the precisions that took part, and the metrics count the experts at each.
-    let api = mesh.nodes()[2].api().unwrap();
+    let api = mesh.nodes()[1].api().unwrap();
     let answer = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
     let classes = answer.usage["coel"]["other_classes"].to_string();
     assert!(classes.contains("q8") || classes.contains("q4"), "{}", answer.usage);
-    let own = mesh.nodes()[2].status().await.unwrap().own;
+    let own = mesh.nodes()[1].status().await.unwrap().own;
     let (_, metrics) = get(&format!("{api}/metrics")).await;
     let line = format!("coel_experts{{precision=\"q8\"}} {}", own.precisions.q8);
     assert!(metrics.contains(&line), "{line} not in {metrics}");

@@ -19,7 +19,7 @@ use coel_testnet::progress::Progress;
 use coel_testnet::settle::Wanted;
 use serde_json::Value;
 
-use crate::support::{Ended, MODEL, QUESTION, coel, fixture, guarded, launcher, turn};
+use crate::support::{Ended, MODEL, QUESTION, coel, fixture, guarded, launcher, skip, turn};
 
 /// An expert of the bundled model in the disk cache, at most.
 const EXPERT_BYTES: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
@@ -115,8 +115,7 @@ fn it_prefetches_within_the_budget_and_changes_no_bit() {
 fn it_promotes_experts_to_a_gpu_before_they_are_needed() {
     let device = Device::Vulkan(0);
     if device::memory(device).is_none() {
-        assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "{device} is missing");
-        return;
+        return skip("COEL_REQUIRE_VULKAN", &format!("{device} is missing, or does not report its memory"));
     }
     let options = EngineOptions { device_expert_bytes: Some(48 * EXPERT_BYTES), ..EngineOptions::default() };
     let offloading = engine(device, options, PredictorMode::Trained);

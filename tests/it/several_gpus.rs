@@ -10,7 +10,7 @@ use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
 use serde_json::{Value, json};
 
-use crate::support::{MODEL, coel, fixture, launcher, post, spec, turn, until};
+use crate::support::{MODEL, coel, fixture, launcher, post, report_skip, spec, turn, until};
 
 /// A completion with log probabilities from a new mesh of one node with these flags.
 async fn complete(environment: &[(String, String)], flags: &[&str]) -> Value {
@@ -35,7 +35,7 @@ async fn complete(environment: &[(String, String)], flags: &[&str]) -> Value {
 #[tokio::test]
 async fn two_gpus_run_a_stage_each_and_answer_as_one() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(environment) = lavapipe::twice(folder.path()) else { return };
+    let Some(environment) = lavapipe::twice(folder.path()) else { return report_skip("no software Vulkan driver") };
     let _turn = turn().await;
     let (one, two) = tokio::join!(
         complete(&environment, &["--device", "vulkan:0"]),

@@ -18,7 +18,7 @@ use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher, testnet, turn};
+use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher, setting, testnet, turn};
 
 const KV_TOKENS: usize = 2048;
 /// How often a step is tried that needs a request to be still running. On a busy machine, it may have ended.
@@ -218,9 +218,11 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
 #[tokio::test]
 async fn kills_with_and_without_a_replica_cost_no_token() {
     let _turn = turn().await;
-    let report: Value = serde_json::from_str(testnet(["bench", "kills", "6", "--json"]).await.printed()).unwrap();
+    let kills = setting("COEL_STAGE_KILLS").unwrap_or(2);
+    let report: Value =
+        serde_json::from_str(testnet(["bench", "kills", &(2 * kills).to_string(), "--json"]).await.printed()).unwrap();
     for (mesh, replicated) in report["meshes"].as_array().unwrap().iter().zip([false, true]) {
-        assert_eq!(json!([mesh["replicated"], mesh["kills"], mesh["failures"]]), json!([replicated, 3, []]));
+        assert_eq!(json!([mesh["replicated"], mesh["kills"], mesh["failures"]]), json!([replicated, kills, []]));
     }
 }
 
@@ -286,7 +288,7 @@ async fn auto_chooses_stages_on_a_slow_link() {
     if !has_namespaces("stages::auto_chooses_stages_on_a_slow_link", &["--net", "--mount"]).await {
         return;
     }
-    let (mut mesh, shares) = (Mesh::new(launcher().with_split(Split::Auto)).unwrap(), shares(&fixture()));
+    let (mut mesh, shares) = (Mesh::new(launcher()).unwrap(), shares(&fixture()));
     let (links, hosts) = network::hosts(2, 0, mesh.folder()).await.unwrap();
     for (node, (name, host)) in ["a", "b"].into_iter().zip(hosts).enumerate() {
         // Either split fits.

@@ -3,6 +3,7 @@
 //! The invariant: everything that a test started is gone when the test ends, even if it fails, since meshes and
 //! commands are killed when dropped. The module asserts nothing about `coel` except that a mesh can be assembled.
 
+mod needs;
 mod turns;
 
 use std::ffi::OsStr;
@@ -13,16 +14,20 @@ use std::time::Duration;
 
 use coel_model::nn::rounding::WireMode;
 use coel_node::status::Status;
-use coel_store::Bounds;
+use coel_store::{Bounds, Precision, Split};
 use coel_testnet::budget::Budget;
-use coel_testnet::job::Job;
+use coel_testnet::internal::{wait_for_any_split, with_node_defaults};
+use coel_testnet::job::{Job, import};
 use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
 use coel_testnet::process::Launcher;
 use coel_testnet::progress::Progress;
+use coel_testnet::shares::Shares;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::process::Child;
 
+pub use self::needs::{has_ipv6, has_namespaces, report_skip, skip};
 pub use self::turns::{exclusive_turn, turn};
 
 /// No command takes longer unless it hangs.
@@ -30,6 +35,8 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(300);
 /// A mesh that has not reached a state by then never will.
 const STATE_LIMIT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(100);
+/// The KV cache that a node without `--kv-tokens` starts with.
+const DEFAULT_KV_TOKENS: usize = 4096;
 
 /// The name under which meshes of these tests serve the bundled model.
 pub const MODEL: &str = "coel-tiny";
@@ -41,8 +48,9 @@ pub fn program() -> &'static Path {
     CHOSEN.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_coel-under-test")))
 }
 
+/// Starts nodes on their default settings.
 pub fn launcher() -> Launcher {
-    Launcher::of(program())
+    with_node_defaults(Launcher::of(program()))
 }
 
 pub fn fixture() -> PathBuf {
@@ -58,42 +66,6 @@ pub fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
 /// The seed of randomized tests: `COEL_SEED`, or 1.
 pub fn seed() -> u64 {
     setting("COEL_SEED").unwrap_or(1)
-}
-
-/// Reports that a test cannot build its network or disk here. With `COEL_REQUIRE_NAMESPACES`, as in CI, it fails.
-pub fn skip(reason: &str) {
-    assert!(std::env::var_os("COEL_REQUIRE_NAMESPACES").is_none(), "COEL_REQUIRE_NAMESPACES is set, but {reason}");
-    eprintln!("skipped: {reason}");
-}
-
-/// In the environment of a test that has namespaces of its own.
-const HAS_NAMESPACES: &str = "COEL_TEST_HAS_NAMESPACES";
-
-/// Whether this process is root in namespaces of its own, of which `unshare` is told by these flags. If not, the test of this name has been run
-/// in such a process, if there can be one.
-pub async fn has_namespaces(test: &str, flags: &[&str]) -> bool {
-    if std::env::var_os(HAS_NAMESPACES).is_some() {
-        return true;
-    }
-    let namespaces = || {
-        let mut command = std::process::Command::new("unshare");
-        command.args(["--user", "--map-root-user"]).args(flags).env(HAS_NAMESPACES, "1");
-        command
-    };
-    let mut probe = namespaces();
-    let probe = probe.arg("true").stderr(Stdio::null()).status();
-    if !probe.is_ok_and(|ended| ended.success()) {
-        skip("this system does not allow user namespaces");
-        return false;
-    }
-    let mut command = namespaces();
-    command.arg(std::env::current_exe().unwrap()).args(["--exact", test, "--nocapture"]);
-    // What is mounted in its folders stays in the way of removing them until it has ended.
-    let folders = tempfile::tempdir().unwrap();
-    command.env("TMPDIR", folders.path());
-    let ended = run(command).await;
-    assert!(ended.printed().contains("1 passed"), "{ended:#?}");
-    false
 }
 
 /// A command that has ended.
@@ -158,12 +130,10 @@ pub async fn coel_at<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item 
     coel(args.chain(["--data".into(), data.into()])).await
 }
 
-/// Starts `coel COMMAND ARGS --data DIR`, and does not wait for its end. Like the nodes of a [`Mesh`], a node splits by experts
-/// unless its flags say otherwise.
+/// Starts `coel COMMAND ARGS --data DIR`, and does not wait for its end.
 pub fn start<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item = S>) -> Child {
     let args = args.into_iter().map(|arg| arg.as_ref().to_owned());
     let mut command = tokio::process::Command::from(unloaded(args.chain(["--data".into(), data.into()])));
-    command.env("COEL_SPLIT", "experts");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap()
 }
 
@@ -178,9 +148,8 @@ pub async fn interrupt(mut command: Child) {
     assert!(code == Some(1) && said.contains("to resume"), "{code:?} {said}");
 }
 
-/// The main job's mesh of `nodes` nodes with room for `percent` of the experts, ready to answer.
-pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
-    let job = Job {
+fn job(nodes: usize, percent: u64) -> Job {
+    Job {
         nodes,
         percent,
         precision: Bounds::AUTO,
@@ -189,8 +158,32 @@ pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
         model_name: MODEL.into(),
         question: QUESTION.into(),
         fault: None,
-    };
+    }
+}
+
+/// `nodes` nodes on default settings with room for `percent` of the experts, ready to answer. Below 100 %, measured speeds
+/// decide how they split the model.
+pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
+    let (job, budget) = (job(nodes, percent), default_budget());
+    let node = |number| sized(&format!("node-{number}"), percent);
     let mut mesh = Mesh::new(launcher()).unwrap();
+    let copy = mesh.create(node(1)).await.unwrap().folder().join("model");
+    coel_testnet::fault::copy(&fixture(), &copy, None).unwrap();
+    import(&mesh, copy, MODEL, &mut Progress::new()).await.unwrap();
+    if nodes > 1 {
+        let invite = mesh.invite(nodes as u32 - 1).await.unwrap();
+        mesh.join((2..=nodes).map(node).collect(), &invite).await.unwrap();
+    }
+    if let Err(error) = wait_for_any_split(&mut mesh, &job, &budget).await {
+        panic!("{error:#}\n{}", mesh.last_words().await);
+    }
+    (mesh, job, budget)
+}
+
+/// The main job's mesh with `--split experts`, for tests of remote expert calls and of expert placement.
+pub async fn expert_mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
+    let job = job(nodes, percent);
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let budget = match job.assemble(&mut mesh, &mut Progress::new()).await {
         Ok(budget) => budget,
         Err(error) => panic!("{error:#}\n{}", mesh.last_words().await),
@@ -205,15 +198,20 @@ pub async fn lone_node() -> Mesh {
     mesh
 }
 
+/// What the bundled model takes on a node without `--kv-tokens`.
+fn default_budget() -> Budget {
+    let shares = Shares::of(&fixture(), Precision::Exact, DEFAULT_KV_TOKENS).unwrap();
+    Budget { fixed_bytes: shares.percent(0), kv_tokens: DEFAULT_KV_TOKENS, ..Budget::of(&fixture()).unwrap() }
+}
+
+/// A node with room for the bundled model's trunk and `percent` of its experts.
+pub fn sized(name: &str, percent: u64) -> NodeSpec {
+    NodeSpec { name: name.into(), memory_bytes: default_budget().bytes(percent), ..NodeSpec::default() }
+}
+
 /// A node with room for the whole bundled model.
-pub fn spec(name: &str) -> coel_testnet::node::NodeSpec {
-    let budget = Budget::of(&fixture()).unwrap();
-    coel_testnet::node::NodeSpec {
-        name: name.into(),
-        memory_bytes: budget.bytes(100),
-        kv_tokens: budget.kv_tokens,
-        ..Default::default()
-    }
+pub fn spec(name: &str) -> NodeSpec {
+    sized(name, 100)
 }
 
 /// Waits until the status of node `index` is as `wanted`.

@@ -14,7 +14,7 @@ use crate::browser::Browser;
 use crate::support::{Ended, QUESTION, coel_at, fixture, guarded, run, turn, unloaded};
 
 const FLAGS: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal \
-                     --memory 200MiB --split experts";
+                     --memory 200MiB";
 /// 62 bytes without a place to break, and a right-to-left override.
 const NAME: &str = "\u{202e}WORKSTATION01WORKSTATION02WORKSTATION03WORKSTATION04WORKSTA";
 const LABEL: &str = "<U+202E>WORKSTATION01WORKST…ORKSTATION04WORKSTA";

@@ -1,5 +1,7 @@
 //! A client that stops reading costs the others nothing, and loses nothing when it reads on.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -62,7 +64,12 @@ async fn an_answer_that_nobody_reads_is_not_computed_on() {
     let computed = metric(&api, "coel_tokens_total").await - before - others * FEW;
     assert!(computed < TOKENS / 2, "{computed} tokens were computed for nobody");
     // It keeps no pages from others.
-    guarded(async { while metric(&api, "coel_kv_pages_used").await > 0 {} }).await;
+    guarded(async {
+        while metric(&api, "coel_kv_pages_used").await > 0 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
 
     let mut read = String::new();
     guarded(unread.read_to_string(&mut read)).await.unwrap();

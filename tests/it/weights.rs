@@ -15,10 +15,9 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::Value;
 
-use crate::precision::is_settled;
+use crate::precision::{all_serve, is_settled};
 use crate::support::{
-    Copy, Ended, MODEL, coel_at, exclusive_turn, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn,
-    until,
+    Copy, Ended, MODEL, coel_at, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn, until,
 };
 
 /// What `coel weights ls` says.
@@ -80,7 +79,13 @@ pub fn source() -> BTreeMap<String, blake3::Hash> {
 #[tokio::test]
 async fn a_running_node_mends_what_is_gone_from_its_disk_and_what_a_peer_found_damaged() {
     let _turn = turn().await;
-    let (mesh, ..) = mesh(3, 60).await;
+    let (mut mesh, ..) = mesh(2, 100).await;
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![NodeSpec { memory_bytes: 1 << 20, ..spec("node-3") }], &invite).await.unwrap();
+    until(&mut mesh, 2, "a node without weights reaches both peers", |status| {
+        status.readiness.ready && status.nodes.iter().filter(|node| node.liveness == "up").count() == 2
+    })
+    .await;
     let data = mesh.nodes()[1].data();
     // The third node lacks it, and would get it from here.
     let is_here =
@@ -105,9 +110,9 @@ async fn a_running_node_mends_what_is_gone_from_its_disk_and_what_a_peer_found_d
 
 #[tokio::test]
 async fn weights_are_listed_checked_repaired_and_exported() {
-    let _turn = exclusive_turn().await;
-    let (mut mesh, ..) = mesh(3, 60).await;
-    let data = mesh.nodes()[2].data();
+    let _turn = turn().await;
+    let (mut mesh, ..) = mesh(2, 60).await;
+    let data = mesh.nodes()[1].data();
     let listing = ls(&data, &[]).await;
     let mine: Vec<_> = listing.slices.iter().filter(|row| row.here).cloned().collect();
     assert!(mine.iter().all(|row| path(&data, row).is_file() && row.verified_ms.is_some()), "{mine:#?}");
@@ -115,7 +120,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     assert!(listing.slices.iter().all(|row| row.others.contains(&"node-1".into()) && row.fetch_bytes.is_some()));
     assert_eq!(ls(&data, &["--missing"]).await.slices, []);
     assert_eq!(listing.slices.iter().filter(|row| is_expert(row)).count(), 3 * 144);
-    assert_eq!(ls(&data, &["--node", "node-3"]).await.slices, mine);
+    assert_eq!(ls(&data, &["--node", "node-2"]).await.slices, mine);
     assert_eq!(ls(&data, &["--expert", "0.1", "--layer", "5"]).await.slices.len(), 3 + 3 * 25);
     coel_at(&data, ["weights", "ls", "--expert", "0.99"]).await.refused(1, &["no expert 0.99"]);
     coel_at(&data, ["weights", "ls", "--node", "attic"]).await.refused(1, &["attic", "coel status"]);
@@ -169,7 +174,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     assert_eq!(hashes_now(), before);
     coel_at(&data, ["weights", "verify"]).await.printed();
 
-    // This node has about two thirds of the experts; the others come from its peers and do not stay.
+    // This node has about half of the experts; the others come from its peers and do not stay.
     let out = tempfile::tempdir().unwrap();
     let dir = out.path().join("again");
     let export = ["weights".as_ref(), "export".as_ref(), dir.as_os_str()];
@@ -193,9 +198,9 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         rows.map(|row| (row.part, row.slice, row.blob, row.wanted, row.here, row.verified_ms)).collect()
     };
     let running = own(ls(&data, &[]).await);
-    mesh.node(2).stop().await;
+    mesh.node(1).stop().await;
     let stopped = ls(&data, &[]).await;
-    assert_eq!((stopped.node.clone(), own(stopped)), ("node-3".to_owned(), running));
+    assert_eq!((stopped.node.clone(), own(stopped)), ("node-2".to_owned(), running));
     coel_at(&data, ["weights", "verify"]).await.printed();
     coel_at(&data, ["weights", "fetch"]).await.refused(1, &["no node runs", "coel up"]);
     let rest = out.path().join("rest");
@@ -235,7 +240,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
-    until(&mut mesh, 1, "it serves", |status| is_settled(status) && status.nodes.len() == 2).await;
+    until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;
     let before = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched;
 
     // Interrupted by Ctrl-C once something has come, and then to the end.

@@ -12,7 +12,7 @@ use coel_model::nn::sums::{ExpertSums, SumStep};
 use coel_node::experts::wire::{Call, decode_call, decode_reply, encode_call, encode_done};
 use serde_json::Value;
 
-use crate::support::{coel, exclusive_turn, fixture, testnet, turn};
+use crate::support::{coel, fixture, testnet, turn};
 
 const CLASS: &str = "cpu-avx512/exact";
 
@@ -112,10 +112,11 @@ async fn every_precision_has_about_the_divergence_that_auto_counts_on() {
 
 #[tokio::test]
 async fn a_mesh_answers_over_bf16_and_auto() {
-    let _turn = exclusive_turn().await;
+    let _turn = turn().await;
     for wire in ["bf16", "auto"] {
         let report: Value =
-            serde_json::from_str(testnet(["--once", "--json", "--wire", wire]).await.printed()).unwrap();
+            serde_json::from_str(testnet(["--once", "--json", "--nodes", "2", "--wire", wire]).await.printed())
+                .unwrap();
         assert_eq!(report["answer"], "The capital of France is Paris.");
     }
 }

@@ -1,16 +1,25 @@
 //! Schedules the tests that start processes.
 //!
-//! Most of them spend more time waiting for timers than computing, so a few run at once. Tests that need an idle machine
-//! run alone, after the others: draining the machine once is cheaper than draining it for each of them.
+//! Most of them spend more time waiting for timers than computing, so more start whenever the CPU has time to spare. Tests
+//! that need an idle machine run alone, after the others: draining it once is cheaper than draining it for each of them.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit, watch};
 
-/// Tests that run at once. This keeps two cores busy without starving the nodes' failure detectors.
-const SLOTS: u32 = 3;
+/// Tests that run at once however busy the machine is. Two cores carry these without starving the nodes' failure detectors.
+const RUNNING_MIN: usize = 3;
+/// The most tests that run at once, which bounds the load when many of them stop waiting together.
+const SLOTS: u32 = 10;
+/// Long enough for the latest test to show in the CPU's load.
+const SAMPLE: Duration = Duration::from_millis(300);
+/// The share of a sample that the CPU must have been idle for another test to start.
+const IDLE_MIN: f64 = 0.25;
 
 static FREE: Semaphore = Semaphore::const_new(SLOTS as usize);
+/// Held by the test that starts next.
+static NEXT: Mutex<()> = Mutex::const_new(());
 /// Has one receiver for each test that holds or awaits a shared turn.
 static SHARING: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
 
@@ -24,11 +33,25 @@ pub struct Turn {
 /// Waits for a turn beside other tests, which may slow this one down.
 pub async fn turn() -> Turn {
     let sharing = SHARING.subscribe();
+    let _next = NEXT.lock().await;
+    while SLOTS as usize - FREE.available_permits() >= RUNNING_MIN && idle_share().await < Some(IDLE_MIN) {}
     Turn { _slots: FREE.acquire().await.unwrap(), _sharing: Some(sharing) }
 }
 
-/// Waits until no other test has a turn. For tests that saturate the CPU, and for assertions that load can change: the
-/// planner places experts by measured speed, a slow expert call is retried elsewhere, and a late heartbeat starts an election.
+/// The share of the next [`SAMPLE`] that the machine's cores are idle, if the system reports it.
+async fn idle_share() -> Option<f64> {
+    let ticks = || {
+        let stat = std::fs::read_to_string("/proc/stat").ok()?;
+        let ticks: Vec<f64> = stat.lines().next()?.split(' ').filter_map(|field| field.parse().ok()).collect();
+        Some((*ticks.get(3)?, ticks.iter().sum::<f64>()))
+    };
+    let before = ticks();
+    tokio::time::sleep(SAMPLE).await;
+    before.zip(ticks()).map(|(before, after)| (after.0 - before.0) / (after.1 - before.1).max(1.0))
+}
+
+/// Waits until no other test has a turn. Only for assertions that uneven load can change: the planner places experts by
+/// measured speed, and a slow expert call is retried elsewhere.
 pub async fn exclusive_turn() -> Turn {
     SHARING.closed().await;
     Turn { _slots: FREE.acquire_many(SLOTS).await.unwrap(), _sharing: None }
