@@ -2,6 +2,7 @@
 
 pub(crate) mod context;
 pub(crate) mod devices;
+pub(crate) mod disks;
 pub(crate) mod governor;
 pub(crate) mod inputs;
 pub(crate) mod since;

@@ -16,12 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, Command, Move, NodeId, Presence, Split, Update};
+use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
 
 use self::placing::PlanInputs;
 use self::rollout::Step;
 use self::staging::Staging;
 use self::target::Target;
+use self::unavailable::{Unavailable, unavailable};
 use crate::cost::report::HomeReport;
 use crate::facts::context::MeshContext;
 use crate::facts::inputs::MeshFacts;
@@ -78,7 +79,7 @@ pub struct Decisions {
     /// accepted the placement. Later steps towards the same plan have none.
     pub moves: Vec<Move>,
     /// A change of the stages to propose before the effects: a layout to prepare, to withdraw or to deploy. `moves` describes a
-    /// deployment as it does a placement.
+    /// deployment as it does a placement. Once there is nothing to change, it is the record of the offers that were considered.
     pub update: Option<Update>,
 }
 
@@ -133,29 +134,13 @@ impl Leader {
 
     /// Like [`Self::handle`], with the mesh's settings and outside load, and with the cause of each placement change.
     pub fn step(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Decisions {
-        let incompatible = &context.incompatible;
         let membership = self.step_membership(facts, context, now);
         self.mute_since.update(&context.mute(facts), now);
         let (mut effects, mut moves, mut update) = (Vec::new(), Vec::new(), None);
         let mut report = LeaderReport::default();
         if facts.leads() {
-            let (placed, without_share) = (facts.state.placement.as_ref(), context.without_share(facts));
-            let holds = |node: &NodeId| {
-                placed.filter(|_| !without_share.contains(node)).is_some_and(|placed| {
-                    let mut stages = context.extensions.deployment(placed.model).stages_of(*node);
-                    // The last node that runs all layers is the only source for stages that would replace it.
-                    let is_last_whole = context.has_stages()
-                        && context.extensions.split != Split::Experts
-                        && placed.trunk_ready.contains(node)
-                        && placed.trunk_ready.is_subset(&facts.down());
-                    placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
-                })
-            };
-            let mut unavailable = self.down_since.unavailable_if(holds, now);
+            let mut unavailable = unavailable(facts, context, &self.down_since, now);
             unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
-            for &node in incompatible {
-                if holds(&node) { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
-            }
             report = self.report.clone();
             let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
             self.moved.retain(|at| now < *at + HOUR);
@@ -167,6 +152,7 @@ impl Leader {
             }
             // A leader that has left still counts votes until another one leads, and plans no more.
             if facts.state.members.contains_key(&facts.node) {
+                let mut considered = considered(facts, context, &unavailable);
                 match self.staging.step(facts, context, &unavailable, &self.reports, now) {
                     Step::Experts => {
                         if let Some((effect, begun)) = self.place(facts, context, unavailable, &mut report, now) {
@@ -175,7 +161,7 @@ impl Leader {
                         }
                         report.problem = report.problem.or_else(|| self.staging.rollout.failure().cloned());
                     }
-                    Step::Wait => {}
+                    Step::Wait => considered = None,
                     Step::Staged(action) => {
                         (self.settled, self.target) = (None, None);
                         report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
@@ -183,6 +169,7 @@ impl Leader {
                         (moves, update) = (action.moves, action.update);
                     }
                 }
+                update = update.or(considered.filter(|_| effects.is_empty()));
             }
             // After the plan, which is made of these facts: to bring voters up to date takes time, and facts age.
             effects.extend(membership);
@@ -253,6 +240,25 @@ impl Leader {
             (self.reports, self.reports_taken) = (Arc::new(known.collect()), Some(now));
         }
     }
+}
+
+/// The record that the deployed plan stands for the present offers, unless the log has it or an offer is still to come.
+fn considered(facts: &MeshFacts, context: &MeshContext, unavailable: &Unavailable) -> Option<Update> {
+    let (_, model) = facts.served()?;
+    let deployment = context.extensions.deployment(model.id);
+    facts.placement_of(model.id).filter(|_| deployment.pending.is_none())?;
+    context.candidates(facts, model, &unavailable.all(), facts.state.precisions)?;
+    let (out, down) = (&unavailable.gone | &context.without_share(facts), facts.down());
+    let offered = |node: &NodeId| match down.contains(node) {
+        true => deployment.considered.get(node).copied(),
+        false => facts
+            .offer(*node)
+            .filter(|offer| offer.trunk.is_some() || context.stage_offers.contains_key(node))
+            .map(|offer| offer.memory_bytes),
+    };
+    let members = facts.state.members.keys().filter(|node| !out.contains(node));
+    let offers: BTreeMap<_, _> = members.filter_map(|node| Some((*node, offered(node)?))).collect();
+    (offers != deployment.considered).then_some(Update::Considered { model: model.id, offers })
 }
 
 #[cfg(test)]

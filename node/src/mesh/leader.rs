@@ -87,7 +87,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         };
         tokio::select! {
             () = sleep(PERIOD) => {}
-            Ok(()) = news, if leads && duties == Duties::Placement && view.loads_on_demand() => {}
+            Ok(()) = news, if leads && duties == Duties::Placement => {}
         }
         if !leads && !changes.changed().await {
             return;
@@ -111,6 +111,7 @@ async fn change_stages(view: &MeshView, update: Update, moves: &[Move]) {
     let (what, stages, epoch) = match &update {
         Update::Deploy { expect, layout, .. } => ("deployed", describe(view, &layout.stages), Some(expect.next())),
         Update::Prepare { layout: Some(layout), .. } => ("preparing", describe(view, &layout.stages), None),
+        Update::Considered { offers, .. } => ("planned with", format!("{} offer(s)", offers.len()), None),
         _ => ("withdrew", "the pending layout".to_owned(), None),
     };
     match view.update(update).await {

@@ -19,6 +19,8 @@ use crate::search::shed::Loads;
 pub struct MeshContext {
     /// Members that run another release. The facts list them as down, but they keep their votes and their experts.
     pub incompatible: BTreeSet<NodeId>,
+    /// Members that are down after announcing their shutdown.
+    pub stopped: BTreeSet<NodeId>,
     /// The replicated settings and routing counts.
     pub extensions: Arc<Extensions>,
     /// What each member offers while other programs need its machine.

@@ -9,9 +9,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision};
+use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Split};
 
-use crate::budget::ExpertSizes;
+use crate::budget::{ExpertSizes, Offer};
+use crate::facts::context::MeshContext;
+use crate::facts::disks::Disks;
+use crate::facts::inputs::MeshFacts;
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 use crate::plan::Candidate;
 use crate::usage::popularity::Popularity;
@@ -40,13 +43,58 @@ impl Since {
     }
 
     /// The same, where a member is worth waiting for if it `holds` something.
-    pub(super) fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
+    fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
         let down = self.longer_than(COVER_AFTER, now);
         let mut gone = self.longer_than(REPLACE_AFTER, now);
         let (waited_for, others) = down.difference(&gone).copied().partition::<BTreeSet<_>, _>(holds);
         gone.extend(others);
         Unavailable { waited_for, gone }
     }
+}
+
+/// Which members the plans for a model wait for, and which they do without. The leader and each node's choice of trunk both
+/// follow this. `down_since` tracks the members that are down, other than those that only run another release.
+pub fn unavailable(facts: &MeshFacts, context: &MeshContext, down_since: &Since, now: Instant) -> Unavailable {
+    let (placed, without_share, down) = (facts.state.placement.as_ref(), context.without_share(facts), facts.down());
+    let holds = |node: &NodeId| {
+        placed.filter(|_| !without_share.contains(node)).is_some_and(|placed| {
+            let mut stages = context.extensions.deployment(placed.model).stages_of(*node);
+            // The last node that runs all layers is the only source for stages that would replace it.
+            let is_last_whole = context.has_stages()
+                && context.extensions.split != Split::Experts
+                && placed.trunk_ready.contains(node)
+                && placed.trunk_ready.is_subset(&down);
+            placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
+        })
+    };
+    let mut unavailable = down_since.unavailable_if(holds, now);
+    let stopped = &(&context.stopped & &down) - &context.incompatible;
+    if !stopped.is_subset(&unavailable.gone) && can_replace_from_disk(facts, context) {
+        unavailable.waited_for.retain(|node| !stopped.contains(node));
+        unavailable.gone.extend(stopped);
+    }
+    for &node in &context.incompatible {
+        if holds(&node) { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
+    }
+    unavailable
+}
+
+/// Whether the live members can take over without a download, and are not plainly too small for that.
+fn can_replace_from_disk(facts: &MeshFacts, context: &MeshContext) -> bool {
+    let Some((registered, model)) = facts.served() else { return false };
+    let (down, without_share, sizes) = (facts.down(), context.without_share(facts), &model.sizes);
+    let live = facts.state.members.iter().filter(|(node, _)| !down.contains(node));
+    let offers = live.clone().map(|(node, _)| facts.offer(*node)).collect();
+    let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: registered.source.is_some(), offers };
+    let hosts = live.filter(|(node, member)| !member.leaving && !without_share.contains(node));
+    let hosts = hosts.map(|(node, _)| facts.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only));
+    let fraction_held = |offer: &Offer| {
+        let lowest = sizes.expert_bounds(offer.accepts, facts.state.precisions).unwrap_or(offer.accepts).lowest();
+        let experts = if offer.disk_bytes.is_some() { 0 } else { sizes.experts_bytes(lowest) };
+        let fixed = sizes.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), Precision::Q4);
+        offer.memory_bytes as f64 / fixed.saturating_add(experts) as f64
+    };
+    hosts.clone().flatten().map(fraction_held).sum::<f64>() >= 1.0 && disks.need_no_download(hosts)
 }
 
 /// The present placement, plus a replica of every expert all of whose holders are in `unavailable`, the popular experts first, as far

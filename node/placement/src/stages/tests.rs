@@ -288,10 +288,11 @@ impl Mesh {
         self.moves.extend(moves);
         if let Some(update) = update {
             self.update(&update);
-            self.log.push(match update {
-                Update::Deploy { .. } => "deploy",
-                Update::Prepare { layout: Some(_), .. } => "prepare",
-                _ => "withdraw",
+            self.log.extend(match update {
+                Update::Considered { .. } => None,
+                Update::Deploy { .. } => Some("deploy"),
+                Update::Prepare { layout: Some(_), .. } => Some("prepare"),
+                _ => Some("withdraw"),
             });
         }
         for effect in effects {
@@ -332,6 +333,7 @@ impl Mesh {
             self.work();
             assert!(self.log.len() < before + 40, "the leader does not come to rest: {:?}", self.log);
         }
+        assert_eq!(self.leader.step(&self.facts, &self.context, self.now).update, None);
         self.log[before..].to_vec()
     }
 

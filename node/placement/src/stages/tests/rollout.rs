@@ -238,3 +238,28 @@ fn the_only_node_with_the_whole_model_is_waited_for() {
     assert!([mesh.settle(), mesh.after(29)].concat().is_empty());
     assert_eq!((mesh.after(1), mesh.staged_nodes()), (vec!["deploy"], [1, 3].into()), "{:?}", mesh.report);
 }
+
+#[test]
+fn an_offer_is_recorded_once_the_plan_for_it_is_deployed() {
+    let considered = |mesh: &Mesh| mesh.context.extensions.deployment(MODEL).considered.get(&NodeId(2)).copied();
+    for shape in [SMALL, DENSE] {
+        let mut mesh = Mesh::settled(shape, [holding(shape, 1.2)]);
+        for joiner in [node(MIB), holding(shape, 1.2), holding(shape, 1.3)] {
+            mesh.start(2, joiner.clone());
+            mesh.settle();
+            assert_eq!((considered(&mesh), mesh.stages()), (Some(joiner.devices[0]), vec![]));
+        }
+        mesh.set(2, Liveness::Down);
+        mesh.settle();
+        assert!(considered(&mesh).is_some(), "it may be restarting");
+        mesh.after(30);
+        assert_eq!(considered(&mesh), None);
+
+        let mut mesh = Mesh::settled(shape, [holding(shape, 0.6)]);
+        mesh.start(2, holding(shape, 0.6));
+        assert!(mesh.step() && !mesh.step());
+        assert_eq!(considered(&mesh), None, "it would load the whole trunk while its stage is pending");
+        mesh.work();
+        assert_eq!((mesh.settle(), considered(&mesh).is_some()), (vec!["deploy"], true));
+    }
+}

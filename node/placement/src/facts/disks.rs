@@ -1,0 +1,56 @@
+//! What the disks of the live members have of one model: whether it can be obtained, and whether placing it takes downloads.
+
+use coel_store::{Manifest, ModelId, Precision, Slice};
+
+use crate::budget::Offer;
+
+/// The sources of one model's weights.
+pub(crate) struct Disks<'a> {
+    pub model: ModelId,
+    pub manifest: &'a Manifest,
+    /// It can be downloaded from outside the mesh.
+    pub has_origin: bool,
+    /// The offer of each live member, if it has made one.
+    pub offers: Vec<Option<&'a Offer>>,
+}
+
+impl Disks<'_> {
+    /// Whether every part can be had at some precision. A member that has not listed its blobs may have all of them.
+    pub fn is_obtainable(&self) -> bool {
+        self.best().iter().all(Option::is_some)
+    }
+
+    /// Whether each of `hosts` has every part at the best precision that can be had, so that no plan makes it download.
+    pub fn need_no_download<'b>(&self, mut hosts: impl Iterator<Item = Option<&'b Offer>>) -> bool {
+        let best = Some(self.best());
+        self.is_obtainable() && hosts.all(|host| self.listed(&[host]) == best)
+    }
+
+    fn best(&self) -> Vec<Option<Precision>> {
+        self.listed(&self.offers).filter(|_| !self.has_origin).unwrap_or_else(|| self.exact())
+    }
+
+    fn exact(&self) -> Vec<Option<Precision>> {
+        vec![Some(Precision::Exact); self.manifest.trunk.len() + self.manifest.experts.len()]
+    }
+
+    /// The best precision of each part that `holders` have together; `None` if that is not known.
+    fn listed(&self, holders: &[Option<&Offer>]) -> Option<Vec<Option<Precision>>> {
+        if holders.iter().flatten().any(|offer| offer.has_all_of(self.model)) {
+            return Some(self.exact());
+        }
+        let lists = holders.iter().map(|&offer| offer?.holds.as_ref().filter(|holds| holds.model() == self.model));
+        let lists = lists.collect::<Option<Vec<_>>>()?;
+        let trunk = |index| precision(|slice| lists.iter().any(|holds| holds.has_trunk(index, slice)));
+        let expert = |index| precision(|slice| lists.iter().any(|holds| holds.has(index, slice)));
+        Some((0..self.manifest.trunk.len()).map(trunk).chain((0..self.manifest.experts.len()).map(expert)).collect())
+    }
+}
+
+fn precision(has: impl Fn(Slice) -> bool) -> Option<Precision> {
+    match [Slice::Exact, Slice::Base, Slice::Refine].map(has) {
+        [true, ..] => Some(Precision::Exact),
+        [_, true, true] => Some(Precision::Q8),
+        [_, base, _] => base.then_some(Precision::Q4),
+    }
+}
