@@ -33,6 +33,8 @@ const INNER: [(&str, &[&str]); 16] = [
 const UNIFY: &str = ".cargo/unify";
 /// The module with a crate's deprecated paths. It may import any other, and nothing may use it.
 const COMPAT: &str = "compat";
+/// The module with the items that are public only for another crate. It is above all others.
+const INTERNAL: &str = "internal";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -133,7 +135,7 @@ fn rooms(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         let Ok(inner) = path.strip_prefix(&root) else { continue };
         let room = inner.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
         let is_test = inner.components().any(|part| part.as_os_str().to_string_lossy().contains("tests"));
-        if is_test || ["lib", "main", COMPAT].contains(&room.as_str()) {
+        if is_test || ["lib", "main", COMPAT, INTERNAL].contains(&room.as_str()) {
             continue;
         }
         let named = rooms.entry(room.clone()).or_default();
