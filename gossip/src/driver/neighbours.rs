@@ -34,6 +34,8 @@ const REFLECTIONS: usize = QUEUE;
 /// Pause between attempts to open the stream; a new member needs a moment to learn that this node is one too.
 const REOPEN_FIRST: Duration = Duration::from_millis(200);
 const REOPEN_MAX: Duration = Duration::from_secs(2);
+/// Pause between attempts to deliver a farewell.
+const RESEND_AFTER: Duration = Duration::from_millis(50);
 /// How long a neighbour may take for a message.
 const SEND_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -102,15 +104,6 @@ impl NeighbourWriter {
             tracing::debug!(%error, "dropped a gossip message");
         }
     }
-
-    /// Sends what is queued and a last message, closes the stream, and waits for both.
-    pub async fn finish(mut self, last: Message) {
-        self.send(last);
-        let (closed, _) = mpsc::channel(1);
-        self.queue = closed;
-        // A task that panicked has nothing left to send.
-        let _ = (&mut self.task).await;
-    }
 }
 
 impl Drop for NeighbourWriter {
@@ -154,7 +147,7 @@ async fn write(
                 }
             }
         }
-        // Messages that are queued meanwhile are dropped, like those that do not fit. The queue closes after a farewell.
+        // Messages that are queued meanwhile are dropped, like those that do not fit.
         let dropped = async { while messages.recv().await.is_some() {} };
         if timeout(pause, dropped).await.is_ok() {
             return;
@@ -191,6 +184,20 @@ async fn carry(stream: &mut FrameStream, messages: &mut mpsc::Receiver<Message>,
         if !goes_on {
             return false;
         }
+    }
+}
+
+/// Sends `messages` on a stream of their own, and again whenever that fails, until the future is dropped.
+pub(crate) async fn keep_sending(endpoint: &Endpoint, peer: PeerId, messages: &[Message]) {
+    loop {
+        if let Ok(mut stream) = stream::open(endpoint, peer, GOSSIP).await {
+            for message in messages {
+                send(&mut stream, message.clone()).await;
+            }
+            // Dropping the stream would discard what the peer has not read yet.
+            while let Ok(Some(_)) = stream.recv().await {}
+        }
+        tokio::time::sleep(RESEND_AFTER).await;
     }
 }
 

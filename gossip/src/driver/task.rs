@@ -231,6 +231,10 @@ impl Driver {
         };
         // A duplicate just goes: the node is still here, in another process.
         if self.endpoint.duplicate().is_none() {
+            let facts = desired.borrow().facts.clone();
+            if let Some((facts, urgent)) = facts {
+                self.feed_state(state::Input::SetFacts(facts, urgent));
+            }
             self.say_goodbye(&mut neighbours).await;
         }
         // Links are cut first, so that nothing is pending once the node counts as stopped.
@@ -547,6 +551,7 @@ impl Driver {
                 state::Output::Neighbours(neighbours) => self.set_neighbours(neighbours),
                 state::Output::Restarted(peer) => {
                     self.paths.restarted(&peer);
+                    self.detector.restarted(peer, Instant::now());
                     self.ask_connections(peer);
                     // It can be reached again, so that nothing waits for the next attempt.
                     self.feed_detector(liveness::Input::AddressLearned(peer));

@@ -119,6 +119,10 @@ pub enum Output {
     Changed(PeerId, Liveness),
 }
 
+/// A process outlives its farewell by up to a second, and a dial that was under way may still reach it. For this long, only
+/// a new process counts as the member's return.
+const ENDING_FOR: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Debug)]
 struct Watched {
     liveness: Liveness,
@@ -128,6 +132,8 @@ struct Watched {
     doubted: bool,
     /// Since when it has taken this node for a stranger.
     excluded: Option<Instant>,
+    /// When it said farewell, unless it has been up since.
+    left: Option<Instant>,
     refusals: u32,
     attempt: u32,
     dialing: bool,
@@ -174,12 +180,22 @@ impl Detector {
             Input::Doubted(peer) => self.doubted(peer),
             Input::AddressLearned(peer) => self.address_learned(peer),
             Input::Left(peer) => {
+                if let Some(watched) = self.watched.get_mut(&peer) {
+                    watched.left = Some(now);
+                }
                 self.declare(peer, Liveness::Down);
                 self.retry_later(peer, self.thresholds.redial_max, now);
             }
             Input::Tick => self.tick(now),
         }
         std::mem::take(&mut self.out)
+    }
+
+    /// Notes that a new process of `peer` was heard of. The next call of [`Self::handle`] returns what follows from that.
+    pub(crate) fn restarted(&mut self, peer: PeerId, now: Instant) {
+        if self.watched.get_mut(&peer).and_then(|watched| watched.left.take()).is_some() {
+            self.heard(peer, now);
+        }
     }
 
     fn watch(&mut self, peers: BTreeMap<PeerId, bool>, now: Instant) {
@@ -195,6 +211,7 @@ impl Detector {
                 heard: now,
                 doubted: false,
                 excluded: None,
+                left: None,
                 refusals: 0,
                 attempt: 0,
                 dialing: false,
@@ -218,6 +235,11 @@ impl Detector {
         if !watched.connected {
             return;
         }
+        if let Some(ended) = watched.left.map(|at| at + ENDING_FOR).filter(|ended| now < *ended) {
+            watched.dial_at = Some(ended);
+            return;
+        }
+        watched.left = None;
         watched.heard = now;
         watched.doubted = false;
         watched.refusals = 0;
@@ -251,6 +273,9 @@ impl Detector {
             return;
         }
         watched.connected = false;
+        if watched.left.is_some() {
+            return self.retry_later(peer, self.thresholds.redial_max, now);
+        }
         if !self.is_excluded(peer, now) {
             self.declare(peer, Liveness::Suspect);
         }

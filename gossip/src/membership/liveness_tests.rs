@@ -270,3 +270,20 @@ fn a_new_address_is_tried_beside_a_silent_connection() {
     bench.pass(1900 * MS);
     assert_eq!(bench.feed(Input::AddressLearned(bench.peer)), [bench.dial(0)]);
 }
+
+#[test]
+fn a_late_connection_does_not_undo_a_farewell() {
+    for is_restart_known in [true, false] {
+        let mut bench = Bench::connected();
+        let peer = bench.peer;
+        bench.feed(Input::Left(peer));
+        for input in [Input::Connected, Input::Heard, Input::ConnectionLost, Input::Connected] {
+            assert_eq!(bench.feed(input(peer)), []);
+        }
+        match is_restart_known {
+            true => bench.detector.restarted(peer, bench.now),
+            false => assert_eq!(bench.pass(ENDING_FOR), [bench.dial(0)]),
+        }
+        assert_eq!(bench.feed(Input::Heard(peer)), [Output::Changed(peer, Up)]);
+    }
+}

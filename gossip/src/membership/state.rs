@@ -167,6 +167,13 @@ impl State {
         Message::Bye { incarnation: self.own.incarnation }
     }
 
+    /// Its final advert, with the facts that were still waiting for their gap, and then its farewell.
+    pub(crate) fn last_messages(&mut self, now: Instant) -> [Message; 2] {
+        self.facts_sent = None;
+        self.publish_facts(now);
+        [Message::Delta(vec![self.own_advert(now)]), self.farewell()]
+    }
+
     pub fn handle(&mut self, input: Input, now: Instant, rng: &mut impl Rng) -> Vec<Output> {
         if matches!(self.inquiry, Inquiry::Duplicate) {
             return Vec::new();

@@ -175,3 +175,17 @@ async fn answered_again(a: &coel_gossip::Handle, peer: coel_gossip::PeerId) {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_facts_arrive_with_the_farewell_even_before_a_gossip_stream_is_open() {
+    for listen in [TCP, QUIC] {
+        let (a, b) = (node(listen).await, node(listen).await);
+        let peer = b.local_peer_id();
+        b.set_facts("first".into(), false).unwrap();
+        join(&[&a, &b]).await;
+        b.set_facts("last".into(), false).unwrap();
+        guarded("shutting down", b.shutdown()).await;
+        until_liveness(&a, peer, Liveness::Down).await;
+        assert_eq!(a.peers().borrow()[&peer].facts, Some("last".into()));
+    }
+}

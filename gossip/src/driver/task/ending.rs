@@ -1,6 +1,7 @@
 //! How a node parts from the others: it says goodbye, and closes what is left.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -19,20 +20,24 @@ impl Driver {
     /// heard. Not for long.
     pub(super) async fn say_goodbye(&mut self, neighbours: &mut mpsc::Receiver<neighbours::Event>) {
         neighbours.close();
-        let bye = self.state.farewell();
-        let told: Vec<PeerId> = self.writers.keys().copied().collect();
-        let telling = join_all(self.writers.drain().map(|(_, writer)| writer.finish(bye.clone())));
+        let last = self.state.last_messages(Instant::now());
+        // An open stream is the quickest way, but a writer may have none at this moment, or a full queue.
+        for writer in self.writers.values() {
+            last.iter().for_each(|message| writer.send(message.clone()));
+        }
+        let watchers = self.reflections.iter().filter(|(_, streams)| streams.iter().any(|stream| !stream.is_closed()));
+        let told: BTreeSet<PeerId> = self.writers.keys().chain(watchers.map(|(peer, _)| peer)).copied().collect();
+        let telling = join_all(told.iter().map(|&peer| neighbours::keep_sending(&self.endpoint, peer, &last)));
         let swarm = &mut self.swarm;
-        let parting = async {
-            let mut telling = std::pin::pin!(telling);
-            loop {
-                tokio::select! {
-                    _ = &mut telling => break,
-                    _ = swarm.select_next_some() => {}
-                }
-            }
+        let closed = async {
             while told.iter().any(|peer| swarm.is_connected(peer)) {
                 swarm.select_next_some().await;
+            }
+        };
+        let parting = async {
+            tokio::select! {
+                _ = telling => {}
+                () = closed => {}
             }
         };
         // A peer that does not answer hears nothing, as if this process had been killed.
