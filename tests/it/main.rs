@@ -61,6 +61,7 @@ mod recovery;
 mod schemas;
 mod settings;
 mod several_gpus;
+mod shutdown;
 mod staged_tools;
 mod stages;
 mod storage;

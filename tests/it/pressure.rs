@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::{OwnStatus, Status};
+use coel_store::Split;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
@@ -12,7 +13,7 @@ use coel_testnet::node::NodeSpec;
 use serde_json::json;
 
 use crate::precision::is_settled;
-use crate::support::{MODEL, QUESTION, fixture, guarded, launcher, turn, until};
+use crate::support::{MODEL, QUESTION, fixture, guarded, launcher, mesh, turn, until};
 
 /// Imposed readings, in a node's data folder.
 const LOAD_FILE: &str = "load.json";
@@ -23,7 +24,7 @@ fn spec(name: &str, budget: &Budget) -> NodeSpec {
         name: name.into(),
         memory_bytes: budget.bytes(70),
         kv_tokens: budget.kv_tokens,
-        flags: ["--precision", "exact", "--trunk", "exact", "--shed", "true"].map(Into::into).into(),
+        flags: ["--precision", "exact", "--trunk", "exact"].map(Into::into).into(),
         ..NodeSpec::default()
     }
 }
@@ -36,7 +37,7 @@ fn kv_bytes(own: &OwnStatus) -> u64 {
 async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them_back() {
     let _turn = turn().await;
     let budget = Budget::of(&fixture()).unwrap();
-    let mut mesh = Mesh::new(launcher()).unwrap();
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("desk", &budget)).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("laptop", &budget)], &invite).await.unwrap();
@@ -79,4 +80,24 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
         is_done.store(true, Ordering::Relaxed);
     };
     tokio::join!(load, chat(&apis[0]), chat(&apis[1]));
+}
+
+#[tokio::test]
+async fn a_node_without_memory_for_the_trunk_gives_up_its_spare_copy_and_serves_through_its_peer() {
+    let _turn = turn().await;
+    let (mut mesh, _, _) = mesh(2, 120).await;
+    let has_copy = |status: &Status| status.replicas_min == 2 && status.readiness.ready && is_settled(status);
+    let before = until(&mut mesh, 1, "both hold the model", has_copy).await;
+    let chat = async || ask::chat(&before.api, MODEL, QUESTION, |_| ()).await.unwrap().text;
+    let expected = chat().await;
+
+    let file = mesh.nodes()[1].data().join(LOAD_FILE);
+    std::fs::write(&file, json!({"memory": 0.05, "critical": true}).to_string()).unwrap();
+    until(&mut mesh, 1, "the copy is unloaded", |status| status.own.memory_bytes <= before.own.memory_bytes / 20).await;
+    std::fs::remove_file(&file).unwrap();
+    assert_eq!(chat().await, expected);
+
+    until(&mut mesh, 1, "the copy is back", |status| status.own.experts == before.own.experts && has_copy(status))
+        .await;
+    assert_eq!(chat().await, expected);
 }

@@ -11,7 +11,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 
 use crate::precision::all_serve;
-use crate::support::{MODEL, coel_at, exclusive_turn, fixture, guarded, mesh, post, until};
+use crate::support::{MODEL, coel_at, exclusive_turn, expert_mesh, fixture, guarded, post, until};
 
 type Precisions = BTreeMap<(String, NodeId), Precision>;
 
@@ -81,7 +81,7 @@ async fn send(mesh: &Mesh, index: usize, text: &str) {
 #[tokio::test]
 async fn precision_follows_traffic_unless_it_is_frozen() {
     let _turn = exclusive_turn().await;
-    let (mut mesh, _, _) = mesh(3, 20).await;
+    let (mut mesh, _, _) = expert_mesh(3, 20).await;
     let imported = until(&mut mesh, 0, "all serve", |status| all_serve(status, 3)).await;
     let leads = |node: &coel_testnet::node::Node| {
         imported.nodes.iter().any(|member| Some(member.node_id) == imported.leader && member.name == node.name())

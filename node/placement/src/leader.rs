@@ -7,6 +7,7 @@
 pub(crate) mod causes;
 pub(crate) mod flips;
 mod placing;
+mod restart;
 mod rollout;
 mod staging;
 mod target;
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
 
 use self::placing::PlanInputs;
+use self::restart::Restart;
 use self::rollout::Step;
 use self::staging::Staging;
 use self::target::Target;
@@ -113,6 +115,7 @@ pub struct Leader {
     /// When experts moved because of them, within the last hour.
     moved: Vec<Instant>,
     staging: Staging,
+    restart: Restart,
 }
 
 impl Leader {
@@ -141,6 +144,7 @@ impl Leader {
         if facts.leads() {
             let mut unavailable = unavailable(facts, context, &self.down_since, now);
             unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
+            self.restart.observe(facts, context, &unavailable.gone, now);
             report = self.report.clone();
             let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
             self.moved.retain(|at| now < *at + HOUR);
@@ -153,7 +157,7 @@ impl Leader {
             // A leader that has left still counts votes until another one leads, and plans no more.
             if facts.state.members.contains_key(&facts.node) {
                 let mut considered = considered(facts, context, &unavailable);
-                match self.staging.step(facts, context, &unavailable, &self.reports, now) {
+                match self.staging.step(facts, context, &unavailable, &self.reports, self.restart.stages(), now) {
                     Step::Experts => {
                         if let Some((effect, begun)) = self.place(facts, context, unavailable, &mut report, now) {
                             effects.push(effect);
@@ -175,7 +179,7 @@ impl Leader {
             effects.extend(membership);
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
-            self.staging = Staging::default();
+            (self.staging, self.restart) = Default::default();
         }
         if report != self.report {
             self.report = report.clone();

@@ -65,6 +65,9 @@ pub struct Facts {
     /// The memory that its models share. Absent from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     budget: Option<NodeBudget>,
+    /// This is the last advert of a node that shuts down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_last: bool,
     /// For a model that is listed here, this replaces the offer and what belongs to it.
     #[serde(default)]
     models: ModelAdverts,

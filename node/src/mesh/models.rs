@@ -1,6 +1,6 @@
 //! Views of single models, and what the members say of each model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_gossip::PeerView;
@@ -23,7 +23,7 @@ pub(crate) struct ModelMember {
     pub is_ready: bool,
     /// Its requests that wait for the model to be loaded.
     pub requests_waiting: u32,
-    /// Peers report these only in a mesh with several models.
+    /// A peer's count may be a few seconds old.
     pub requests_running: u32,
     /// The weights that it was assigned, and how many of those bytes it has.
     pub bytes_assigned: u64,
@@ -79,6 +79,13 @@ impl MeshView {
             Some((node, read(node, peer)?))
         });
         each.collect()
+    }
+
+    /// The members that are down after announcing their shutdown.
+    pub(crate) fn stopped(&self) -> BTreeSet<NodeId> {
+        let has_stopped =
+            |node, peer: &PeerView| liveness(peer) == Liveness::Down && self.heard().is_stopping(node, peer);
+        self.each_member(|node, peer| has_stopped(node, peer?).then_some(())).into_keys().collect()
     }
 
     /// The model whose offers this view reads: its own, or else the default one.
@@ -137,13 +144,20 @@ impl MeshView {
     pub(crate) fn model_inputs(&self) -> Facts {
         let Replicated { state, extensions, .. } = self.log().unscoped().replicated().borrow().clone();
         let mut facts = Facts::new(self.node(), self.leader(), state.clone(), extensions);
-        facts.sizes = state.models.keys().filter_map(|&id| Some((id, self.model_meta(id)?.sizes.clone()))).collect();
+        for meta in state.models.keys().filter_map(|&id| self.model_meta(id)) {
+            facts.sizes.insert(meta.id, meta.sizes.clone());
+            facts.manifests.insert(meta.id, meta.manifest.clone());
+        }
+        let stopped = self.stopped();
         facts.nodes = self.each_member(|node, peer| {
             let mut facts = NodeFacts::new(peer.map_or(Liveness::Up, liveness), self.node_budget(node, peer));
+            facts.stopped = stopped.contains(&node);
+            facts.allowance = self.advert_for(None, node, peer).map(|whole| whole.allowance).unwrap_or_default();
             for &id in state.models.keys() {
                 if let Some(advert) = self.advert_for(Some(id), node, peer) {
                     facts.demand.insert(id, advert.demand);
                     facts.complete.extend(advert.offer.has_all_of(id).then_some(id));
+                    facts.offers.insert(id, advert.offer);
                 }
             }
             Some(facts)

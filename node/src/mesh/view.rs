@@ -353,6 +353,7 @@ impl MeshView {
         let (state, peers) = (self.state(), self.peers());
         let mut context = MeshContext::default();
         context.incompatible = self.other_releases().into_keys().collect();
+        context.stopped = self.stopped();
         context.extensions = self.extensions();
         for (node, (_, advert)) in adverts {
             let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;

@@ -7,6 +7,7 @@ use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
 
 use super::context::MeshContext;
 use super::inputs::{Liveness, MemberFacts, MeshFacts, ModelFacts, candidate};
+use crate::budget::trunk_sources::best_trunk;
 use crate::budget::{ExpertSizes, ModelSizes, Offer, StageOffer};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::report::HomeReport;
@@ -216,7 +217,7 @@ impl MeshContext {
 }
 
 /// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that is the
-/// best that a member runs it at. If nobody runs it now, it is what its absent or restarting node can bring back.
+/// best that a member stores or runs. If nobody does, it is what its absent or restarting node can bring back.
 fn trunk_max(
     facts: &MeshFacts,
     model: &ModelFacts,
@@ -229,6 +230,12 @@ fn trunk_max(
     };
     let has_source = present().any(|node| is_complete(&node))
         || facts.state.models.get(&model.id).is_some_and(|registered| registered.source.is_some());
+    let (spec, layers) = (model.sizes.spec(), model.sizes.spec().layers().len());
+    if has_source {
+        return vec![Precision::Exact; layers];
+    }
+    let staying = present().filter(|node| !facts.state.members[node].leaving).map(|node| facts.offer(*node));
+    let listed: Vec<_> = staying.filter(|offer| offer.is_some_and(|offer| offer.holds.is_some())).collect();
     let is_whole = |node: &&NodeId| {
         !deployment.is_staged() && facts.placement_of(model.id).is_some_and(|placed| placed.trunk_ready.contains(node))
     };
@@ -238,8 +245,8 @@ fn trunk_max(
         let loaded =
             running.filter(|(slot, _)| !gone.contains(&slot.node)).map(|(_, running)| running.stage.trunk).max();
         let assigned = deployment.stages.values().filter(|stage| stage.layers.contains(&layer));
-        loaded.or_else(|| assigned.map(|stage| stage.trunk).min()).or(whole)
+        let stored = best_trunk((model.id, &model.manifest, spec), &(layer.into()..usize::from(layer) + 1), &listed);
+        loaded.max(stored).or_else(|| assigned.map(|stage| stage.trunk).min()).or(whole)
     };
-    let layers = 0..model.sizes.spec().layers().len() as u16;
-    layers.map(|layer| best(layer).filter(|_| !has_source).unwrap_or(Precision::Exact)).collect()
+    (0..layers as u16).map(|layer| best(layer).unwrap_or(Precision::Exact)).collect()
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Bounds, Manifest, Model, ModelId, NodeId, Placement, Precision, Split, State};
+use coel_store::{Bounds, Deployment, Manifest, Model, ModelId, NodeId, Placement, Precision, Split, State};
 
 use super::context::MeshContext;
 use crate::budget::{ExpertSizes, ModelSizes, Offer, SizeByPrecision};
@@ -223,6 +223,28 @@ pub fn model_to_serve(state: &State) -> Option<(ModelId, &Model)> {
     let placed = state.placement.as_ref().map(|placement| placement.model);
     let id = placed.or_else(|| state.models.keys().next().copied())?;
     state.models.get(&id).map(|model| (id, model))
+}
+
+/// Whether the nodes that are not `down` can run every layer and every expert now.
+pub(crate) fn is_serving(
+    sizes: &ModelSizes,
+    deployment: &Deployment,
+    placed: &Placement,
+    down: &BTreeSet<NodeId>,
+) -> bool {
+    let mut running: Vec<_> = deployment.running.iter().filter(|(slot, _)| !down.contains(&slot.node)).collect();
+    running.sort_by_key(|(_, running)| running.stage.layers.start);
+    let mut reached = BTreeSet::from([0]);
+    for (_, running) in running {
+        if reached.contains(&running.stage.layers.start) {
+            reached.insert(running.stage.layers.end);
+        }
+    }
+    let has_route = match deployment.is_staged() {
+        true => reached.contains(&(sizes.spec().layers().len() as u16)),
+        false => !placed.trunk_ready.is_subset(down),
+    };
+    has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
 }
 
 /// The loss by which the model's experts are compared.

@@ -197,7 +197,8 @@ impl Leader {
         let full = match unchanged {
             Some(target) => Ok(target.full.clone()),
             None => {
-                let mut current = displaced.map_or_else(|| input.current.clone(), |target| held_as(&target.full));
+                let start = self.restart.replicas().unwrap_or(input.current);
+                let mut current = displaced.map_or_else(|| start.clone(), |target| held_as(&target.full));
                 // The planner tolerates copies beyond the setting, so those of the earlier setting are taken out first.
                 if is_lowered
                     && let Ok(fewer) = plan_replicated(experts, candidates, &current, input.loss, settings.replicas)
@@ -239,11 +240,12 @@ impl Leader {
     }
 }
 
-/// Whether the placement was made for other shares or an earlier load, and cannot serve from memory now.
+/// Whether the placement cannot serve from memory, and not because a member has only just vanished.
 fn is_outgrown(facts: &MeshFacts, context: &MeshContext, model: &ModelFacts, candidates: &[Candidate]) -> bool {
     let placed = as_plan(facts.placement_of(model.id));
     let pages = |node: &Candidate| placed.bytes_on(model.sizes.experts(), node.node) > node.expert_bytes_max;
-    context.resident(facts).is_some_and(|resident| resident.load > 0 || resident.shares.is_some())
+    let down = facts.down();
+    candidates.iter().all(|candidate| !down.contains(&candidate.node))
         && (!context.is_whole_sound(facts, model) || candidates.iter().any(pages))
 }
 

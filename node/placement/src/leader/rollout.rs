@@ -14,7 +14,7 @@ use super::placing::as_plan;
 use super::staging::Aim;
 use crate::experts::safe_step::{is_assigned, next_safe_step};
 use crate::facts::context::MeshContext;
-use crate::facts::inputs::{MeshFacts, ModelFacts};
+use crate::facts::inputs::{MeshFacts, ModelFacts, is_serving};
 use crate::plan::Plan;
 use crate::stages::{StageInput, StagedPlan};
 
@@ -85,7 +85,7 @@ impl Rollout {
         };
         let placed = facts.placement_of(model.id);
         let mut action = match placed.filter(|placed| {
-            plan.stages == deployment.stages || can_wait || is_serving(facts, model, deployment, placed)
+            plan.stages == deployment.stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
         }) {
             None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
             Some(placed) if interrupts(facts, deployment, placed, &plan.stages) => {
@@ -241,24 +241,6 @@ impl Rollout {
         let effect = Effect::Propose { command, nodes: plan.candidates.len(), paged_bytes: next.paged_bytes };
         Action { effect: Some(effect), moves, ..Action::default() }
     }
-}
-
-/// Whether the nodes that are not down can run every layer and every expert now.
-fn is_serving(facts: &MeshFacts, model: &ModelFacts, deployment: &Deployment, placed: &Placement) -> bool {
-    let down = facts.down();
-    let mut running: Vec<_> = deployment.running.iter().filter(|(slot, _)| !down.contains(&slot.node)).collect();
-    running.sort_by_key(|(_, running)| running.stage.layers.start);
-    let mut reached = BTreeSet::from([0]);
-    for (_, running) in running {
-        if reached.contains(&running.stage.layers.start) {
-            reached.insert(running.stage.layers.end);
-        }
-    }
-    let has_route = match deployment.is_staged() {
-        true => reached.contains(&(model.sizes.spec().layers().len() as u16)),
-        false => !placed.trunk_ready.is_subset(&down),
-    };
-    has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
 }
 
 /// Whether `stages` restart the engines of a node that serves now.

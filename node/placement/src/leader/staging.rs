@@ -90,13 +90,14 @@ pub(super) struct Staging {
 }
 
 impl Staging {
-    /// The next step towards the layout that the facts call for.
+    /// The next step towards the layout that the facts call for. `former` stages are preferred like the deployed ones.
     pub fn step(
         &mut self,
         facts: &MeshFacts,
         context: &MeshContext,
         unavailable: &Unavailable,
         reports: &Arc<BTreeMap<NodeId, HomeReport>>,
+        former: Option<&Stages>,
         now: Instant,
     ) -> Step {
         let Some((registered, model)) = facts.served() else { return Step::Experts };
@@ -145,6 +146,7 @@ impl Staging {
                 return Step::Wait;
             }
             let mut input = context.stage_input(facts, model, &goal.resources, &loss, reports).levelled();
+            input.incumbents.extend(former.cloned());
             // Outside load moves layers where it binds, and its end moves them back. Any other change of it is no reason to.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
                 let unloaded = Goal { pressure: goal.pressure.clone(), ..target.goal.clone() };

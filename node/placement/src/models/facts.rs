@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Bounds, Deployment, ExpertId, Extensions, ModelId, NodeId, Placement, State};
+use coel_store::{Bounds, Deployment, ExpertId, Extensions, Manifest, ModelId, NodeId, Placement, State};
 
 use super::demand::Demand;
 use super::division::within;
 use super::needs::{BEST, FLOOR, Host, Needs, Room, Rooms};
 use super::node_budget::NodeBudget;
 use super::packing::{Shares, Tenant};
-use crate::budget::ModelSizes;
+use crate::budget::{ModelSizes, Offer};
 use crate::experts::frozen;
-use crate::facts::inputs::Liveness;
+use crate::facts::disks::Disks;
+use crate::facts::governor::Allowance;
+use crate::facts::inputs::{Liveness, is_serving};
 
 /// What one node knows of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,12 +28,19 @@ pub struct NodeFacts {
     pub demand: BTreeMap<ModelId, Demand>,
     /// The models of which it has every blob.
     pub complete: BTreeSet<ModelId>,
+    /// Its offer to each model, which lists the blobs that it has.
+    pub offers: BTreeMap<ModelId, Arc<Offer>>,
+    /// What outside load leaves of its whole budget.
+    pub allowance: Allowance,
+    /// It is down after announcing its shutdown.
+    pub stopped: bool,
 }
 
 impl NodeFacts {
     /// A member without demand or blobs.
     pub fn new(liveness: Liveness, budget: Option<NodeBudget>) -> Self {
-        Self { liveness, budget, demand: BTreeMap::new(), complete: BTreeSet::new() }
+        let (demand, complete, offers, allowance) = Default::default();
+        Self { liveness, budget, demand, complete, offers, allowance, stopped: false }
     }
 }
 
@@ -51,12 +60,22 @@ pub struct Facts {
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The sizes of the models whose manifests this node has.
     pub sizes: BTreeMap<ModelId, Arc<ModelSizes>>,
+    /// Those manifests.
+    pub manifests: BTreeMap<ModelId, Arc<Manifest>>,
 }
 
 impl Facts {
     /// The facts of a node that has heard of no member yet.
     pub fn new(node: NodeId, leader: Option<NodeId>, state: Arc<State>, extensions: Arc<Extensions>) -> Self {
-        Self { node, leader, state, extensions, nodes: BTreeMap::new(), sizes: BTreeMap::new() }
+        Self {
+            node,
+            leader,
+            state,
+            extensions,
+            nodes: BTreeMap::new(),
+            sizes: BTreeMap::new(),
+            manifests: BTreeMap::new(),
+        }
     }
 
     /// The members that are not down.
@@ -85,6 +104,44 @@ impl Facts {
             (memory_bytes > 0).then_some((node, Room { memory_bytes, disk_bytes }))
         };
         staying.filter_map(room).collect()
+    }
+
+    /// Whether the live members or a source outside the mesh have the weights of `model`, or may have them.
+    pub fn can_obtain(&self, model: ModelId) -> bool {
+        self.disks(model).is_none_or(|disks| disks.is_obtainable())
+    }
+
+    /// Whether `model` can be placed on any of the live members without a download.
+    pub(super) fn needs_no_download(&self, model: ModelId) -> bool {
+        let hosts = self.rooms().into_keys().map(|node| self.nodes[&node].offers.get(&model).map(Arc::as_ref));
+        self.disks(model).is_some_and(|disks| disks.need_no_download(hosts))
+    }
+
+    fn disks(&self, model: ModelId) -> Option<Disks<'_>> {
+        let (manifest, has_origin) = (self.manifests.get(&model)?, self.state.models.get(&model)?.source.is_some());
+        let offers = self.live().map(|(_, facts)| facts.offers.get(&model).map(Arc::as_ref)).collect();
+        Some(Disks { model, manifest, has_origin, offers })
+    }
+
+    /// The memory that other programs leave each live member, where that is less than its budget.
+    pub(super) fn allowed_bytes(&self) -> Shares {
+        self.live().filter_map(|(node, facts)| Some((node, facts.allowance.memory_bytes?))).collect()
+    }
+
+    /// The whole budget of each member that computes, as it last said.
+    pub(super) fn budgets(&self) -> Shares {
+        let budget = |node: &NodeId| Some((*node, self.nodes.get(node)?.budget?.memory_bytes));
+        self.state.members.keys().filter_map(budget).filter(|(_, bytes)| *bytes > 0).collect()
+    }
+
+    /// Whether the live members other than `node` have loaded every layer and every expert of `model`.
+    pub(super) fn is_served_without(&self, model: ModelId, node: NodeId) -> bool {
+        let (state, extensions) = self.extensions.project(&self.state, model);
+        let Some(resident) = extensions.resident(&state, model) else { return false };
+        let going = state.members.iter().filter(|(id, member)| member.leaving || resident.share(**id) == Some(0));
+        let out = going.map(|(id, _)| *id).chain(self.down()).chain([node]).collect();
+        let placed = state.placement.as_ref().zip(self.sizes.get(&model));
+        placed.is_some_and(|(placed, sizes)| is_serving(sizes, extensions.deployment(model), placed, &out))
     }
 
     /// Each live member's use of `model`.

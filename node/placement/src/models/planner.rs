@@ -15,6 +15,8 @@ pub(super) const GAP: Duration = Duration::from_millis(100);
 /// third of the time.
 const TURN_MIN: Duration = Duration::from_secs(1);
 const TURN_MAX: Duration = Duration::from_secs(60);
+/// Displaced models return one after another. One that has found no memory by then is loaded on its next request.
+const RETURN_WITHIN: Duration = Duration::from_secs(600);
 
 /// The result of one [`ModelPlanner::step`].
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -38,6 +40,8 @@ pub struct ModelPlanner {
     pub(super) wished_since: BTreeMap<ModelId, Instant>,
     /// The nodes that had a share of each model when it was last loaded.
     pub(super) former: BTreeMap<ModelId, BTreeSet<NodeId>>,
+    /// Models that were evicted while a host of theirs was under memory pressure, and when one last was.
+    pub(super) displaced: BTreeMap<ModelId, Instant>,
     /// The residency, and since when it has been so.
     residency: Option<(BTreeMap<ModelId, Resident>, Instant)>,
     /// The inputs with which the shares were last found to be good.
@@ -77,16 +81,13 @@ pub(super) struct Missing {
 impl ModelPlanner {
     /// Takes note of the facts and says what to propose now. To be called whenever the log or a member's advert changes.
     pub fn step(&mut self, facts: &Facts, now: Instant) -> Step {
-        let (residency, extensions) = (facts.extensions.residency(&facts.state), &facts.extensions);
-        let missing = self.note_missing(facts, now);
+        let residency = facts.extensions.residency(&facts.state);
+        let missing = self.note_missing(facts, &residency, now);
         self.note_models(facts, &residency, now);
-        let is_plain = facts.state.models.keys().eq(residency.keys())
-            && residency.len() <= 1
-            && extensions.wishes.is_empty()
-            && residency.values().all(|resident| resident.shares.is_none() && resident.drain.is_none());
+        self.note_displaced(facts, &residency, now);
         self.residency.take_if(|(known, _)| *known != residency);
         let (_, changed_at) = *self.residency.get_or_insert_with(|| (residency.clone(), now));
-        if is_plain || facts.leader != Some(facts.node) || !facts.state.members.contains_key(&facts.node) {
+        if facts.leader != Some(facts.node) || !facts.state.members.contains_key(&facts.node) {
             return Step::default();
         }
         let (step, settled) = Round::new(self, facts, residency, missing, changed_at, now).decide();
@@ -94,12 +95,33 @@ impl ModelPlanner {
         step
     }
 
-    fn note_missing(&mut self, facts: &Facts, now: Instant) -> Missing {
+    fn note_missing(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) -> Missing {
         let down = facts.down();
         let missing = &down | &facts.mute();
         self.missing_since.update(&missing, now);
-        let [sure, gone] = [COVER_AFTER, REPLACE_AFTER].map(|time| self.missing_since.longer_than(time, now));
-        Missing { is_unsure: sure != missing, is_expected: gone != missing, excused: &(&sure & &down) | &gone }
+        let [sure, mut gone] = [COVER_AFTER, REPLACE_AFTER].map(|time| self.missing_since.longer_than(time, now));
+        let has_stopped = |node: &NodeId| facts.nodes.get(node).is_some_and(|facts| facts.stopped);
+        let stopped: BTreeSet<_> = down.difference(&gone).copied().filter(has_stopped).collect();
+        let excused = &(&(&sure & &down) | &gone) | &stopped;
+        // A model that cannot be obtained is not placed either.
+        let is_free = |&id: &ModelId| facts.needs_no_download(id) || !facts.can_obtain(id);
+        if !stopped.is_empty() && residency.keys().all(is_free) {
+            gone.extend(stopped);
+        }
+        Missing { is_unsure: &sure | &gone != missing, is_expected: gone != missing, excused }
+    }
+
+    /// Followers note this too, so that a new leader brings such models back.
+    fn note_displaced(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
+        let (allowed, before) = (facts.allowed_bytes(), std::mem::take(&mut self.displaced));
+        for (id, hosts) in self.former.iter().filter(|(id, _)| !facts.extensions.wishes.contains_key(id)) {
+            let pressed_at = hosts.iter().any(|node| allowed.contains_key(node)).then_some(now);
+            let at = match residency.get(id) {
+                Some(resident) => resident.drain.as_ref().and(pressed_at),
+                None => before.get(id).map(|at| pressed_at.unwrap_or(*at)),
+            };
+            self.displaced.extend(at.filter(|at| now < *at + RETURN_WITHIN).map(|at| (*id, at)));
+        }
     }
 
     fn note_models(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {

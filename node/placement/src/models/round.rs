@@ -3,6 +3,8 @@
 //! A drain has no recorded reason. Each round works out anew which models have to go, so a new leader continues a drain, and one
 //! that is no longer needed is cancelled.
 
+mod pressure;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -33,6 +35,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct Settled {
     revision: u64,
     rooms: Rooms,
+    allowed: Shares,
+    stranded: BTreeSet<ModelId>,
     models: Vec<Standing>,
     may_trade: bool,
     is_node_expected: bool,
@@ -58,11 +62,15 @@ pub(super) struct Round<'a> {
     may_trade: bool,
     now: Instant,
     rooms: Rooms,
+    /// The memory that nodes under pressure may use.
+    allowed: Shares,
+    /// The models whose weights are only on members that are down. They get no memory on the others.
+    stranded: BTreeSet<ModelId>,
     /// The models that are loaded or wanted, as far as their sizes are known.
     tenants: BTreeMap<ModelId, Tenant<'a>>,
     change: ResidencyChange,
     reasons: Vec<String>,
-    again_in: Duration,
+    again_in: Option<Duration>,
     settled: Option<Settled>,
 }
 
@@ -83,10 +91,12 @@ impl<'a> Round<'a> {
             may_trade: now >= changed_at + TRADE_AFTER,
             now,
             rooms: facts.rooms(),
+            allowed: facts.allowed_bytes(),
+            stranded: BTreeSet::new(),
             tenants: BTreeMap::new(),
             change: facts.extensions.unchanged_residency(&facts.state),
             reasons: Vec::new(),
-            again_in: PERIOD,
+            again_in: None,
             settled: None,
         }
     }
@@ -94,21 +104,29 @@ impl<'a> Round<'a> {
     /// The next step, and the inputs if the shares were found to be good.
     pub fn decide(mut self) -> (Step, Option<Settled>) {
         let (unchanged, wanted, added) = (self.change.clone(), self.wanted(), self.with_wish(&[Wish::Added]));
-        if self.residency.len() > 1 || !wanted.is_empty() || !added.is_empty() {
-            let models = self.residency.keys().chain(&wanted).chain(&added);
+        let displaced = self.planner.displaced.keys().filter(|id| !self.residency.contains_key(id));
+        let candidates: BTreeSet<_> = wanted.iter().chain(&added).chain(displaced).copied().collect();
+        // While nothing competes for memory, there is nothing to size and no rule depends on time.
+        let is_contested = self.residency.len() > 1 || !candidates.is_empty();
+        if is_contested || !self.allowed.is_empty() {
+            let models = self.residency.keys().chain(&candidates);
             self.tenants = models.filter_map(|&id| Some((id, self.tenant(id)?))).collect();
+            self.stranded = self.tenants.keys().copied().filter(|id| !self.facts.can_obtain(*id)).collect();
         }
+        let may_change = !self.tenants.is_empty()
+            || self.residency.values().any(|resident| resident.shares.is_some() || resident.drain.is_some());
+        self.again_in = (is_contested || (may_change && self.missing.is_expected)).then_some(PERIOD);
         self.follow_operators();
         if self.change == unchanged {
             if self.missing.is_unsure {
-                self.again_in = GAP;
-            } else if !self.load(&wanted) && !self.add(&added) {
+                self.again_in = self.again_in.and(Some(GAP));
+            } else if !self.load(&wanted) && !self.relieve() && !self.add(&added) && !self.bring_back() {
                 self.rebalance();
             }
         }
         let update = (self.change != unchanged).then_some(Update::Reside(self.change));
         let reason = if update.is_some() { self.reasons.join("; ") } else { String::new() };
-        (Step { update, reason, again_in: Some(self.again_in) }, self.settled)
+        (Step { update, reason, again_in: self.again_in }, self.settled)
     }
 
     /// Drains, unloads and removes what operators have asked for. That needs no budgets, so nothing holds it up.
@@ -158,7 +176,9 @@ impl<'a> Round<'a> {
             if !self.knows(self.residency.keys().chain([&id])) {
                 continue;
             }
-            match self.victims(Some(id)).or_else(|| self.victims_without_demand(id)) {
+            let is_stranded = self.stranded.contains(&id);
+            let victims = || self.victims(Some(id)).or_else(|| self.victims_without_demand(id));
+            match (!is_stranded).then(victims).flatten() {
                 Some(victims) if victims.is_empty() || (next.is_none() && self.are_drained(&victims)) => {
                     self.switch(&victims, Some(id));
                     return true;
@@ -167,7 +187,8 @@ impl<'a> Round<'a> {
                 None if self.missing.is_expected || !self.facts.extensions.wishes.contains_key(&id) => {}
                 None => {
                     self.change.dismiss.insert(id);
-                    self.say(format!("{} does not fit and is not loaded", self.facts.name(id)));
+                    let why = if is_stranded { "is on no member that is up" } else { "does not fit" };
+                    self.say(format!("{} {why} and is not loaded", self.facts.name(id)));
                 }
             }
         }
@@ -178,14 +199,7 @@ impl<'a> Round<'a> {
 
     /// Loads a newly registered model if that costs the others nothing. Returns whether it decided on one.
     fn add(&mut self, added: &[ModelId]) -> bool {
-        // What the others use is known once they are loaded.
-        let is_loading =
-            self.planner.stays.values().any(|stay| stay.ready_at.is_none() && !stay.turn_left(self.now).is_zero());
-        let is_known =
-            |id: &&ModelId| !self.residency.contains_key(id) && self.knows(self.residency.keys().chain([*id]));
-        let Some(&id) = added.iter().find(is_known).filter(|_| !is_loading && self.change.draining.is_empty()) else {
-            return false;
-        };
+        let Some(&id) = added.iter().find(|id| self.may_add(**id)) else { return false };
         let keeps_all = |(other, shares): (&ModelId, &Shares)| {
             let tenant = &self.tenants[other];
             let keeps = |(&node, &before): (&NodeId, &u64)| {
@@ -208,13 +222,29 @@ impl<'a> Round<'a> {
         true
     }
 
+    /// Whether now is the time to decide on a model that nobody waits for.
+    fn may_add(&self, model: ModelId) -> bool {
+        // What the others use is known once they are loaded.
+        let is_loading =
+            self.planner.stays.values().any(|stay| stay.ready_at.is_none() && !stay.turn_left(self.now).is_zero());
+        !is_loading
+            && self.change.draining.is_empty()
+            && !self.residency.contains_key(&model)
+            && !self.stranded.contains(&model)
+            && self.knows(self.residency.keys().chain([&model]))
+    }
+
     /// Follows changes of members, budgets, settings and demand while nothing waits to be loaded.
     fn rebalance(&mut self) {
         let loaded = self.with(&[], None);
         if loaded.len() < 2 || !self.knows(&loaded) {
             self.drain(&[], "");
             if loaded.len() == 1 {
+                let before = self.change.loaded.clone();
                 self.switch(&[], None);
+                if self.change.loaded != before {
+                    self.say("changed the shares".to_owned());
+                }
             }
             return;
         }
@@ -237,12 +267,16 @@ impl<'a> Round<'a> {
             present.values().filter_map(|shares| shares.get(node)).fold(0, |sum: u64, bytes| sum.saturating_add(*bytes))
         };
         let is_broken = self.rooms.iter().any(|(node, room)| given(node) > room.memory_bytes)
-            || present.iter().any(|(id, shares)| !self.tenants[id].is_served(shares, &self.rooms));
+            || present
+                .iter()
+                .any(|(id, shares)| !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms));
         let division = self.divide(loaded);
         // A node that restarts is back before others have fetched its part, so it is replaced only where that is free.
         let (victims, is_due) = match self.missing.is_expected {
             true => {
-                let is_best = |(id, shares): (&ModelId, &Shares)| self.level(*id, shares) == Some(BEST);
+                let is_best = |(id, shares): (&ModelId, &Shares)| {
+                    self.stranded.contains(id) || self.level(*id, shares) == Some(BEST)
+                };
                 (Vec::new(), is_broken && division.is_some_and(|division| division.iter().all(is_best)))
             }
             false => (
@@ -347,7 +381,7 @@ impl<'a> Round<'a> {
             self.unused_for(*id).map_or(Duration::ZERO, |unused| turn_left.min(GAP.saturating_sub(unused)))
         };
         match new.iter().map(wait).max().filter(|wait| !wait.is_zero()) {
-            Some(wait) => self.again_in = wait,
+            Some(wait) => self.again_in = Some(wait),
             None => {
                 for id in new {
                     self.change.draining.insert(id);
@@ -366,12 +400,14 @@ impl<'a> Round<'a> {
         }
         let models = self.with(victims, newcomer);
         if let [only] = models[..] {
-            self.change.loaded.insert(only, None);
+            let whole = self.facts.budgets();
+            let shares = self.without_pressed_nodes([(only, whole.clone())].into()).remove(&only);
+            self.change.loaded.insert(only, shares.filter(|shares| *shares != whole));
         } else if let Some(division) =
             self.divide(&models).filter(|_| newcomer.is_some() || victims.is_empty() || !self.missing.is_expected)
         {
             for (id, mut shares) in division {
-                shares.extend(self.on_leaving_nodes(id));
+                shares.extend(self.kept_shares(id));
                 self.change.loaded.insert(id, Some(shares));
             }
         }
@@ -380,14 +416,21 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The shares that a model keeps on nodes that are leaving, so that they serve until they have handed their part over.
-    fn on_leaving_nodes(&self, model: ModelId) -> Shares {
-        let leaving = self.facts.live().filter(|(node, _)| self.facts.state.members[node].leaving);
-        let kept = leaving.filter_map(|(node, facts)| {
-            let share = self.residency.get(&model)?.share(node);
-            Some((node, share.or(facts.budget.map(|budget| budget.memory_bytes))?))
+    /// The shares that a model keeps outside the division: on leaving nodes, which serve until they have handed their part
+    /// over, and on the absent nodes that it cannot do without.
+    fn kept_shares(&self, model: ModelId) -> Shares {
+        let (mut shares, down) = (self.logged_shares(model), self.facts.down());
+        shares.retain(|node, _| match down.contains(node) {
+            true => self.stranded.contains(&model),
+            false => self.facts.state.members.get(node).is_some_and(|member| member.leaving),
         });
-        kept.filter(|(_, bytes)| *bytes > 0).collect()
+        shares
+    }
+
+    /// The present shares of a model on all members.
+    fn logged_shares(&self, model: ModelId) -> Shares {
+        let shares = |resident: &Resident| resident.shares.clone().unwrap_or_else(|| self.facts.budgets());
+        self.residency.get(&model).map(shares).unwrap_or_default()
     }
 
     fn tenant(&self, model: ModelId) -> Option<Tenant<'a>> {
@@ -421,6 +464,8 @@ impl<'a> Round<'a> {
         Settled {
             revision: self.facts.extensions.revision,
             rooms: self.rooms.clone(),
+            allowed: self.allowed.clone(),
+            stranded: self.stranded.clone(),
             models: loaded.iter().map(model).collect(),
             may_trade: self.may_trade,
             is_node_expected: self.missing.is_expected,
@@ -441,12 +486,14 @@ impl<'a> Round<'a> {
     }
 
     fn tenants(&self, models: &[ModelId]) -> Vec<&Tenant<'a>> {
-        models.iter().filter_map(|id| self.tenants.get(id)).collect()
+        models.iter().filter(|id| !self.stranded.contains(id)).filter_map(|id| self.tenants.get(id)).collect()
     }
 
     fn divide(&self, models: &[ModelId]) -> Option<BTreeMap<ModelId, Shares>> {
         let shares = self.knows(models).then(|| divide(&self.tenants(models), &self.rooms))??;
-        Some(models.iter().copied().zip(shares).collect())
+        let (stranded, placed): (Vec<_>, Vec<_>) = models.iter().copied().partition(|id| self.stranded.contains(id));
+        let nothing = stranded.into_iter().map(|id| (id, Shares::new()));
+        Some(self.without_pressed_nodes(placed.into_iter().zip(shares).chain(nothing).collect()))
     }
 
     fn level(&self, model: ModelId, shares: &Shares) -> Option<Level> {

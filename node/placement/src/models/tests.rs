@@ -1,6 +1,8 @@
 //! A simulated mesh: the real planners and the real log state, with nodes that survey their shares as hosting does.
 
+mod absence;
 mod choices;
+mod pressure;
 mod worlds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +17,7 @@ use coel_store::{
 use super::*;
 use crate::budget::{DeviceOffer, Limits, ModelSizes, Offer, StageOffer};
 use crate::stages::tests::{DENSE, KV_TOKENS, SMALL, Shape};
-use crate::{Effect, HomeReport, Leader, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts};
+use crate::{Effect, Leader, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts};
 
 const TINY: Shape = Shape { layers: 4, hidden: 256, heads: [4, 2, 64], width: 256, ..SMALL };
 const A: ModelId = ModelId([1; 32]);
@@ -82,6 +84,7 @@ impl Mesh {
         self.update(&Update::RegisterModel { id, model, details: ModelDetails::default() });
         self.models.insert(id, ModelFacts { id, ..shape.model() });
         self.facts.sizes.insert(id, self.models[&id].sizes.clone());
+        self.facts.manifests.insert(id, self.models[&id].manifest.clone());
         self.node(1).complete.insert(id);
     }
 
@@ -229,10 +232,6 @@ impl Mesh {
             facts.members.get_mut(&node).unwrap().offer =
                 Some(Arc::new(Offer { trunk: None, complete_models, ..whole }));
         }
-        // The leader of a mesh's first model waits for measurements.
-        if self.residency()[&model] == Resident::new(0, None) {
-            facts.reports = Arc::new([(NodeId(1), HomeReport::default())].into());
-        }
         let unsurveyed = facts.clone();
         for (&node, own) in &self.facts.nodes {
             let Some(limits) = self.limits(node, model) else { continue };
@@ -278,6 +277,9 @@ impl Mesh {
             if !self.load_weights(model) && updates.is_empty() {
                 break;
             }
+        }
+        for (node, member) in self.scoped(model).0.members {
+            self.node(node.0).offers.extend(member.offer.map(|offer| (model, offer)));
         }
         self.check(model)
     }

@@ -71,11 +71,6 @@ impl Activity {
         demand
     }
 
-    /// Without what changes with every request. Nothing is decided by that in a mesh with one model.
-    pub fn without_requests(self) -> Self {
-        Self { running: 0, used: None, ..self }
-    }
-
     /// Whether a load or an eviction may be waiting for the difference from what was `said`.
     pub fn is_urgent_after(&self, said: &Self) -> bool {
         let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes);
@@ -83,9 +78,10 @@ impl Activity {
     }
 
     /// When the next advert is due, after the one that `said` something else at `said_at`. `None` if there is no news.
-    pub fn due(&self, said: &Self, said_at: Instant) -> Option<Instant> {
-        let at_once = self.is_urgent_after(said) || (self.running > 0 && said.running == 0);
-        let idle_since = self.used.filter(|_| self.running == 0 && self.used != said.used);
+    /// The start and end of use are told promptly only if the model `may_be_evicted` for another, which waits for its turn.
+    pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
+        let at_once = self.is_urgent_after(said) || (may_be_evicted && self.running > 0 && said.running == 0);
+        let idle_since = self.used.filter(|_| may_be_evicted && self.running == 0 && self.used != said.used);
         let each = [
             at_once.then_some(said_at),
             idle_since.map(|(since, _)| since + IDLE_AFTER),
@@ -109,16 +105,16 @@ mod tests {
             let (said, said_at) = (activity.clone(), now);
             now += SECOND;
             activity.set_requests(waiting, running, false, now);
-            let after = |activity: Activity, said: Activity| activity.due(&said, said_at).map(|due| due - said_at);
-            (after(activity.clone(), said.clone()), after(activity.clone().without_requests(), said.without_requests()))
+            let after = |may_be_evicted| activity.due(&said, said_at, may_be_evicted).map(|due| due - said_at);
+            (after(true), after(false))
         };
         assert_eq!(due(0, 0), (None, None));
         assert_eq!(due(1, 0), (Some(Duration::ZERO), Some(Duration::ZERO)));
         assert_eq!(due(2, 0).0, Some(COUNTS_GAP));
         assert_eq!(due(0, 2), (Some(Duration::ZERO), Some(Duration::ZERO)));
-        assert_eq!(due(0, 3), (Some(COUNTS_GAP), None), "a mesh with one model says nothing of requests");
-        assert_eq!(due(0, 0), (Some(SECOND + IDLE_AFTER), None));
-        assert_eq!(due(0, 1), (Some(Duration::ZERO), None));
+        assert_eq!(due(0, 3), (Some(COUNTS_GAP), Some(COUNTS_GAP)));
+        assert_eq!(due(0, 0), (Some(SECOND + IDLE_AFTER), Some(COUNTS_GAP)));
+        assert_eq!(due(0, 1), (Some(Duration::ZERO), Some(COUNTS_GAP)));
     }
 
     #[test]
@@ -126,7 +122,7 @@ mod tests {
         let (mut activity, now) = (Activity::default(), Instant::now());
         activity.set_requests(0, 1, false, now);
         activity.set_requests(0, 0, false, now + SECOND);
-        assert_eq!(activity.due(&Activity::default(), now), Some(now + SECOND + IDLE_AFTER));
+        assert_eq!(activity.due(&Activity::default(), now, true), Some(now + SECOND + IDLE_AFTER));
     }
 
     #[test]

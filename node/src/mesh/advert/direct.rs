@@ -48,7 +48,7 @@ async fn send(view: &MeshView) {
         let changes_offers = adverts.offers_other_than(&before);
         before = adverts.clone();
         while sends.try_join_next().is_some() {}
-        if !view.loads_on_demand() || sends.len() >= IN_FLIGHT_MAX {
+        if sends.len() >= IN_FLIGHT_MAX {
             continue;
         }
         let (state, leader, down) = (view.state(), view.leader(), view.down());

@@ -71,6 +71,11 @@ impl Heard {
         self.read(node, view, |member| member.gossiped.as_ref()?.budget)
     }
 
+    /// Whether `node` has announced its shutdown.
+    pub fn is_stopping(&self, node: NodeId, view: &PeerView) -> bool {
+        self.read(node, view, |member| member.gossiped.as_ref().is_some_and(|facts| facts.is_last))
+    }
+
     /// Takes a direct advert, unless a later one has overtaken it.
     pub(super) fn receive(&self, node: NodeId, adverts: ModelAdverts) {
         let mut members = self.members();

@@ -50,11 +50,36 @@ fn registered(log: &Log) -> Vec<ModelId> {
     log.state().borrow().models.keys().copied().collect()
 }
 
+/// Whether a request could evict a model, because it may be for one that is not loaded.
+fn may_evict(log: &Log) -> bool {
+    let now = log.replicated().borrow().clone();
+    now.state.models.keys().any(|id| now.extensions.resident(&now.state, *id).is_none())
+}
+
+/// The latest advert. Publishing ends only when the node stops, so dropping it announces the shutdown. Gossip sends that
+/// ahead of its farewell.
+struct Latest<'a>(&'a Handle, Facts);
+
+impl Latest<'_> {
+    fn gossip(&mut self, is_urgent: bool) {
+        if let Err(error) = self.0.set_facts(encode_within_limit(&mut self.1), is_urgent) {
+            warn!(%error, "this node's advertisement is too large to gossip");
+        }
+    }
+}
+
+impl Drop for Latest<'_> {
+    fn drop(&mut self) {
+        self.1.is_last = true;
+        self.gossip(true);
+    }
+}
+
 /// The offer and the activity of each of `models` that has an offer of its own.
 fn parts(own: &OwnOffer, models: &[ModelId]) -> Vec<(ModelId, OwnOffer, Activity)> {
     let part = |&id: &ModelId| {
         let offer = own.of_model(id)?;
-        let activity = if models.len() > 1 { offer.activity() } else { offer.activity().without_requests() };
+        let activity = offer.activity();
         Some((id, offer, activity))
     };
     models.iter().filter_map(part).collect()
@@ -81,20 +106,22 @@ impl Said {
             self.activities.get(id).is_some_and(|said| activity.is_urgent_after(said))
         };
         self.at = Instant::now();
-        if allowances != self.allowances || (models.len() > 1 && activities.iter().any(is_urgent)) {
+        if allowances != self.allowances || activities.iter().any(is_urgent) {
             self.urgent_until = self.at + URGENT_FOR;
         }
-        let is_news = activities != self.activities || adverts.offers_other_than(&self.adverts);
+        let is_news =
+            activities != self.activities || allowances != self.allowances || adverts.offers_other_than(&self.adverts);
         (self.adverts, self.activities, self.allowances) = (adverts, activities, allowances);
         is_news
     }
 
     /// Resolves when a change of activity is due to be said.
-    async fn until_due(&self, own: &OwnOffer, models: &[ModelId]) {
+    async fn until_due(&self, own: &OwnOffer, models: &[ModelId], may_evict: bool) {
         let mut changes = own.activity_changes();
         loop {
-            let due =
-                |(id, _, activity): (ModelId, OwnOffer, Activity)| activity.due(self.activities.get(&id)?, self.at);
+            let due = |(id, _, activity): (ModelId, OwnOffer, Activity)| {
+                activity.due(self.activities.get(&id)?, self.at, may_evict)
+            };
             let due = parts(own, models).into_iter().filter_map(due).min();
             tokio::select! {
                 () = sleep_until(due.unwrap_or(self.at).into()), if due.is_some() => return,
@@ -142,6 +169,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
     let (mut changes, mut standing) = (own.any_changes(), log.standing());
     let (mut state, mut voters) = (log.state(), log.voters());
     let (mut said, mut models) = (Said::new(), Vec::new());
+    let mut latest = Latest(&gossip, Facts::default());
     loop {
         state.mark_unchanged();
         voters.mark_unchanged();
@@ -156,7 +184,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
         }
         changes.mark_unchanged();
         let is_news = said.update(&own, &models);
-        let mut facts = Facts {
+        latest.1 = Facts {
             log: Some((log.mesh_id(), log.node_id(), log.progress())),
             has_lost_log: standing.borrow_and_update().is_lost(),
             addresses: unlogged(&log, own_addresses(&gossip, &announced)),
@@ -164,17 +192,15 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
         };
         // Rollbacks are noticed by the last progress that the others have heard of a voter.
         let is_urgent =
-            voters.borrow().contains(&log.node_id()) || !facts.addresses.is_empty() || said.at < said.urgent_until;
-        if let Err(error) = gossip.set_facts(encode_within_limit(&mut facts), is_urgent) {
-            warn!(%error, "this node's advertisement is too large to gossip");
-        }
+            voters.borrow().contains(&log.node_id()) || !latest.1.addresses.is_empty() || said.at < said.urgent_until;
+        latest.gossip(is_urgent);
         if is_news {
-            own.said().send_replace(Arc::new(facts.models));
+            own.said().send_replace(Arc::new(latest.1.models.clone()));
         }
         let changed = loop {
             let changed = tokio::select! {
                 changed = changes.changed() => break changed,
-                () = said.until_due(&own, &models) => break Ok(()),
+                () = said.until_due(&own, &models, may_evict(&log)) => break Ok(()),
                 changed = standing.changed() => break changed,
                 changed = listening.changed() => break changed,
                 changed = leader.changed() => changed,
@@ -230,16 +256,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_are_news_only_with_several_models() {
+    async fn requests_and_offers_are_news() {
         for count in [1, 2] {
             let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(count), Said::new());
             let offer = own.for_model(models[0]);
             assert!(said.update(&own, &models) && !said.update(&own, &models));
             let idle = said.adverts.clone();
             offer.set_activity(0, 1, false);
-            assert_eq!((said.update(&own, &models), said.adverts.is_newer_than(&idle)), (count > 1, count > 1));
+            assert!(said.update(&own, &models) && said.adverts.is_newer_than(&idle));
             offer.set_activity(1, 1, false);
-            said.until_due(&own, &models).await;
+            said.until_due(&own, &models, false).await;
             assert!(said.update(&own, &models) && said.adverts.each[&models[0]].demand.waiting == 1);
             offer.set_trunk(Precision::Q8);
             assert!(said.update(&own, &models));

@@ -263,3 +263,29 @@ fn an_offer_is_recorded_once_the_plan_for_it_is_deployed() {
         assert_eq!((mesh.settle(), considered(&mesh).is_some()), (vec!["deploy"], true));
     }
 }
+
+#[test]
+fn a_clean_shutdown_is_replaced_at_once_from_disk_and_undone_by_a_restart() {
+    for (shape, split) in [(SMALL, Split::Auto), (DENSE, Split::Auto), (SMALL, Split::Experts)] {
+        let mut mesh = Mesh::new(shape, vec![holding(shape, 0.7); 2]).with(split, 2);
+        let before = mesh.layout();
+        mesh.set(2, Liveness::Down);
+        mesh.context.stopped.insert(NodeId(2));
+        assert!(!mesh.settle().is_empty() && mesh.layout().nodes().all(|node| node.0 == 1));
+        mesh.context.stopped.clear();
+        mesh.start(2, Node { speed: 1.2, ..holding(shape, 0.7) });
+        mesh.after(5);
+        assert_eq!(mesh.layout(), before);
+    }
+}
+
+#[test]
+fn a_clean_shutdown_is_waited_for_if_others_would_download_or_are_too_small() {
+    for nodes in [vec![holding(DENSE, 0.55); 3], vec![holding(DENSE, 0.25); 2]] {
+        let mut mesh = Mesh::new(DENSE, nodes).with(Split::Layers, 1);
+        assert_eq!(mesh.staged_nodes().len(), mesh.nodes.len());
+        mesh.set(2, Liveness::Down);
+        mesh.context.stopped.insert(NodeId(2));
+        assert_eq!(([mesh.settle(), mesh.after(29)].concat(), mesh.report.awaited), (vec![], [NodeId(2)].into()));
+    }
+}

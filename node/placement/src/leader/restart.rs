@@ -1,0 +1,48 @@
+//! Remembers the layout from before a clean shutdown, so that a node that returns gets the weights that are on its disk.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use coel_store::{NodeId, Stages};
+
+use crate::facts::context::MeshContext;
+use crate::facts::inputs::MeshFacts;
+use crate::facts::since::REPLACE_AFTER;
+use crate::plan::Current;
+
+/// The nodes that were replaced after a clean shutdown, and the layout that they were part of.
+#[derive(Debug, Default)]
+pub(super) struct Restart {
+    nodes: BTreeSet<NodeId>,
+    stages: Stages,
+    replicas: Current,
+    /// When the first of them returned. Offers change a few times after that, so several plans start from this layout.
+    back_at: Option<Instant>,
+}
+
+impl Restart {
+    pub fn observe(&mut self, facts: &MeshFacts, context: &MeshContext, gone: &BTreeSet<NodeId>, now: Instant) {
+        self.nodes.retain(|node| facts.state.members.contains_key(node));
+        self.back_at = (!self.nodes.is_subset(gone)).then(|| self.back_at.unwrap_or(now));
+        if self.back_at.is_some_and(|at| now >= at + REPLACE_AFTER) {
+            *self = Self::default();
+        }
+        let Some(placed) = &facts.state.placement else { return };
+        let deployment = context.extensions.deployment(placed.model);
+        let holds = |node: &NodeId| placed.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some();
+        let nodes: BTreeSet<_> = context.stopped.intersection(gone).copied().filter(holds).collect();
+        if !nodes.is_subset(&self.nodes) {
+            *self = Self { nodes, stages: deployment.stages.clone(), replicas: placed.replicas.clone(), back_at: None };
+        }
+    }
+
+    /// The stages to prefer, right after a return.
+    pub fn stages(&self) -> Option<&Stages> {
+        self.back_at.and(Some(&self.stages)).filter(|stages| !stages.is_empty())
+    }
+
+    /// The replicas to plan from, right after a return.
+    pub fn replicas(&self) -> Option<&Current> {
+        self.back_at.and(Some(&self.replicas))
+    }
+}

@@ -1,0 +1,152 @@
+//! What a node under memory pressure gives up before its models page or lose precision: spare copies, then idle models.
+//!
+//! Models are always fitted to the whole budgets, and pressure only takes away what the mesh can do without. It therefore never
+//! keeps a request from being served.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coel_store::{ModelId, NodeId};
+
+use super::{ACTIVE_FOR, PERIOD, Round};
+use crate::models::needs::{BEST, FLOOR, Room};
+use crate::models::packing::Shares;
+
+/// While memory is about to run out, a model is idle after this long instead of [`ACTIVE_FOR`].
+const CRITICAL_IDLE: Duration = Duration::from_secs(20);
+/// A node takes a model back only if its allowance exceeds the need by one part in so many.
+const MARGIN: u64 = 16;
+
+type Division = BTreeMap<ModelId, Shares>;
+
+impl Round<'_> {
+    /// Withdraws one spare copy, or evicts one idle model, from a node that is short. Returns whether there is one.
+    pub(super) fn relieve(&mut self) -> bool {
+        for (node, allowed) in self.allowed.clone() {
+            let mut models = self.with(&[], None);
+            models.retain(|id| self.tenants.get(id).is_some_and(|tenant| tenant.has_share(node)));
+            if !self.is_short(node, allowed, &models) {
+                continue;
+            }
+            self.again_in = Some(PERIOD);
+            models.retain(|id| self.held_bytes(*id, node) > 0);
+            models.sort_by_key(|id| (self.residency[id].drain.is_none(), Reverse(self.idle(*id))));
+            let why = format!("because {} is short of memory", self.facts.state.labels().of(node));
+            if let Some(&id) = models.iter().find(|id| self.is_spare(**id, node)) {
+                let mut shares = self.logged_shares(id);
+                shares.remove(&node);
+                self.change.loaded.insert(id, Some(shares));
+                self.say(format!("withdrew a copy of {} {why}", self.facts.name(id)));
+                return true;
+            }
+            if let Some(&id) = models.iter().find(|id| self.may_unload(**id, node)) {
+                match self.is_drained(id) {
+                    true => self.switch(&[id], None),
+                    false => self.drain(&[id], &why),
+                }
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Loads a displaced model that fits the allowances and costs the others no precision. Returns whether there is one.
+    pub(super) fn bring_back(&mut self) -> bool {
+        let keeps_level = |(id, shares): (&ModelId, &Shares)| {
+            self.tenants[id].shares.as_ref().is_none_or(|before| self.level(*id, shares) >= self.level(*id, before))
+        };
+        let can_return = |id: &ModelId| {
+            let fits = |division: Division| {
+                division.iter().all(keeps_level) && division[id].keys().all(|node| self.has_room(*node, &division))
+            };
+            // A division can take long, and this runs every second for as long as the pressure lasts.
+            self.may_add(*id)
+                && self.planner.former[id].iter().all(|node| self.has_room_for_placed(*node, *id))
+                && self.divide(&self.with(&[], Some(*id))).is_some_and(fits)
+        };
+        let Some(id) = self.planner.displaced.keys().copied().find(can_return) else { return false };
+        self.switch(&[], Some(id));
+        true
+    }
+
+    /// `division` without the new shares that a node has no room for and a model has no need of.
+    pub(super) fn without_pressed_nodes(&self, mut division: Division) -> Division {
+        for &node in self.allowed.keys() {
+            for (id, _) in self.tenants.iter().filter(|(_, tenant)| !tenant.has_share(node)) {
+                let is_needless =
+                    |shares: &Shares| shares.contains_key(&node) && self.can_do_without(*id, shares, node);
+                if division.get(id).is_some_and(is_needless) && !self.has_room(node, &division) {
+                    division.entry(*id).or_default().remove(&node);
+                }
+            }
+        }
+        division
+    }
+
+    /// Whether `models` exceed the allowance, and still would once their own planners have shed spare experts. Each of those
+    /// works within a part of the allowance that is proportional to its share.
+    fn is_short(&self, node: NodeId, allowed: u64, models: &[ModelId]) -> bool {
+        let share = |id: &ModelId| u128::from(self.logged_shares(*id).get(&node).copied().unwrap_or(0));
+        let all: u128 = models.iter().map(share).sum();
+        let exceeds_its_part = |id: &ModelId| {
+            let sheds = !self.tenants[id].is_staged && self.is_spare(*id, node);
+            let least = if sheds { self.trunk_bytes(*id, node) } else { self.held_bytes(*id, node) };
+            u128::from(least).saturating_mul(all) > u128::from(allowed) * share(id)
+        };
+        models.iter().map(|id| self.held_bytes(*id, node)).fold(0, u64::saturating_add) > allowed
+            && models.iter().any(exceeds_its_part)
+    }
+
+    /// The memory that a loaded model takes on `node`, which may have its trunk and no experts.
+    fn held_bytes(&self, model: ModelId, node: NodeId) -> u64 {
+        self.tenants[&model].used(node).max(self.trunk_bytes(model, node))
+    }
+
+    /// The memory that a model without stages takes on `node` before any experts.
+    fn trunk_bytes(&self, model: ModelId, node: NodeId) -> u64 {
+        let tenant = &self.tenants[&model];
+        let trunk = self.facts.nodes[&node].offers.get(&model).and_then(|offer| offer.trunk);
+        trunk.filter(|_| !tenant.is_staged).map_or(0, |at| tenant.needs.share_for(node, &tenant.needs.all(), at, 0))
+    }
+
+    /// Whether the others serve a model as well without `node`. A training run needs the layers where they are.
+    fn is_spare(&self, model: ModelId, node: NodeId) -> bool {
+        !self.facts.demand(model).any(|(_, demand)| demand.kept)
+            && self.can_do_without(model, &self.logged_shares(model), node)
+            && self.facts.is_served_without(model, node)
+    }
+
+    fn can_do_without(&self, model: ModelId, shares: &Shares, node: NodeId) -> bool {
+        let mut others = shares.clone();
+        others.remove(&node);
+        self.level(model, &others) >= self.level(model, shares).max(Some(FLOOR))
+    }
+
+    fn may_unload(&self, model: ModelId, node: NodeId) -> bool {
+        let after = if self.facts.nodes[&node].allowance.critical { CRITICAL_IDLE } else { ACTIVE_FOR };
+        let ready_at = self.planner.stays.get(&model).and_then(|stay| stay.ready_at);
+        !self.tenants[&model].is_pinned
+            && self.idle(model) >= after
+            && ready_at.is_some_and(|at| self.now >= at + after)
+    }
+
+    /// Whether the allowance of `node` covers all that the models may load within their shares of it.
+    fn has_room(&self, node: NodeId, division: &Division) -> bool {
+        let most = |(id, shares): (&ModelId, &Shares)| {
+            let room = Room { memory_bytes: *shares.get(&node)?, disk_bytes: None };
+            Some(self.tenants.get(id)?.needs.share_alone(node, room, BEST).unwrap_or(room.memory_bytes))
+        };
+        self.covers(node, division.iter().filter_map(most))
+    }
+
+    /// Whether it covers the loaded models, and the placement that `model` has kept.
+    fn has_room_for_placed(&self, node: NodeId, model: ModelId) -> bool {
+        let placed = self.tenants[&model].placed.get(&node).copied();
+        self.covers(node, self.tenants.values().map(|tenant| tenant.used(node)).chain(placed))
+    }
+
+    fn covers(&self, node: NodeId, bytes: impl Iterator<Item = u64>) -> bool {
+        self.allowed.get(&node).is_none_or(|allowed| bytes.fold(0, u64::saturating_add) <= allowed - allowed / MARGIN)
+    }
+}
