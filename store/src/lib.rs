@@ -3,9 +3,8 @@
 //! Two halves, which meet only in ids:
 //!
 //! - **The placement log.** Members, invites, models and the placement of every expert are one replicated value,
-//!   [`State`], moved by [`Command`]s through one pure function, [`apply`]. [`Log`] drives Raft beneath it: on disk in
-//!   sled, and to other members over a [`Transport`] that the node crate implements. Settings and records that
-//!   `State` has no field for are [`Extensions`], changed by [`Update`]s in the same log.
+//!   changed by [`Command`]s and [`Update`]s through one pure step. [`State`] and [`Extensions`] are views of it. [`Log`]
+//!   drives Raft beneath it: on disk in sled, and to other members over a [`Transport`] that the node crate implements.
 //! - **The weights.** A [`Manifest`] lists every blob of a model with its hashes. [`Blobs`] keeps them as
 //!   content-addressed files, or as references into a checkpoint that is on this disk already, and calls nothing verified
 //!   that it has not just hashed.

@@ -31,7 +31,7 @@ pub(super) struct Sources {
     pub voters: BTreeSet<NodeId>,
     /// Those of the last completed change, at the start.
     pub settled_voters: BTreeSet<NodeId>,
-    /// Where the state and the extensions are published.
+    /// Where the state is published.
     pub published: Published,
 }
 

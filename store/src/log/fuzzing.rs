@@ -12,12 +12,11 @@ use super::raft::types::{Entry, LogId, Payload, Vote};
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer};
 use crate::precision::Precision;
 use crate::state::command::Command;
-use crate::state::extensions::apply::apply_update;
 use crate::state::extensions::{
-    Cause, Deployment, Extensions, Layout, Move, ResidencyChange, RunningStage, Slot, Split, Stage, Update,
-    UpdateRefusal, Wish,
+    Cause, Layout, Move, ResidencyChange, RunningStage, Slot, Split, Stage, Update, UpdateRefusal, Wish,
 };
-use crate::state::{Member, Model, ModelDetails, Replicated, State};
+use crate::state::mesh::MeshState;
+use crate::state::{Member, Model, ModelDetails};
 
 /// Whether a member's call is sound.
 pub fn accepts_call(bytes: &[u8]) -> bool {
@@ -108,15 +107,6 @@ fn sample_model_updates() -> Vec<Update> {
     ]
 }
 
-fn sample_models() -> Replicated {
-    let members = [1, 2].map(|node| (NodeId(node), Member::default())).into();
-    let (mut state, mut extensions) = (State { members, ..State::default() }, Extensions::default());
-    for update in sample_model_updates() {
-        apply_update(&mut state, &mut extensions, &update, None).expect("the samples are valid");
-    }
-    Replicated::new(state, extensions)
-}
-
 fn sample_layout() -> Layout {
     let stages = [(Slot::new(NodeId(1), 0), Stage::new(0..2, Precision::Q8))].into();
     Layout::new(stages, [(ExpertId::new(0, 1), [(NodeId(1), Precision::Q8)].into())].into())
@@ -146,22 +136,23 @@ pub fn replies() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// Some snapshots.
+/// Some snapshots. The corpus has those of earlier formats.
 pub fn snapshots() -> Vec<Vec<u8>> {
-    let model = ModelId([1; 32]);
-    let extensions = Extensions {
-        replicas: Some(3),
-        frozen: Some((model, [(ExpertId::new(0, 1), Precision::Q8)].into())),
-        routing: [(model, vec![vec![1, 2]])].into(),
-        routing_checkpoints: [(model, vec![vec![2, 1]])].into(),
-        details: [(model, sample_details())].into(),
-        moves: [sample_move()].into(),
-        move_totals: [(Cause::MemoryPressure, 212)].into(),
-        split: Split::Layers,
-        deployments: [(model, Deployment { stages: sample_layout().stages, ..Deployment::default() })].into(),
-        ..Extensions::default()
-    };
-    [Replicated::default(), Replicated::new(State::default(), extensions), sample_models()]
-        .map(|replicated| state_machine::snapshot_bytes(&replicated, &Default::default()).unwrap_or_default())
-        .into()
+    let (id, members) = (ModelId([1; 32]), [1, 2].map(|node| (NodeId(node), Member::default())).into());
+    let model = Model { name: "1".into(), popularity: vec![vec![1, 2]], ..Model::default() };
+    let updates = [
+        Update::Split(Split::Layers),
+        Update::RegisterModel { id, model, details: sample_details() },
+        Update::Deploy { expect: crate::Epoch(0), model: id, layout: sample_layout() },
+        Update::Considered { model: id, offers: [(NodeId(1), 1 << 20)].into() },
+        Update::Routing { model: id, counts: vec![vec![2, 1]] },
+        Update::Freeze(true),
+        Update::Moves(vec![sample_move()]),
+    ];
+    let mut state = MeshState { members, ..MeshState::default() };
+    for update in updates.into_iter().chain(sample_model_updates()) {
+        state.apply_update(&update, None).expect("the samples are valid");
+    }
+    let encode = |state| state_machine::snapshot_bytes(&state, &Default::default()).unwrap_or_default();
+    [MeshState::default(), state].map(encode).into()
 }

@@ -29,9 +29,10 @@ use super::voting::voters::{Change, Group, Presence, majority};
 use crate::disk::{Disk, FullDisk, WhenFull};
 use crate::ids::{MeshId, ModelId, NodeId, Peer};
 use crate::runtime;
+use crate::state::MemberInfo;
 use crate::state::command::{Command, Outcome};
-use crate::state::extensions::{Extensions, Update, UpdateRefusal};
-use crate::state::{MemberInfo, Replicated, State};
+use crate::state::extensions::{Update, UpdateRefusal};
+use crate::state::mesh::MeshState;
 use crate::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -54,13 +55,7 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A handle on this node's log; cloning it is cheap.
 #[derive(Clone)]
-pub struct Log(pub(super) Arc<LocalMember>, Option<Arc<Scope>>);
-
-/// The model that a handle is limited to, and the channels of its projection.
-struct Scope {
-    model: ModelId,
-    channels: Subscription,
-}
+pub struct Log(pub(super) Arc<LocalMember>, Option<ModelId>);
 
 impl Log {
     /// Whether the data folder `dir` belongs to a mesh.
@@ -264,9 +259,8 @@ impl Log {
             timeline: Arc::default(),
             identity,
             timing,
-            state: published.subscribe().state,
-            whole: published.subscribe(),
-            projections: published.projections(),
+            state: published.applied(),
+            published: published.subscribe(),
             leader: followed.leader,
             voters: followed.voters,
             settled_voters: followed.settled_voters,
@@ -301,11 +295,10 @@ impl Log {
 
     /// A handle on the same log as if `model` were its only model.
     ///
-    /// It reads the [projection](Extensions::project), and is not woken by entries that leave that unchanged. Commands and updates
+    /// It reads the [projection](crate::Extensions::project), and is not woken by entries that leave that unchanged. Commands and updates
     /// that name no model, such as `Ready` and `Freeze`, apply to `model` instead of the default model.
     pub fn for_model(&self, model: ModelId) -> Self {
-        let scope = Scope { model, channels: self.0.projections.subscribe(model) };
-        Self(Arc::clone(&self.0), Some(Arc::new(scope)))
+        Self(Arc::clone(&self.0), Some(model))
     }
 
     /// A handle on the whole log.
@@ -315,34 +308,16 @@ impl Log {
 
     /// The model that this handle is [limited to](Self::for_model).
     pub fn model(&self) -> Option<ModelId> {
-        self.1.as_ref().map(|scope| scope.model)
+        self.1
     }
 
-    fn channels(&self) -> &Subscription {
-        self.1.as_ref().map_or(&self.0.whole, |scope| &scope.channels)
+    pub(crate) fn published(&self) -> &Subscription {
+        &self.0.published
     }
 
-    /// The model that this handle's proposals must name, if any.
+    /// The model for proposals that name none. It is `None` only while no model is registered.
     fn model_to_name(&self) -> Option<ModelId> {
-        let whole = self.0.whole.replicated.borrow();
-        whole.extensions.model_to_name(&whole.state, self.model())
-    }
-
-    /// The [state](Self::state) and the [extensions](Self::extensions) as of one entry. Reading them one after the other can
-    /// mix two models if the default changes in between.
-    pub fn replicated(&self) -> watch::Receiver<Replicated> {
-        self.channels().replicated.clone()
-    }
-
-    /// The state up to the last entry that this node has applied. It may lag behind the leader's.
-    pub fn state(&self) -> watch::Receiver<Arc<State>> {
-        self.channels().state.clone()
-    }
-
-    /// The extensions up to the last entry that this node has applied. They are published before the [state](Self::state) of
-    /// the same entry, and only when they change.
-    pub fn extensions(&self) -> watch::Receiver<Arc<Extensions>> {
-        self.channels().extensions.clone()
+        self.model().or_else(|| self.0.state.borrow().default)
     }
 
     /// The leader, if one is known. This node itself counts as the leader only while a majority has answered it within
@@ -443,18 +418,16 @@ impl Log {
     /// harmless when repeated.
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         async move {
-            let operation = match self.model_to_name().filter(|_| command.is_per_model()) {
-                Some(model) => {
-                    let model = if let Command::Place { model, .. } = command { model } else { model };
-                    Operation::Update(Update::Command { model, command })
-                }
+            let model = match command {
+                Command::Place { model, .. } => self.model().and(Some(model)),
+                _ => self.model_to_name().filter(|_| command.is_per_model()),
+            };
+            let operation = match model {
+                Some(model) => Operation::Update(Update::Command { model, command }),
                 None => Operation::Command(command),
             };
-            match propose::propose(&self.0, operation, deadline).await? {
-                Ok(outcome) => Ok(outcome),
-                Err(UpdateRefusal::General(refusal)) => Ok(Outcome::Refused(refusal)),
-                Err(refusal) => Err(ProposeError::Fatal(format!("a command was refused as an update: {refusal}"))),
-            }
+            let outcome = propose::propose(&self.0, operation, deadline).await?.or_else(UpdateRefusal::into_outcome);
+            outcome.map_err(|refusal| ProposeError::Fatal(format!("a command was refused as an update: {refusal}")))
         }
         .boxed()
     }
@@ -478,7 +451,7 @@ impl Log {
             match propose::propose(&self.0, Operation::Update(update), deadline).await? {
                 Ok(Outcome::Refused(refusal)) => Ok(Err(refusal.into())),
                 Ok(Outcome::Epoch(previous)) if is_sync => {
-                    let mut state = self.0.state.clone();
+                    let mut state = self.0.published.state.clone();
                     let applied = async { state.wait_for(|state| state.applied.index > previous.0).await.map(drop) };
                     match runtime::timeout_at(started + deadline, applied).await {
                         Ok(Ok(())) => Ok(Ok(())),
@@ -571,7 +544,7 @@ impl Log {
         silent.into_iter().find(|node| is_minority || !voting.contains(node))
     }
 
-    async fn change(&self, change: Change, state: &State) -> Result<(), LogError> {
+    async fn change(&self, change: Change, state: &MeshState) -> Result<(), LogError> {
         let changes = match change {
             Change::AddLearners(nodes) => ChangeMembers::AddNodes(
                 nodes

@@ -4,7 +4,7 @@ use super::calls::admission_cache::AdmissionCache;
 use super::lag::Timeline;
 use super::raft::links::Links;
 use super::raft::network::Transport;
-use super::raft::published::{Projections, Subscription};
+use super::raft::published::Subscription;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::types::{LogId, TypeConfig, Vote};
 use super::rollback::recall::Recollection;
@@ -14,7 +14,7 @@ use super::voting::elections::Elections;
 use super::voting::voters::Presence;
 use crate::disk::{Disk, FullDisk};
 use crate::ids::{NodeId, Peer};
-use crate::state::State;
+use crate::state::mesh::MeshState;
 use crate::sync::lock;
 use openraft::{LogIdOptionExt, Raft};
 use std::cmp::Ordering;
@@ -33,10 +33,9 @@ pub(super) struct LocalMember {
     pub timeline: Arc<Mutex<Timeline>>,
     pub identity: Identity,
     pub timing: Timing,
-    pub state: watch::Receiver<Arc<State>>,
-    /// The channels of the whole log.
-    pub whole: Subscription,
-    pub projections: Projections,
+    /// At least as new as anything that a reader of the log has seen.
+    pub state: watch::Receiver<Arc<MeshState>>,
+    pub published: Subscription,
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,

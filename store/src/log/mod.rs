@@ -35,11 +35,13 @@ mod rollback;
 mod timing;
 mod voting;
 
+pub use crate::compat::recovery::Recovery;
 pub use calls::propose::ProposeError;
 pub use error::{DamagedLog, LogError};
-pub use folder::recover::{LogEnd, Recovery};
+pub use folder::recover::LogEnd;
 pub use handle::Log;
 pub use raft::network::{Transport, Unreachable};
+pub(crate) use raft::published::{Subscription, View};
 pub use raft::rpc::{RPC_BYTES_MAX, RPC_VERSION, RpcRefusal};
 pub use raft::state_machine::SNAPSHOT_FORMAT;
 pub use raft::types::ENTRY_FORMAT;

@@ -3,6 +3,7 @@
 mod damage;
 mod follow;
 mod power_cut;
+mod replay;
 mod suite;
 
 /// `base` plus `COEL_SEED`, which selects other faults.

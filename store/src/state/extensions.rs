@@ -1,91 +1,25 @@
-//! Replicated data that is kept beside [`State`](super::State), and the updates that change it.
+//! [`Update`], the proposals that [`Command`] has no variant for, and the values that they carry.
 //!
-//! `State`, `Command` and `Refusal` are exhaustive public types, so they cannot grow. New log schema goes here instead: a
-//! field of [`Extensions`], a variant of [`Update`], and its step in [`apply`]. Extensions share the log, the snapshots and
-//! recovery with the state. A new field needs a default for older snapshots, and any addition raises `ENTRY_FORMAT`,
-//! `SNAPSHOT_FORMAT` and `RPC_VERSION`, because older builds cannot decode it.
+//! `Command` and `Refusal` are exhaustive public types, so a new kind of entry is a variant of `Update`. Older builds cannot
+//! decode it, so it raises `ENTRY_FORMAT` and `RPC_VERSION`.
 
-pub mod apply;
 mod deployment;
 mod models;
 mod moves;
 
+pub use crate::compat::extensions::{Extensions, apply};
+pub(super) use deployment::stages_of;
 pub use deployment::{
     AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages, UnknownSplit,
 };
 pub use models::{Drain, Removed, ResidencyChange, Resident, Shares, Wish};
 pub use moves::{Cause, Move};
 
-use super::command::{Command, Refusal};
+use super::command::{Command, Outcome, Refusal};
 use super::{Model, ModelDetails};
-use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
-use crate::precision::Precision;
+use crate::ids::{Epoch, ModelId, NodeId};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::LazyLock;
-
-/// Mesh settings and records that are replicated with the state. `Default` is a log without updates.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Extensions {
-    /// The target number of replicas per expert, if it was set. See [`Self::replicas()`].
-    pub replicas: Option<u8>,
-    /// The frozen precision of each expert of the default model. Experts that had no replica when it was frozen are absent.
-    pub frozen: Option<(ModelId, BTreeMap<ExpertId, Precision>)>,
-    /// Popularity blended with live routing counts, `[layer][expert]` like [`Model::popularity`].
-    pub routing: BTreeMap<ModelId, Vec<Vec<u32>>>,
-    /// Blended routing counts that are newer than `routing` but not worth a new plan. The planner does not read them.
-    pub routing_checkpoints: BTreeMap<ModelId, Vec<Vec<u32>>>,
-    /// The optional parts of each model's registration. Models without any are absent.
-    pub details: BTreeMap<ModelId, ModelDetails>,
-    /// The default model's latest [`Self::MOVES_KEPT`] moves, oldest first.
-    pub moves: VecDeque<Move>,
-    /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created, by cause.
-    pub move_totals: BTreeMap<Cause, u64>,
-    /// How the planner may divide models among nodes.
-    pub split: Split,
-    /// The stages and adapters of each model. A model that is absent has the default [`Deployment`].
-    pub deployments: BTreeMap<ModelId, Deployment>,
-    /// Further names of registered models. None is also a model's name.
-    pub aliases: BTreeMap<String, ModelId>,
-    /// The models that are never evicted.
-    pub pinned: BTreeSet<ModelId>,
-    /// What the planner has yet to do with each model.
-    pub wishes: BTreeMap<ModelId, Wish>,
-    /// Unregistered models that some member has yet to delete.
-    pub removed: BTreeMap<ModelId, Removed>,
-    /// Counts the changes of everything that a [`ResidencyChange`] is planned from, except for drain reports.
-    pub revision: u64,
-    /// The latest [`Resident::load`].
-    pub(crate) loads: u64,
-    pub(crate) table: Option<models::ModelTable>,
-}
-
-impl Extensions {
-    /// The target number of replicas per expert until one is set.
-    pub const REPLICAS_DEFAULT: u8 = 2;
-    /// The largest target. A placement lists every replica and must fit into one log entry.
-    pub const REPLICAS_MAX: u8 = 16;
-    /// How many moves are kept.
-    pub const MOVES_KEPT: usize = 64;
-
-    /// The target number of replicas per expert.
-    pub fn replicas(&self) -> usize {
-        self.replicas.unwrap_or(Self::REPLICAS_DEFAULT).into()
-    }
-
-    /// The deployment of `model`.
-    pub fn deployment(&self, model: ModelId) -> &Deployment {
-        static DEFAULT: LazyLock<Deployment> = LazyLock::new(Deployment::default);
-        self.deployments.get(&model).unwrap_or(&DEFAULT)
-    }
-
-    /// The frozen precision assignment, if there is one for `model`.
-    pub fn frozen_for(&self, model: ModelId) -> Option<&BTreeMap<ExpertId, Precision>> {
-        self.frozen.as_ref().filter(|(frozen, _)| *frozen == model).map(|(_, precisions)| precisions)
-    }
-}
+use std::collections::BTreeMap;
 
 /// A log entry that changes the [`Extensions`]. Applying one twice has the same effect as applying it once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -302,7 +236,7 @@ pub enum UpdateRefusal {
     #[error(transparent)]
     General(#[from] Refusal),
     /// The replica count is out of range.
-    #[error("the number of replicas must be between 1 and {max}, not {0}", max = Extensions::REPLICAS_MAX)]
+    #[error("the number of replicas must be between 1 and {max}, not {0}", max = super::mesh::REPLICAS_MAX)]
     Replicas(u8),
     /// No expert is placed.
     #[error("no experts are placed yet, so there is no precision assignment to freeze")]
@@ -347,6 +281,11 @@ pub enum UpdateRefusal {
 }
 
 impl UpdateRefusal {
+    /// The refusal as the outcome of a command, if commands have it too.
+    pub(crate) fn into_outcome(self) -> Result<Outcome, Self> {
+        if let Self::General(refusal) = self { Ok(Outcome::Refused(refusal)) } else { Err(self) }
+    }
+
     /// What the user can do about it.
     pub fn remedy(&self) -> &'static str {
         match self {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::State;
 use crate::NodeId;
 
 /// Longer names lose their middle.
@@ -64,13 +63,6 @@ impl NodeLabels {
     pub fn matches(text: &str, node: NodeId, name: &str) -> bool {
         let is_name = |text: &str| text == name || text == shortened(name);
         is_name(text) || text.strip_suffix(&format!("#{node}")).is_some_and(is_name)
-    }
-}
-
-impl State {
-    /// The labels of the members.
-    pub fn labels(&self) -> NodeLabels {
-        NodeLabels::new(self.members.iter().map(|(&node, member)| (node, member.name.as_str())))
     }
 }
 

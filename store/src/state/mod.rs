@@ -2,11 +2,12 @@
 //!
 //! | module | idea |
 //! |---|---|
-//! | this one | [`State`], the value that the placement log replicates |
-//! | [`command`] | what can be asked of it, and what it can answer |
-//! | [`apply`] | the pure step from a state and a command to the next state; who may ask for what |
-//! | [`extensions`] | data that is replicated beside the state, and its updates |
-//! | `replicated` | [`Replicated`], both as of one entry |
+//! | `mesh` | `MeshState`, the value that the log replicates, with a record for each model |
+//! | this one, [`extensions`] | the parts of that value |
+//! | [`command`], [`extensions`] | what members propose, as it is encoded, and what they are answered |
+//! | `change` | the one form into which every entry decodes |
+//! | [`apply`] | the pure step from a state and a change to the next state; who may ask for what |
+//! | `legacy` | what entries and snapshots of earlier formats mean |
 //!
 //! The state holds decisions only: liveness, load and the content of disks never enter it. Equal logs give equal states,
 //! down to the encoded byte.
@@ -15,51 +16,19 @@
 //! replica is `ready` only by its own node's word, at the precision that the node said; only the leader places.
 
 pub mod apply;
+mod change;
 pub mod command;
 pub mod extensions;
 pub(crate) mod labels;
-mod replicated;
+pub(crate) mod legacy;
+pub(crate) mod mesh;
 
-pub use replicated::Replicated;
+pub use crate::compat::views::{Replicated, State};
 
-use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
-use crate::precision::{Bounds, Precision, Preference};
+use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer};
+use crate::precision::Precision;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Most former meshes that are remembered.
-const FORMER_MAX: usize = 8;
-
-/// The replicated state. `Default` is a log before its first command.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct State {
-    /// Which mesh this is; all zero before it is created.
-    pub mesh: MeshId,
-    /// The nodes that were admitted and have not left.
-    pub members: BTreeMap<NodeId, Member>,
-    /// The id of the next newcomer.
-    pub next_node_id: u64,
-    /// Open and used-up invites by the hash of their token.
-    pub invites: BTreeMap<TokenHash, Invite>,
-    /// The registered models.
-    pub models: BTreeMap<ModelId, Model>,
-    /// Where the experts of the default model live, once that is decided.
-    pub placement: Option<Placement>,
-    /// At which precisions experts may be placed.
-    pub precisions: Bounds,
-    /// What counts more within these.
-    #[serde(default)]
-    pub preference: Preference,
-    /// Experts of the placed model that are to be held at least so exactly, before there is room for others.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub preferred: BTreeMap<ExpertId, Precision>,
-    /// Which part of the log this is the outcome of.
-    #[serde(default)]
-    pub applied: Applied,
-    /// The meshes that this one goes on from, the latest last; none unless it was recovered.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<FormerMesh>,
-}
 
 /// A part of the log, from its beginning: two nodes that applied as much with another digest have parted for good.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -286,15 +255,14 @@ impl Placement {
         self.replicas.iter().filter(|(_, hosts)| lost(hosts)).map(|(expert, _)| *expert).collect()
     }
 
-    /// Drops the other nodes. If one of them had a replica, the next epoch begins, which is returned.
-    fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool) -> Option<Epoch> {
+    /// Drops the other nodes. If one of them had a replica, the next epoch begins.
+    fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool) {
         self.trunk_ready.retain(&stays);
         if self.replicas.values().flat_map(BTreeMap::keys).all(&stays) {
-            return None;
+            return;
         }
         self.replicas.values_mut().for_each(|hosts| hosts.retain(|node, _| stays(node)));
         self.epoch = self.epoch.next();
-        Some(self.epoch)
     }
 
     /// What is on `node`, to be verified and reported again.
@@ -312,62 +280,11 @@ impl Placement {
     }
 }
 
-impl State {
-    /// The node id of a peer, if it is a member.
-    pub fn node_of(&self, peer: &Peer) -> Option<NodeId> {
-        self.members.iter().find(|(_, member)| member.peer == *peer).map(|(node, _)| *node)
-    }
-
-    /// The current epoch; zero before anything was placed.
-    pub fn epoch(&self) -> Epoch {
-        self.placement.as_ref().map_or(Epoch(0), |placement| placement.epoch)
-    }
-
-    /// The state with which a mesh goes on that has lost its voters: `node` is its only member, as `peer`, and it is called `mesh`. Models
-    /// and precisions stay; of the placement stays what is on `node`, to be verified and reported again. Node ids are
-    /// not used again.
-    pub fn recovered(&self, node: NodeId, peer: Peer, mesh: MeshId) -> Self {
-        let mut others = self.members.clone();
-        // One that has left, or was forgotten, may be all that is left.
-        let left =
-            || Member { peer: peer.clone(), name: format!("node-{node}"), addresses: Vec::new(), ..Member::default() };
-        let survivor = others.remove(&node).unwrap_or_else(left);
-        let info = |member: Member| MemberInfo { peer: member.peer, name: member.name, addresses: member.addresses };
-        let others = others.into_iter().map(|(node, member)| (node, info(member))).collect();
-        let mut former = self.former.clone();
-        former.push(FormerMesh { mesh: self.mesh, members: others });
-        former.drain(..former.len().saturating_sub(FORMER_MAX));
-        let placement = self.placement.as_ref().map(|placement| placement.recovered(node));
-        Self {
-            mesh,
-            members: BTreeMap::from([(node, Member { peer, leaving: false, awaited: false, ..survivor })]),
-            next_node_id: self.next_node_id,
-            invites: BTreeMap::new(),
-            models: self.models.clone(),
-            placement,
-            precisions: self.precisions,
-            preference: self.preference,
-            preferred: self.preferred.clone(),
-            applied: self.applied,
-            former,
-        }
-    }
-
-    /// Whether this mesh goes on from that one.
-    pub fn follows(&self, mesh: MeshId) -> bool {
-        self.former.iter().any(|former| former.mesh == mesh)
-    }
-
-    /// The model that `text` names: by its name, or by its id in hex.
-    pub fn model(&self, text: &str) -> Option<(ModelId, &Model)> {
-        let by_id = text.parse().ok().and_then(|id: ModelId| self.models.get_key_value(&id));
-        by_id.or_else(|| self.models.iter().find(|(_, model)| model.name == text)).map(|(id, m)| (*id, m))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::mesh::FORMER_MAX;
     use super::*;
+    use crate::ids::TokenHash;
 
     fn placement(rows: &[(u16, &[(u64, bool)])]) -> Placement {
         let replica = |(node, ready): &(u64, bool)| {

@@ -15,15 +15,14 @@ use crate::log::raft::sled_log::{Identity, SledLog, StoreError};
 use crate::log::raft::state_machine::{apply_entry, replace, snapshot, snapshot_bytes};
 use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote};
 use crate::log::rollback::standing::History;
-use crate::state::{Replicated, State};
+use crate::state::mesh::MeshState;
 use openraft::CommittedLeaderId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// A member's log, opened to begin a new mesh from it. The node must not run.
-pub struct Recovery {
+pub(crate) struct Recovery {
     dir: PathBuf,
     disk: Disk,
     survivor: Survivor,
@@ -32,7 +31,7 @@ pub struct Recovery {
 /// What a member's log has to go on from.
 pub(crate) struct Survivor {
     identity: Identity,
-    replicated: Replicated,
+    state: MeshState,
     /// The last term that it knows of.
     term: u64,
     last: LogEnd,
@@ -50,38 +49,36 @@ pub struct LogEnd {
 impl Survivor {
     /// Reads the log in `disk`; `None` if it knows of no member. This node may be none any more: it has left, and nobody else is left.
     pub fn of(disk: &Disk, log: &SledLog, identity: Identity) -> Result<Option<Self>, StoreError> {
-        let (mut replicated, covered) = snapshot(disk)?;
+        let (mut state, covered) = snapshot(disk)?;
         for entry in log.all_entries()? {
             if Some(entry.log_id) > covered {
                 // A refused entry changes nothing, and nobody waits for its outcome.
-                let _ = apply_entry(&mut replicated, &entry);
+                let _ = apply_entry(&mut state, &entry);
             }
         }
         let (vote, last) = log.end()?;
         let last = last.max(covered);
         let last = last.map_or(LogEnd::default(), |last| LogEnd { term: last.leader_id.term, index: last.index });
         let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.term);
-        Ok((!replicated.state.members.is_empty()).then_some(Self { identity, replicated, term, last }))
+        Ok((!state.members.is_empty()).then_some(Self { identity, state, term, last }))
     }
 
     /// Whether it knows of no other member.
     pub fn is_alone(&self) -> bool {
-        self.replicated.state.members.keys().eq([&self.identity.node])
+        self.state.members.keys().eq([&self.identity.node])
     }
 
     /// Makes the log in `disk` that of the only voter of the new `mesh`, which is called `peer` from now on.
     pub async fn begin(self, disk: &Disk, log: &SledLog, mesh: MeshId, peer: Peer) -> Result<Identity, StoreError> {
-        let Self { identity, replicated: Replicated { state, mut extensions }, term, last } = self;
-        let mut next = state.recovered(identity.node, peer, mesh);
+        let Self { identity, state: mut next, term, last } = self;
+        next.recover(identity.node, peer, mesh);
         let at = LogId::new(CommittedLeaderId::new(term + 1, identity.node), last.index + 1);
         next.applied = next.applied.then(at.index, &mesh.0, &[]);
         let identity = Identity { mesh, ..identity };
         let mut batch = WriteBatch::default();
-        Arc::make_mut(&mut extensions).recover(&next, identity.node);
-        let next = Replicated { state: Arc::new(next), extensions };
         // Nobody follows with a log of the former mesh.
         let bytes = snapshot_bytes(&next, &History::default())?;
-        replace(disk, &mut batch, &snapshot_meta(at, &next.state), &bytes)?;
+        replace(disk, &mut batch, &snapshot_meta(at, &next), &bytes)?;
         log.restart(&mut batch, identity, Vote::new(term + 2, identity.node), at)?;
         disk.write(batch).await?;
         Ok(identity)
@@ -111,13 +108,8 @@ impl Recovery {
     }
 
     /// What this node knows of the mesh that is to be recovered.
-    pub fn state(&self) -> &State {
-        &self.survivor.replicated.state
-    }
-
-    /// The extensions that go with [`Self::state`].
-    pub fn extensions(&self) -> &crate::state::extensions::Extensions {
-        &self.survivor.replicated.extensions
+    pub fn state(&self) -> &MeshState {
+        &self.survivor.state
     }
 
     /// Keeps a copy of the former log beside it, and makes the folder that of the only voter of a new mesh, whose id it returns. `peer` is
@@ -129,7 +121,7 @@ impl Recovery {
         let Self { dir, disk, survivor } = self;
         let mesh = MeshId(rand::random());
         close(disk).await;
-        keep_copy(&dir, survivor.replicated.state.mesh)?;
+        keep_copy(&dir, survivor.state.mesh)?;
         let (disk, log, _) = open_member(&dir).await?;
         let identity = survivor.begin(&disk, &log, mesh, peer).await?;
         mark(&dir, identity)?;
@@ -141,7 +133,7 @@ impl Recovery {
 }
 
 /// A snapshot that ends at `at`, of a mesh whose members all vote.
-fn snapshot_meta(at: LogId, state: &State) -> SnapshotMeta {
+fn snapshot_meta(at: LogId, state: &MeshState) -> SnapshotMeta {
     let voters: BTreeSet<NodeId> = state.members.keys().copied().collect();
     let nodes = state.members.iter().map(|(node, member)| (*node, RaftNode { peer: member.peer.clone() }));
     let membership = Membership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>());

@@ -5,7 +5,7 @@
 //! | [`types`] | which node, entry and vote it is given |
 //! | [`sled_log`] | log and vote on disk |
 //! | [`state_machine`] | the replicated state and its snapshots |
-//! | [`published`] | the channels that carry it, whole and by model |
+//! | [`published`] | the channels that carry it, and the views that are derived from it |
 //! | [`network`], [`rpc`] | the messages' way out, and their bytes |
 //! | [`links`], [`heartbeats`] | call deadlines, and heartbeats during slow calls |
 //! | [`async_runtime`] | its tasks and clock |

@@ -4,7 +4,7 @@
 //! after it: a restarted node loads the one and applies the other up to what it knew to be committed, so nothing but the
 //! log itself is written per command.
 //!
-//! Invariants: the published state is exactly the state after `applied`, and the published extensions are never older.
+//! Invariants: the published state is exactly the state after `applied`.
 //! A snapshot on disk is whole: its record names the slot of its bytes, and both become durable together.
 //!
 //! The digest covers each entry's id and stored bytes, and nothing that this build encodes. It is zero until the first entry
@@ -18,10 +18,11 @@ use super::types::{Entry, EntryOutcome, LogId, Payload, SnapshotMeta, StorageErr
 use crate::cbor::{self, CborError};
 use crate::disk::{Disk, WriteBatch};
 use crate::log::rollback::standing::History;
+use crate::state::Applied;
 use crate::state::command::Outcome;
-use crate::state::extensions::Extensions;
-use crate::state::extensions::apply::{apply_command, update_outcome};
-use crate::state::{Applied, Replicated, State};
+use crate::state::extensions::UpdateRefusal;
+use crate::state::legacy::snapshot::{StoredExtensions, StoredState, upgrade};
+use crate::state::mesh::MeshState;
 use crate::sync::lock;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
@@ -30,9 +31,8 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// The format of new snapshots, which is their first field. Format 5 has no considered offers.
-/// Format 4 has one loaded model, format 3 no deployments,
-/// format 2 no extensions, and format 1 no such field.
+/// The format of new snapshots, which is their first field. Format 5 has no record for each model, format 4 one
+/// loaded model, format 3 no deployments, format 2 no extensions, and format 1 no such field.
 pub const SNAPSHOT_FORMAT: u32 = 6;
 /// Longest encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
@@ -69,13 +69,13 @@ impl StateMachine {
         history: Arc<std::sync::Mutex<History>>,
         digests_kept: usize,
     ) -> Result<(Self, Published), StoreError> {
-        let mut replicated = Replicated::default();
+        let mut state = MeshState::default();
         let mut meta = SnapshotMeta::default();
         if let Some((record, bytes)) = load(&disk)? {
-            (replicated, *lock(&history)) = contents(&bytes, record.meta.last_log_id)?;
+            (state, *lock(&history)) = contents(&bytes, record.meta.last_log_id)?;
             meta = record.meta;
         }
-        let publish = Published::new(replicated);
+        let publish = Published::new(state);
         let machine = Self {
             disk,
             saving: Arc::default(),
@@ -126,59 +126,61 @@ pub(in crate::log) fn replace(
 }
 
 /// The state after the snapshot in `disk`, and the last entry that it covers.
-pub(in crate::log) fn snapshot(disk: &Disk) -> Result<(Replicated, Option<LogId>), StoreError> {
-    let Some((record, bytes)) = load(disk)? else { return Ok((Replicated::default(), None)) };
+pub(in crate::log) fn snapshot(disk: &Disk) -> Result<(MeshState, Option<LogId>), StoreError> {
+    let Some((record, bytes)) = load(disk)? else { return Ok((MeshState::default(), None)) };
     Ok((contents(&bytes, record.meta.last_log_id)?.0, record.meta.last_log_id))
 }
 
-/// A snapshot's bytes: the state, the last entries that led to it, and the extensions.
-pub(in crate::log) fn snapshot_bytes(replicated: &Replicated, history: &History) -> Result<Vec<u8>, CborError> {
-    cbor::to_vec(&(SNAPSHOT_FORMAT, &*replicated.state, history, &*replicated.extensions))
+/// A snapshot's bytes: the state, and the last entries that led to it.
+pub(in crate::log) fn snapshot_bytes(state: &MeshState, history: &History) -> Result<Vec<u8>, CborError> {
+    cbor::to_vec(&(SNAPSHOT_FORMAT, state, history))
 }
 
 /// The contents of a snapshot that covers the log up to `last`.
-pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(Replicated, History), CborError> {
+pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(MeshState, History), CborError> {
     #[derive(Deserialize)]
-    struct Stored(u32, State, History, #[serde(default)] Extensions);
+    struct Stored(u32, StoredState, History, #[serde(default)] StoredExtensions);
 
+    // CBOR encodes the header of a short array, and a small number, in one byte each.
+    if bytes.get(1) == Some(&(SNAPSHOT_FORMAT as u8)) {
+        return cbor::from_slice::<(u32, _, _)>(bytes, SNAPSHOT_BYTES_MAX).map(|(_, state, history)| (state, history));
+    }
     let Stored(format, state, history, mut extensions) = match cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX) {
         Ok(stored) => stored,
         Err(error) => return format_1_contents(bytes, last.map_or(0, |last| last.index)).ok_or(error),
     };
     match format {
-        3..=SNAPSHOT_FORMAT => {}
+        3..=5 => {}
         2 => extensions.details = inline_details::of_snapshot(bytes)?,
         _ => return Err(CborError::Malformed(format!("snapshot format {format} is not supported"))),
     }
-    Ok((Replicated { state: Arc::new(state), extensions: Arc::new(extensions) }, history))
+    Ok((upgrade(state, extensions), history))
 }
 
 /// Format 1 holds the state, with or without a history. Every entry up to `index` gets the zero digest, as on a member
 /// that replays them.
-fn format_1_contents(bytes: &[u8], index: u64) -> Option<(Replicated, History)> {
-    let with_history = cbor::from_slice::<(State, History)>(bytes, SNAPSHOT_BYTES_MAX).map(|(state, _)| state);
+fn format_1_contents(bytes: &[u8], index: u64) -> Option<(MeshState, History)> {
+    let with_history = cbor::from_slice::<(StoredState, History)>(bytes, SNAPSHOT_BYTES_MAX).map(|(state, _)| state);
     let mut state = with_history.or_else(|_| cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX)).ok()?;
     let mut history = History::default();
     for index in index.saturating_sub(History::MAX as u64)..=index {
         state.applied = Applied { index, ..Applied::default() };
         history.push(state.applied, History::MAX);
     }
-    Some((Replicated { state: Arc::new(state), ..Replicated::default() }, history))
+    Some((upgrade(state, StoredExtensions::default()), history))
 }
 
 /// The step of one entry.
-pub(in crate::log) fn apply_entry(replicated: &mut Replicated, entry: &Entry) -> EntryOutcome {
-    let state = Arc::make_mut(&mut replicated.state);
-    let extensions = &mut replicated.extensions;
+pub(in crate::log) fn apply_entry(state: &mut MeshState, entry: &Entry) -> EntryOutcome {
     let outcome = match &entry.payload {
         Payload::Normal(command) => {
-            let outcome = apply_command(state, Arc::make_mut(extensions), command, entry.origin());
+            let outcome = state.apply_command(command, entry.origin());
             let (index, author) = (entry.log_id.index, entry.author);
             tracing::debug!(index, ?author, command = command.name(), ?outcome, "applied");
-            Ok(outcome)
+            outcome.or_else(UpdateRefusal::into_outcome)
         }
         Payload::Update(update) => {
-            let outcome = update_outcome(state, Arc::make_mut(extensions), update, entry.origin());
+            let outcome = state.apply_update(update, entry.origin());
             let (index, author) = (entry.log_id.index, entry.author);
             tracing::debug!(index, ?author, update = update.name(), ?outcome, "applied");
             outcome
@@ -206,12 +208,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut next = self.publish.get();
+        let mut next = MeshState::clone(&self.publish.get());
         let mut outcomes = Vec::new();
         for entry in entries {
             self.applied = Some(entry.log_id);
             let outcome = apply_entry(&mut next, &entry);
-            lock(&self.history).push(next.state.applied, self.digests_kept);
+            lock(&self.history).push(next.applied, self.digests_kept);
             if let Payload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
@@ -227,7 +229,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             saving: Arc::clone(&self.saving),
             applied: self.applied,
             membership: self.membership.clone(),
-            replicated: self.publish.get(),
+            state: self.publish.get(),
             history: lock(&self.history).clone(),
         }
     }
@@ -247,11 +249,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             save(&self.disk, &self.saving, meta, &bytes).await?;
             Ok(contents)
         };
-        let (replicated, history) = install.await.map_err(StoreError::writing)?;
+        let (state, history) = install.await.map_err(StoreError::writing)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         *lock(&self.history) = history;
-        self.publish.set(replicated);
+        self.publish.set(state);
         Ok(())
     }
 
@@ -267,7 +269,7 @@ pub(crate) struct SnapshotBuilder {
     saving: Arc<Mutex<()>>,
     applied: Option<LogId>,
     membership: StoredMembership,
-    replicated: Replicated,
+    state: Arc<MeshState>,
     history: History,
 }
 
@@ -281,7 +283,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             snapshot_id: applied,
         };
         let build = async {
-            let bytes = snapshot_bytes(&self.replicated, &self.history)?;
+            let bytes = snapshot_bytes(&self.state, &self.history)?;
             save(&self.disk, &self.saving, &meta, &bytes).await?;
             Ok(bytes)
         };
@@ -296,9 +298,9 @@ mod tests {
     use crate::ids::{ModelId, NodeId};
     use crate::log::rollback::standing::Comparison;
     use crate::precision::{Bounds, Precision, Preference};
-    use crate::state::Model;
     use crate::state::command::Command;
     use crate::state::extensions::Update;
+    use crate::state::{Model, Replicated, State};
     use openraft::CommittedLeaderId;
     use serde_cbor::Value;
     use std::collections::BTreeMap;
@@ -317,22 +319,18 @@ mod tests {
         stored(index, "payload", Value::Text("Blank".into()))
     }
 
-    fn replay(mut replicated: Replicated, entries: impl IntoIterator<Item = Entry>) -> Replicated {
-        entries.into_iter().for_each(|entry| drop(apply_entry(&mut replicated, &entry)));
-        replicated
-    }
-
-    fn after(state: State, entries: impl IntoIterator<Item = Entry>) -> State {
-        Arc::unwrap_or_clone(replay(Replicated { state: Arc::new(state), ..Replicated::default() }, entries).state)
+    fn after(mut state: MeshState, entries: impl IntoIterator<Item = Entry>) -> MeshState {
+        entries.into_iter().for_each(|entry| drop(apply_entry(&mut state, &entry)));
+        state
     }
 
     #[test]
     fn a_snapshot_round_trips_and_an_unknown_format_is_named() {
         let entry = Entry::new(log_id(7), Payload::Update(Update::Replicas(3)), None);
-        let (replicated, mut history) = (replay(Replicated::default(), [entry]), History::default());
-        assert_eq!(replicated.extensions.replicas(), 3);
-        history.push(replicated.state.applied, 1);
-        let newer = cbor::to_vec(&(7, &*replicated.state, &history)).unwrap();
+        let (replicated, mut history) = (after(MeshState::default(), [entry]), History::default());
+        assert_eq!(replicated.settings.replicas(), 3);
+        history.push(replicated.applied, 1);
+        let newer = cbor::to_vec(&(7, State::default(), &history)).unwrap();
         assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 7"));
         let bytes = snapshot_bytes(&replicated, &history).unwrap();
         assert_eq!(contents(&bytes, Some(log_id(7))), Ok((replicated, history)));
@@ -343,8 +341,9 @@ mod tests {
     fn a_format_3_snapshot_has_no_stages() {
         let extensions = BTreeMap::from([("replicas", 3)]);
         let bytes = cbor::to_vec(&(3, State::default(), History::default(), extensions)).unwrap();
-        let expected = Extensions { replicas: Some(3), ..Extensions::default() };
-        assert_eq!(*contents(&bytes, None).unwrap().0.extensions, expected);
+        let mut expected = MeshState::default();
+        expected.settings.replicas = Some(3);
+        assert_eq!(contents(&bytes, None).unwrap().0, expected);
     }
 
     #[test]
@@ -354,13 +353,17 @@ mod tests {
             (Bounds::AUTO, Preference::Speed, false),
             (Bounds::only(Precision::Q8), Preference::Exact, false),
         ] {
-            let extensions = Extensions { frozen: Some((ModelId([1; 32]), BTreeMap::new())), ..Extensions::default() };
-            let frozen = Replicated { extensions: Arc::new(extensions), ..Replicated::default() };
+            let register = Command::RegisterModel { id: ModelId([1; 32]), model: Model::default() };
+            let mut frozen = after(MeshState::default(), [Entry::new(log_id(0), Payload::Normal(register), None)]);
+            frozen
+                .models
+                .values_mut()
+                .for_each(|record| Arc::make_mut(record).precision.frozen = Some(BTreeMap::new()));
             let entry =
                 |author| Entry::new(log_id(1), Payload::Normal(Command::Precisions { bounds, preference }), author);
-            let refused = replay(frozen.clone(), [entry(Some(NodeId(9)))]);
-            assert_eq!(refused.extensions, frozen.extensions);
-            assert_eq!(replay(frozen, [entry(None)]).extensions.frozen.is_some(), stays_frozen);
+            let refused = after(frozen.clone(), [entry(Some(NodeId(9)))]);
+            assert_eq!(refused.models, frozen.models);
+            assert_eq!(after(frozen, [entry(None)]).default_record().precision.frozen.is_some(), stays_frozen);
         }
     }
 
@@ -390,30 +393,30 @@ mod tests {
         let body = with_inline_details(&(&register, None::<NodeId>));
         let entry = stored(5, "body", Value::Bytes(body.clone()));
         assert_eq!(entry.body(), Some(&body[..]));
-        let replayed = replay(Replicated::default(), [entry]);
-        assert_eq!(replayed.state.models[&id], Model::default());
-        assert_eq!(replayed.extensions.details[&id].files["a.json"], "{}");
-        let snapshot = (2, &*replayed.state, History::default());
+        let replayed = after(MeshState::default(), [entry]);
+        assert_eq!(*replayed.models[&id].registration, Model::default());
+        assert_eq!(replayed.models[&id].details.files["a.json"], "{}");
+        let snapshot = (2, Replicated::of(&replayed).state, History::default());
         assert_eq!(contents(&with_inline_details(&snapshot), None).unwrap().0, replayed);
 
         let plain = stored(5, "body", Value::Bytes(cbor::to_vec(&(&register, None::<NodeId>)).unwrap()));
         assert_eq!(plain.payload, register);
-        assert!(contents(&cbor::to_vec(&snapshot).unwrap(), None).unwrap().0.extensions.details.is_empty());
+        assert!(contents(&cbor::to_vec(&snapshot).unwrap(), None).unwrap().0.models[&id].details.is_empty());
     }
 
     #[test]
     fn members_agree_wherever_their_format_1_snapshots_end() {
         let switch_over = || [Entry::new(log_id(10), Payload::Blank, None)];
-        let replayed = after(State::default(), (0..10).map(format_1_blank));
+        let replayed = after(MeshState::default(), (0..10).map(format_1_blank));
         let expected = after(replayed.clone(), switch_over());
         assert_ne!(expected.applied.digest, replayed.applied.digest);
         let digested = State { applied: Applied { index: 6, digest: [9; 16] }, ..State::default() };
         let snapshots = [(4, cbor::to_vec(&State::default())), (6, cbor::to_vec(&(digested, History::default())))];
         for (index, bytes) in snapshots {
             let (snapshot, history) = contents(&bytes.unwrap(), Some(log_id(index))).unwrap();
-            let lagging = after(State::default(), (0..3).map(format_1_blank));
+            let lagging = after(MeshState::default(), (0..3).map(format_1_blank));
             assert_eq!(history.compare(lagging.applied), Comparison::Same);
-            let state = after(Arc::unwrap_or_clone(snapshot.state), (index + 1..10).map(format_1_blank));
+            let state = after(snapshot, (index + 1..10).map(format_1_blank));
             assert_eq!(state, replayed);
             assert_eq!(after(state, switch_over()), expected);
         }
@@ -423,7 +426,7 @@ mod tests {
     fn a_member_upgraded_long_after_the_others_is_not_outdated() {
         let mut history = History::default();
         history.push(Applied { index: 9000, digest: [1; 16] }, 1);
-        assert_eq!(history.compare(after(State::default(), (0..3).map(format_1_blank)).applied), Comparison::Same);
+        assert_eq!(history.compare(after(MeshState::default(), (0..3).map(format_1_blank)).applied), Comparison::Same);
         assert_eq!(history.compare(Applied { index: 2, digest: [1; 16] }), Comparison::Unknown);
     }
 
@@ -435,7 +438,7 @@ mod tests {
         let forwarded: Entry = cbor::from_slice(&cbor::to_vec(&entry).unwrap(), usize::MAX).unwrap();
         assert_eq!(forwarded.body(), Some(&body[..]));
         let encoded_here = Entry::new(entry.log_id, entry.payload.clone(), entry.author);
-        let digest = |entry| crate::ids::hex(&after(State::default(), [entry]).applied.digest);
+        let digest = |entry| crate::ids::hex(&after(MeshState::default(), [entry]).applied.digest);
         assert_ne!(digest(encoded_here), digest(entry));
         assert_eq!(digest(forwarded), "1e9d5be0fc7c66f3bf17da20a40cf2bb");
     }

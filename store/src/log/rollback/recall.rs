@@ -185,7 +185,7 @@ impl Recollection {
 
     /// How far this node has got.
     pub fn progress(&self, local: &LocalMember) -> Progress {
-        let applied: Applied = local.state.borrow().applied;
+        let applied: Applied = local.published.state.borrow().applied;
         let durable = *lock(&self.durable);
         Progress { durable: Durable { index: durable.index.min(applied.index), ..durable }, applied }
     }

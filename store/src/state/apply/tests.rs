@@ -1,11 +1,17 @@
 //! Each command's rules as small stories; the invariants over random histories are beside them.
 
 mod authors;
+mod deployments;
 mod histories;
+mod models;
+mod updates;
 
 use super::*;
-use crate::precision::{Bounds, Preference};
-use crate::state::Loss;
+use crate::ids::{ExpertId, MeshId, Peer, TokenHash};
+use crate::precision::{Bounds, Precision, Preference};
+use crate::state::command::Assignment;
+use crate::state::{Loss, MemberInfo, Model, Replica, State};
+use std::collections::{BTreeMap, BTreeSet};
 
 fn info(peer: u8) -> MemberInfo {
     MemberInfo { peer: Peer(vec![peer]), name: format!("n{peer}"), addresses: vec![format!("/{peer}")] }
@@ -65,6 +71,10 @@ fn place_of(expect: u64, text: &str) -> Command {
 fn ready_of(node: u64, epoch: u64, experts: &[&str], trunk: bool) -> Command {
     let experts = experts.iter().map(|e| (e.parse().unwrap(), Precision::Exact)).collect();
     Command::Ready { node: NodeId(node), epoch: Epoch(epoch), experts, trunk }
+}
+
+fn authority(command: &Command) -> Authority {
+    super::authority(Change::of_command(command, None))
 }
 
 /// An author that may give the command, where node 1 leads.

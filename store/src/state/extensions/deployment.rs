@@ -198,7 +198,7 @@ impl Deployment {
 
     /// Drops the reports and offers of former members, and a pending layout that needs one. Their stages stay until the leader replaces
     /// them, because a deployment without stages would have every node load the whole trunk.
-    pub(super) fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
+    pub(crate) fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         self.running.retain(|slot, _| is_member(&slot.node));
         self.considered.retain(|node, _| is_member(node));
         self.pending.take_if(|pending| !pending.layout.nodes().all(|node| is_member(&node)));
@@ -213,6 +213,6 @@ impl Layout {
     }
 }
 
-pub(super) fn stages_of(stages: &Stages, node: NodeId) -> impl Iterator<Item = (u8, &Stage)> {
+pub(crate) fn stages_of(stages: &Stages, node: NodeId) -> impl Iterator<Item = (u8, &Stage)> {
     stages.range(Slot::new(node, 0)..=Slot::new(node, u8::MAX)).map(|(slot, stage)| (slot.device, stage))
 }

@@ -1,6 +1,14 @@
-//! Deprecated paths and names of release 4994005. `docs/rust-api.md` lists those that could not be kept.
+//! Released views of the replicated state, and the deprecated paths and names of release 4994005.
+//! `docs/rust-api.md` lists those that could not be kept.
 
 #![allow(deprecated)]
+
+mod channels;
+mod convert;
+pub(crate) mod extensions;
+pub(crate) mod recovery;
+pub(crate) mod steps;
+pub(crate) mod views;
 
 use crate::blobs::BlobError;
 use crate::log::Log;

@@ -1,18 +1,15 @@
 //! The rules of the updates of a deployment.
 
+use crate::Precision::Q8;
+use crate::*;
+use std::collections::BTreeMap;
 use std::ops::Range;
-
-use super::*;
-use crate::ids::{BlobId, ExpertId};
-use crate::precision::Precision::Q8;
-use crate::state::command::Origin;
-use crate::state::extensions::apply::apply_update;
-use crate::state::extensions::{Stage, Update};
-use crate::state::{Member, Model};
 
 const MODEL: ModelId = ModelId([1; 32]);
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
+
+type Step = Result<(), UpdateRefusal>;
 
 #[derive(Clone, Debug, PartialEq)]
 struct Mesh(State, Extensions);
@@ -109,8 +106,7 @@ fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() 
     assert_eq!(mesh.pending(), Some((2, vec![A])));
     assert!(mesh.0.placement.is_none());
     let mut without_b = mesh.clone();
-    without_b.0.members.remove(&B);
-    without_b.1.retain_members(&without_b.0);
+    apply_command(&mut without_b.0, &mut without_b.1, &Command::Leave { node: B }, None);
     assert_eq!(without_b.pending(), None);
     mesh.deploy(second.clone()).unwrap();
     assert_eq!((mesh.pending(), &mesh.1.deployment(MODEL).stages), (None, &second.stages));
@@ -124,7 +120,7 @@ fn the_leader_records_the_offers_of_members_until_they_leave() {
     mesh.update(A, considered()).unwrap();
     mesh.deploy(Layout::default()).unwrap();
     assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10), (B, 20)].into());
-    crate::apply_command(&mut mesh.0, &mut mesh.1, &Command::Leave { node: B }, None);
+    apply_command(&mut mesh.0, &mut mesh.1, &Command::Leave { node: B }, None);
     assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10)].into());
 }
 

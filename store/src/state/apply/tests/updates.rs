@@ -1,15 +1,13 @@
 //! The rules of each update.
 
-use super::*;
-use crate::ids::{Epoch, ExpertId, NodeId};
-use crate::precision::{Bounds, Precision};
-use crate::state::extensions::Cause;
-use crate::state::{Loss, Member};
+use crate::*;
 use std::collections::BTreeMap;
 
 const MODEL: ModelId = ModelId([1; 32]);
 const LEADER: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(2);
+
+type Step = Result<(), UpdateRefusal>;
 
 #[derive(Clone, Debug, PartialEq)]
 struct Mesh {
@@ -236,7 +234,7 @@ fn a_new_calibration_replaces_that_of_a_registered_model() {
 fn causes_are_stored_by_name() {
     assert!(Cause::ALL.is_sorted());
     for cause in Cause::ALL {
-        assert_eq!(crate::cbor::to_vec(cause), crate::cbor::to_vec(cause.name()));
+        assert_eq!(cbor::to_vec(cause), cbor::to_vec(cause.name()));
     }
     assert_eq!(Cause::MemoryPressure.to_string(), "memory pressure");
 }

@@ -1,15 +1,12 @@
 //! The rules for several models, by example and over random histories.
 
-use super::*;
-use crate::ids::{BlobId, Epoch, ExpertId, MeshId, Peer};
-use crate::precision::{Bounds, Precision, Preference};
-use crate::state::apply::MODELS_MAX;
-use crate::state::command::{Command, Origin, Outcome};
-use crate::state::extensions::apply::{apply_command, apply_update, update_outcome};
-use crate::state::extensions::{AdapterVersion, Cause, Layout, Move, RunningStage, Slot, Stage, Update};
-use crate::state::{Member, Model, ModelDetails};
+use crate::state::apply::registration::ALIASES_MAX;
+use crate::state::apply::residency::REMOVED_MAX;
+use crate::state::apply::{MODELS_MAX, NAME_BYTES_MAX};
+use crate::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use std::collections::BTreeSet;
 
 /// The first model has the highest id, so that the single-model rule would prefer a later one.
 const A: ModelId = ModelId([9; 32]);
@@ -18,6 +15,8 @@ const C: ModelId = ModelId([1; 32]);
 const LEADER: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(2);
 const EXPERT: ExpertId = ExpertId { layer: 0, index: 0 };
+
+type Step = Result<(), UpdateRefusal>;
 
 #[derive(Clone, Debug, PartialEq)]
 struct Mesh {
@@ -158,7 +157,7 @@ fn old_registrations_replay_to_what_an_old_snapshot_holds() {
     let mut mesh = Mesh::of(&[]);
     for (id, name) in [(A, "a"), (B, "b")] {
         let old = Format4::RegisterModel { id, model: model(name), details: ModelDetails::default() };
-        mesh.update(crate::cbor::from_slice(&crate::cbor::to_vec(&old).unwrap(), 1000).unwrap()).unwrap();
+        mesh.update(cbor::from_slice(&cbor::to_vec(&old).unwrap(), 1000).unwrap()).unwrap();
     }
     assert_eq!(mesh.default_model(), Some(B));
     for (model, epoch) in [(B, 0), (A, 1)] {
@@ -200,7 +199,7 @@ fn each_model_has_its_own_placement_and_settings_whichever_is_the_default() {
         assert!(matches!(mesh.update(Update::Command { model: B, command }), Err(UpdateRefusal::NotForModel(_))));
     }
     let update = Update::Command { model: A, command: place };
-    let outcome = update_outcome(&mut mesh.state, &mut mesh.extensions, &update, by(LEADER));
+    let outcome = mesh.state.change(&mut mesh.extensions, |core| core.apply_update(&update, by(LEADER)));
     assert_eq!(outcome, Ok(Outcome::Epoch(Epoch(2))));
 }
 
@@ -355,7 +354,7 @@ fn removing_the_default_prefers_a_loaded_model_and_removing_the_last_starts_afre
     assert_eq!(mesh.state, Mesh::of(&[]).state);
     mesh.update(registration(C)).unwrap();
     assert!(mesh.resident(C).is_some_and(|again| again.shares.is_none() && again.load > c.resident(C).unwrap().load));
-    assert!(mesh.extensions.is_sole(&mesh.state, C) && mesh.extensions.deployments.is_empty());
+    assert!(mesh.extensions.table.is_none() && mesh.extensions.deployments.is_empty());
     assert!(mesh.extensions.removed.keys().eq(&[B, A]), "what is registered again must not be deleted");
 }
 
@@ -409,8 +408,7 @@ fn a_departure_and_a_recovery_reach_every_model() {
     [A, B].into_iter().for_each(|id| mesh.serve(id));
     mesh.remove(C);
     let mut recovered = mesh.clone();
-    recovered.state = mesh.state.recovered(LEADER, Peer(vec![1]), MeshId([2; 16]));
-    recovered.extensions.recover(&recovered.state, LEADER);
+    recovered.state.change(&mut recovered.extensions, |core| core.recover(LEADER, Peer(vec![1]), MeshId([2; 16])));
     mesh.command(&Command::Forget { node: FOLLOWER });
     for (mesh, coverage) in [(&mesh, 1.0), (&recovered, 0.0)] {
         for id in [A, B] {
@@ -485,8 +483,8 @@ fn random_updates_keep_the_models_apart() {
             let mut named = loaded.keys().chain(&extensions.pinned).chain(extensions.wishes.keys());
             assert!(named.all(|id| state.models.contains_key(id) && !extensions.removed.contains_key(id)));
         }
-        let bytes = crate::cbor::to_vec(&mesh.extensions).unwrap();
-        assert_eq!(crate::cbor::from_slice(&bytes, bytes.len()), Ok(mesh.extensions));
+        let bytes = cbor::to_vec(&mesh.extensions).unwrap();
+        assert_eq!(cbor::from_slice(&bytes, bytes.len()), Ok(mesh.extensions));
     }
     assert!(removals > 40, "{removals}");
 }

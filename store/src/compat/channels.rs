@@ -1,0 +1,120 @@
+//! The channels on which a [`Log`] publishes the released views, whole or for one model. Each exists from its first use on.
+//!
+//! Invariant: extensions are published before the state, so a reader that is woken by the latter never finds an older version
+//! of the former.
+
+use super::convert::{only, write_extensions, write_state};
+use crate::log::{Subscription, View};
+use crate::state::mesh::MeshState;
+use crate::sync::lock;
+use crate::{Extensions, Log, ModelId, Replicated, State};
+use std::collections::BTreeMap;
+use std::mem::replace;
+use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
+
+struct Channels {
+    model: Option<ModelId>,
+    replicated: watch::Sender<Replicated>,
+    state: watch::Sender<Arc<State>>,
+    extensions: watch::Sender<Arc<Extensions>>,
+    buffers: Mutex<Buffers>,
+}
+
+struct Buffers {
+    /// What the published view was made from.
+    source: MeshState,
+    /// The view before the published one. The released types own their data, so it is patched instead of copying every model
+    /// for every entry. Only a reader that still holds it forces a copy.
+    spare: Replicated,
+}
+
+impl View for Channels {
+    fn new(whole: &MeshState, model: Option<ModelId>) -> Self {
+        let source = only(whole, model);
+        let first = Replicated::of(&source);
+        Self {
+            model,
+            state: watch::Sender::new(Arc::clone(&first.state)),
+            extensions: watch::Sender::new(Arc::clone(&first.extensions)),
+            replicated: watch::Sender::new(first),
+            buffers: Mutex::new(Buffers { source, spare: Replicated::default() }),
+        }
+    }
+
+    fn publish(&self, whole: &MeshState) {
+        let Buffers { source, spare } = &mut *lock(&self.buffers);
+        let before = replace(source, only(whole, self.model));
+        let is_changed = !is_same(before, source);
+        let mut next = self.replicated.borrow().clone();
+        write_state(source, Arc::make_mut(&mut spare.state));
+        std::mem::swap(&mut next.state, &mut spare.state);
+        let has_new_extensions = is_changed && {
+            write_extensions(source, Arc::make_mut(&mut spare.extensions));
+            spare.extensions != next.extensions
+        };
+        if has_new_extensions {
+            std::mem::swap(&mut next.extensions, &mut spare.extensions);
+        }
+        // A model's readers see `State::applied` advance, but are not woken for that alone.
+        let wakes = is_changed || self.model.is_none();
+        self.replicated.send_if_modified(|known| {
+            known.clone_from(&next);
+            wakes
+        });
+        if has_new_extensions {
+            self.extensions.send_replace(next.extensions);
+        }
+        self.state.send_if_modified(|known| {
+            *known = next.state;
+            wakes
+        });
+    }
+
+    fn has_readers(&self) -> bool {
+        !(self.replicated.is_closed() && self.state.is_closed() && self.extensions.is_closed())
+    }
+}
+
+/// Whether they differ in `applied` at most. Records that they share are not compared.
+fn is_same(before: MeshState, after: &MeshState) -> bool {
+    let without_models = |state| MeshState { models: BTreeMap::new(), applied: after.applied, ..state };
+    before.models.keys().eq(after.models.keys())
+        && before.models.values().zip(after.models.values()).all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
+        && without_models(before) == without_models(after.clone())
+}
+
+impl Subscription {
+    /// The receiver has not seen the present value yet.
+    fn channel<T>(&self, model: Option<ModelId>, channel: fn(&Channels) -> &watch::Sender<T>) -> watch::Receiver<T> {
+        // The whole view is made first: a new view may be an entry ahead of those that exist.
+        let whole = self.view::<Channels>(None);
+        let channels = model.map_or(whole, |model| self.view(Some(model)));
+        let mut receiver = channel(&channels).subscribe();
+        receiver.mark_changed();
+        receiver
+    }
+
+    pub(crate) fn replicated(&self, model: Option<ModelId>) -> watch::Receiver<Replicated> {
+        self.channel(model, |channels| &channels.replicated)
+    }
+}
+
+impl Log {
+    /// The [state](Self::state) and the [extensions](Self::extensions) as of one entry. Reading them one after the other can
+    /// mix two models if the default changes in between.
+    pub fn replicated(&self) -> watch::Receiver<Replicated> {
+        self.published().replicated(self.model())
+    }
+
+    /// The state up to the last entry that this node has applied. It may lag behind the leader's.
+    pub fn state(&self) -> watch::Receiver<Arc<State>> {
+        self.published().channel(self.model(), |channels| &channels.state)
+    }
+
+    /// The extensions up to the last entry that this node has applied. They are published before the [state](Self::state) of
+    /// the same entry, and only when they change.
+    pub fn extensions(&self) -> watch::Receiver<Arc<Extensions>> {
+        self.published().channel(self.model(), |channels| &channels.extensions)
+    }
+}

@@ -1,0 +1,162 @@
+//! The steps that change members and invites.
+
+use super::{ADDRESS_BYTES_MAX, ADDRESSES_MAX, INVITES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PEER_BYTES_MAX, at_most};
+use crate::ids::{MeshId, NodeId, Peer, TokenHash};
+use crate::state::command::{Command, Origin, Outcome, Refusal};
+use crate::state::mesh::MeshState;
+use crate::state::{Invite, Member, MemberInfo};
+
+type Step = Result<Outcome, Refusal>;
+
+pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Origin>) -> Step {
+    match command {
+        Command::CreateMesh { mesh, member } => create(state, *mesh, member),
+        Command::Join { peer, name, addresses, token, now_ms, anew, speaks } => {
+            let info = MemberInfo { peer: peer.clone(), name: name.clone(), addresses: addresses.clone() };
+            match state.node_of(peer) {
+                Some(node) if !anew => welcome_back(state, node, info, origin),
+                // It was stopped before it had heard that it was admitted: it has voted nowhere, and goes on as that member.
+                Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
+                    Ok(Outcome::Joined { node })
+                }
+                lost => {
+                    if lost.is_none() && origin.is_some() {
+                        at_most("members of the mesh", state.members.len() + 1, MEMBERS_MAX)?;
+                    }
+                    let joined = join(state, info, token, *now_ms, lost)?;
+                    if let Outcome::Joined { node } = joined {
+                        member(state, node)?.awaited = *speaks;
+                    }
+                    Ok(joined)
+                }
+            }
+        }
+        Command::Readdress { node, name, addresses } => readdress(state, *node, name, addresses),
+        Command::Invite { token, uses, expires_at_ms } => invite(state, *token, *uses, *expires_at_ms),
+        Command::Revoke { token } => {
+            state.invites.get_mut(token).ok_or(Refusal::UnknownInvite)?.revoked = true;
+            Ok(Outcome::Done)
+        }
+        Command::Leaving { node, leaving } => member(state, *node).map(|member| {
+            member.leaving = *leaving;
+            Outcome::Done
+        }),
+        Command::Leave { node } => leave(state, *node),
+        Command::Forget { node } => forget(state, *node),
+        Command::Kick { node } => {
+            let gone = leave(state, *node)?;
+            state.invites.values_mut().for_each(|invite| invite.revoked = true);
+            Ok(gone)
+        }
+        Command::Readmit { node } => readmit(state, *node),
+        _ => unreachable!("a command about a model decodes into another change"),
+    }
+}
+
+fn check_info(peer: &Peer, name: &str, addresses: &[String]) -> Result<(), Refusal> {
+    at_most("bytes of the peer's identity", peer.0.len(), PEER_BYTES_MAX)?;
+    at_most("bytes of the node's name", name.len(), NAME_BYTES_MAX)?;
+    at_most("addresses of the node", addresses.len(), ADDRESSES_MAX)?;
+    let longest = addresses.iter().map(String::len).max().unwrap_or(0);
+    at_most("bytes of an address", longest, ADDRESS_BYTES_MAX)
+}
+
+fn member(state: &mut MeshState, node: NodeId) -> Result<&mut Member, Refusal> {
+    state.members.get_mut(&node).ok_or(Refusal::NotAMember(node))
+}
+
+fn create(state: &mut MeshState, mesh: MeshId, info: &MemberInfo) -> Step {
+    if !state.members.is_empty() || state.next_node_id != 0 {
+        return Err(Refusal::MeshExists(state.mesh));
+    }
+    check_info(&info.peer, &info.name, &info.addresses)?;
+    state.mesh = mesh;
+    state.next_node_id = 1;
+    Ok(admit(state, info.clone()))
+}
+
+fn admit(state: &mut MeshState, info: MemberInfo) -> Outcome {
+    let node = NodeId(state.next_node_id);
+    state.next_node_id += 1;
+    for former in &mut state.former {
+        former.members.retain(|_, member| member.peer != info.peer);
+    }
+    let MemberInfo { peer, name, addresses } = info;
+    state.members.insert(node, Member { peer, name, addresses, leaving: false, awaited: false });
+    Outcome::Joined { node }
+}
+
+fn welcome_back(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: Option<Origin>) -> Step {
+    check_info(&info.peer, &info.name, &info.addresses)?;
+    // What a member says of itself is its own word; a former build took the proposer's for it.
+    if origin.is_none_or(|origin| origin.author == node) {
+        let member = member(state, node)?;
+        member.name = info.name;
+        member.addresses = info.addresses;
+        member.leaving = false;
+    }
+    Ok(Outcome::Joined { node })
+}
+
+/// Admits a newcomer; `lost` is the member that it was before it lost its log.
+fn join(state: &mut MeshState, info: MemberInfo, token: &TokenHash, now_ms: u64, lost: Option<NodeId>) -> Step {
+    check_info(&info.peer, &info.name, &info.addresses)?;
+    let invite = state.invites.get_mut(token).ok_or(Refusal::UnknownInvite)?;
+    if invite.revoked {
+        return Err(Refusal::RevokedInvite);
+    }
+    if now_ms >= invite.expires_at_ms {
+        return Err(Refusal::ExpiredInvite { late_ms: now_ms - invite.expires_at_ms });
+    }
+    invite.uses_left = invite.uses_left.checked_sub(1).ok_or(Refusal::UsedUpInvite)?;
+    let joined = admit(state, info);
+    if let Some(lost) = lost {
+        leave(state, lost)?;
+    }
+    Ok(joined)
+}
+
+fn readdress(state: &mut MeshState, node: NodeId, name: &str, addresses: &[String]) -> Step {
+    let member = member(state, node)?;
+    check_info(&member.peer, name, addresses)?;
+    member.name = name.into();
+    member.addresses = addresses.to_vec();
+    Ok(Outcome::Done)
+}
+
+fn invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms: u64) -> Step {
+    // The command may come twice, the second time after a person has ended the invite.
+    let revoked = state.invites.get(&token).is_some_and(|known| known.revoked);
+    state.invites.insert(token, Invite { uses_left: uses, expires_at_ms, revoked });
+    if state.invites.len() > INVITES_MAX {
+        let ends_first = state.invites.iter().min_by_key(|(token, i)| (i.expires_at_ms, **token));
+        if let Some(oldest) = ends_first.map(|(token, _)| *token) {
+            state.invites.remove(&oldest);
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn forget(state: &mut MeshState, node: NodeId) -> Step {
+    let awaited = state.former.iter_mut().any(|former| former.members.remove(&node).is_some());
+    if awaited { Ok(Outcome::Done) } else { leave(state, node) }
+}
+
+fn readmit(state: &mut MeshState, node: NodeId) -> Step {
+    let Member { peer, name, addresses, .. } = member(state, node)?.clone();
+    let joined = admit(state, MemberInfo { peer, name, addresses });
+    leave(state, node)?;
+    Ok(joined)
+}
+
+fn leave(state: &mut MeshState, node: NodeId) -> Step {
+    member(state, node)?;
+    if state.members.len() == 1 {
+        return Err(Refusal::LastMember(node));
+    }
+    state.members.remove(&node);
+    let before = state.default_record().epoch();
+    state.retain_nodes(|other| *other != node);
+    let epoch = state.default_record().epoch();
+    Ok(if epoch == before { Outcome::Done } else { Outcome::Epoch(epoch) })
+}

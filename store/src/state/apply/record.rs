@@ -1,0 +1,181 @@
+//! The steps within one model's record: its placement, precision settings, routing counts and moves.
+
+use super::registration::{COUNTS_MAX, same_shape};
+use super::{MEMBERS_MAX, Step, at_most, deployment};
+use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
+use crate::precision::Precision;
+use crate::state::change::ModelChange;
+use crate::state::command::{Assignment, Outcome, Refusal};
+use crate::state::extensions::{Cause, Move, UpdateRefusal};
+use crate::state::mesh::{MOVES_KEPT, ModelRecord, PrecisionSettings};
+use crate::state::{Member, Placement, Replica};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+pub(super) type Members = BTreeMap<NodeId, Member>;
+
+/// Refuses what is valid only for a loaded model.
+pub(super) fn check_unloaded(record: &ModelRecord, id: ModelId, change: ModelChange) -> Step<()> {
+    match change {
+        // Loading it begins the next epoch.
+        ModelChange::Ready { epoch, .. } => {
+            Err(Refusal::StaleEpoch { expected: epoch, actual: record.epoch().next() }.into())
+        }
+        ModelChange::Prepare(Some(_)) => Err(UpdateRefusal::NotLoaded(id)),
+        ModelChange::Running(_, stages) if !stages.is_empty() => Err(UpdateRefusal::NotLoaded(id)),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn step(
+    record: &mut ModelRecord,
+    id: ModelId,
+    change: ModelChange,
+    members: &Members,
+    move_totals: &mut BTreeMap<Cause, u64>,
+) -> Step {
+    match change {
+        ModelChange::Place(expect, replicas) => return Ok(place(record, id, expect, replicas, members)?),
+        ModelChange::Ready { node, .. } | ModelChange::NotReady(node, _) if !members.contains_key(&node) => {
+            return Err(Refusal::NotAMember(node).into());
+        }
+        ModelChange::Ready { node, epoch, experts, trunk } => {
+            let stale = Refusal::StaleEpoch { expected: epoch, actual: record.epoch() };
+            let placement = record.placement.as_mut().filter(|placement| placement.epoch == epoch).ok_or(stale)?;
+            placement.trunk_ready.extend(trunk.then_some(node));
+            experts.iter().for_each(|(expert, precision)| mark(record, *expert, node, Some(*precision)));
+        }
+        ModelChange::NotReady(node, experts) => experts.iter().for_each(|expert| mark(record, *expert, node, None)),
+        ModelChange::Precisions(bounds, preference) => {
+            // Nodes refuse new bounds while frozen, but one whose log is behind may not know of the freeze.
+            let old = &mut record.precision;
+            let frozen = old.frozen.take().filter(|_| (old.bounds, old.preference) == (bounds, preference));
+            *old = PrecisionSettings { bounds, preference, preferred: BTreeMap::new(), frozen };
+        }
+        ModelChange::Prefer(experts, precision) => prefer(record, experts, precision)?,
+        ModelChange::Freeze(true) => freeze(record)?,
+        ModelChange::Freeze(false) => record.precision.frozen = None,
+        ModelChange::Routing(counts) => {
+            (record.routing, record.routing_checkpoint) = (Some(checked_counts(record, id, counts)?), None);
+        }
+        ModelChange::RoutingCheckpoint(counts) => record.routing_checkpoint = Some(checked_counts(record, id, counts)?),
+        ModelChange::Moves(moves) => add_moves(&mut record.moves, move_totals, moves)?,
+        ModelChange::Prepare(None) => record.deployment.pending = None,
+        ModelChange::Prepare(Some(layout)) => deployment::prepare(record, layout, members)?,
+        ModelChange::Fetched(node, revision) => deployment::fetched(record, node, revision),
+        ModelChange::Deploy(expect, layout) => deployment::deploy(record, id, expect, layout, members)?,
+        ModelChange::Considered(offers) => {
+            record.deployment.considered.clone_from(offers);
+            record.deployment.considered.retain(|node, _| members.contains_key(node));
+        }
+        ModelChange::Running(node, stages) => deployment::running(record, node, stages),
+        ModelChange::Adapter { name, expect, versions } => deployment::adapter(record, name, expect, versions)?,
+    }
+    Ok(Outcome::Done)
+}
+
+pub(super) fn place(
+    record: &mut ModelRecord,
+    id: ModelId,
+    expect: Epoch,
+    assignment: &Assignment,
+    members: &Members,
+) -> Result<Outcome, Refusal> {
+    let actual = record.epoch();
+    if expect != actual {
+        return Err(Refusal::StaleEpoch { expected: expect, actual });
+    }
+    let model = &record.registration;
+    for (expert, hosts) in assignment {
+        if !model.has(*expert) {
+            return Err(Refusal::UnknownExpert(*expert));
+        }
+        if let Some(stranger) = hosts.keys().find(|node| !members.contains_key(node)) {
+            return Err(Refusal::NotAMember(*stranger));
+        }
+    }
+    let old = record.placement.as_ref().filter(|old| old.model == id);
+    // A replica that is wanted at another precision goes on serving at the one it has.
+    let ready = |expert: &ExpertId, node: &NodeId| old.and_then(|old| old.replicas.get(expert)?.get(node)?.ready);
+    let mut replicas: BTreeMap<ExpertId, BTreeMap<NodeId, Replica>> =
+        model.experts().map(|expert| (expert, BTreeMap::new())).collect();
+    for (expert, hosts) in assignment {
+        let replica = |(node, precision): (&NodeId, &Precision)| {
+            (*node, Replica { precision: *precision, ready: ready(expert, node) })
+        };
+        replicas.insert(*expert, hosts.iter().map(replica).collect());
+    }
+    let trunk_ready = old.map_or_else(BTreeSet::new, |old| old.trunk_ready.clone());
+    if old.is_none() {
+        record.precision.preferred.clear();
+    }
+    let epoch = actual.next();
+    record.placement = Some(Placement { epoch, model: id, replicas, trunk_ready });
+    Ok(Outcome::Epoch(epoch))
+}
+
+/// Ignores an expert that is not assigned to `node`.
+fn mark(record: &mut ModelRecord, expert: ExpertId, node: NodeId, ready: Option<Precision>) {
+    let hosts = record.placement.as_mut().and_then(|placement| placement.replicas.get_mut(&expert));
+    if let Some(replica) = hosts.and_then(|hosts| hosts.get_mut(&node)) {
+        replica.ready = ready;
+    }
+}
+
+fn prefer(record: &mut ModelRecord, experts: &[ExpertId], precision: Precision) -> Result<(), Refusal> {
+    let placed =
+        |expert: &&ExpertId| record.placement.as_ref().is_some_and(|placed| placed.replicas.contains_key(expert));
+    if let Some(unknown) = experts.iter().find(|expert| !placed(expert)) {
+        return Err(Refusal::UnknownExpert(*unknown));
+    }
+    record.precision.preferred.extend(experts.iter().map(|expert| (*expert, precision)));
+    Ok(())
+}
+
+/// Freezes each expert at its most precise replica, which is the one that dispatch prefers. The placement may still
+/// predate the current bounds, so the precisions are clamped to them.
+fn freeze(ModelRecord { placement, precision, .. }: &mut ModelRecord) -> Step<()> {
+    let placed = placement.iter().flat_map(|placement| &placement.replicas).filter_map(|(expert, hosts)| {
+        let highest = hosts.values().map(|replica| replica.precision).max()?;
+        Some((*expert, highest.clamp(precision.bounds.lowest(), precision.bounds.highest())))
+    });
+    let placed: BTreeMap<_, _> = placed.collect();
+    if placed.is_empty() && precision.frozen.is_none() {
+        return Err(UpdateRefusal::NothingToFreeze);
+    }
+    precision.frozen.get_or_insert(placed);
+    Ok(())
+}
+
+/// A restored model has no popularity, so only the size of its counts can be checked.
+fn checked_counts(record: &ModelRecord, id: ModelId, counts: &[Vec<u32>]) -> Step<Arc<Vec<Vec<u32>>>> {
+    let popularity = &record.registration.popularity;
+    let widths = || counts.iter().map(Vec::len);
+    at_most("layers of the routing counts", counts.len(), usize::from(u16::MAX))?;
+    at_most("routing counts of a layer", widths().max().unwrap_or(0), usize::from(u16::MAX))?;
+    at_most("routing counts of the model", widths().sum(), COUNTS_MAX)?;
+    let fits = popularity.is_empty() || same_shape(counts, popularity);
+    if fits && !counts.is_empty() { Ok(Arc::new(counts.to_vec())) } else { Err(UpdateRefusal::RoutingShape(id)) }
+}
+
+fn add_moves(kept: &mut VecDeque<Move>, move_totals: &mut BTreeMap<Cause, u64>, moves: &[Move]) -> Step<()> {
+    at_most("moves of one update", moves.len(), MEMBERS_MAX)?;
+    let recipients = moves.iter().map(|moved| moved.handed.len()).max().unwrap_or(0);
+    at_most("recipients of a move", recipients, MEMBERS_MAX)?;
+    // A repeated batch is recognized by its last move, which is kept the longest. Once that is gone too, the batch is
+    // older than every move that is kept.
+    let oldest = kept.front().filter(|_| kept.len() == MOVES_KEPT);
+    let is_recorded = |last: &Move| kept.contains(last) || oldest.is_some_and(|oldest| last.epoch < oldest.epoch);
+    if moves.last().is_some_and(is_recorded) {
+        return Ok(());
+    }
+    for moved in moves {
+        if !kept.contains(moved) {
+            let total = move_totals.entry(moved.cause).or_default();
+            *total = total.saturating_add(moved.replicas_changed());
+            kept.push_back(moved.clone());
+        }
+    }
+    kept.drain(..kept.len().saturating_sub(MOVES_KEPT));
+    Ok(())
+}

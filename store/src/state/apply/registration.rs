@@ -1,0 +1,144 @@
+//! The steps that register models and give them aliases.
+
+use super::residency::staying;
+use super::{MODELS_MAX, NAME_BYTES_MAX, Step, at_most};
+use crate::ids::ModelId;
+use crate::state::command::{Origin, Refusal};
+use crate::state::extensions::{Resident, UpdateRefusal, Wish};
+use crate::state::mesh::{MeshState, ModelRecord};
+use crate::state::{Model, ModelDetails};
+use std::sync::Arc;
+
+/// Most aliases of all models together.
+pub(super) const ALIASES_MAX: usize = 256;
+/// Most wire precisions with a measured cost.
+const WIRE_PRECISIONS_MAX: usize = 16;
+/// Most values in a per-expert table of one model, which then takes at most 640 KiB of a snapshot.
+pub(super) const COUNTS_MAX: usize = 1 << 17;
+
+/// The first model becomes the default, and is loaded. Whether a further one is loaded is left to the planner.
+pub(super) fn register(
+    state: &mut MeshState,
+    id: ModelId,
+    model: &Model,
+    details: &ModelDetails,
+    announces: bool,
+    origin: Option<Origin>,
+) -> Step<()> {
+    if announces && state.models.contains_key(&id) {
+        staying(state, id)?;
+    }
+    check_details(details)?;
+    check_gate_energy(model, &details.gate_energy)?;
+    at_most("bytes of the model's name", model.name.len(), NAME_BYTES_MAX)?;
+    at_most("layers of the model", model.popularity.len(), usize::from(u16::MAX))?;
+    let widest = model.popularity.iter().map(Vec::len).max().unwrap_or(0);
+    at_most("experts of a layer", widest, usize::from(u16::MAX))?;
+    check_sensitivity(model)?;
+    if let Some(record) = state.models.get_mut(&id) {
+        return Ok(register_again(Arc::make_mut(record), id, model, details)?);
+    }
+    if origin.is_some() {
+        at_most("models of the mesh", state.models.len() + 1, MODELS_MAX)?;
+    }
+    if let Some(other) = state.named(&model.name).or(state.aliases.get(&model.name).copied()) {
+        return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
+    }
+    let mut record = Arc::unwrap_or_clone(std::mem::take(&mut state.template));
+    (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details.clone()));
+    if state.default.is_none() {
+        (state.default, record.resident) = (Some(id), Some(Resident::new(state.loads, None)));
+    } else if announces {
+        record.wish = Some(Wish::Added);
+        state.revision += 1;
+    }
+    state.models.insert(id, Arc::new(record));
+    Ok(())
+}
+
+fn register_again(record: &mut ModelRecord, id: ModelId, model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
+    let (known, is_calibration) = (&record.registration, !details.gate_energy.is_empty());
+    if is_calibration && !known.popularity.is_empty() && !same_shape(&known.popularity, &model.popularity) {
+        return Err(Refusal::Sensitivity("the new calibration has other experts than the registered model".into()));
+    }
+    if known.name != model.name {
+        return Err(Refusal::RegisteredAs { id, name: known.name.clone() });
+    }
+    if is_calibration {
+        let known = Arc::make_mut(&mut record.registration);
+        known.popularity.clone_from(&model.popularity);
+        known.popularity_text.clone_from(&model.popularity_text);
+        known.sensitivity.clone_from(&model.sensitivity);
+        // Counts of a model without popularity were stored without a check of their shape.
+        for counts in [&mut record.routing, &mut record.routing_checkpoint] {
+            counts.take_if(|counts| !same_shape(counts, &model.popularity));
+        }
+    }
+    Arc::make_mut(&mut record.details).update(details);
+    Ok(())
+}
+
+pub(super) fn same_shape<A, B>(a: &[Vec<A>], b: &[Vec<B>]) -> bool {
+    a.iter().map(Vec::len).eq(b.iter().map(Vec::len))
+}
+
+fn check_details(ModelDetails { files, wire_kl, .. }: &ModelDetails) -> Result<(), Refusal> {
+    let bytes = files.iter().map(|(name, text)| name.len() + text.len()).sum();
+    at_most("bytes of the model's extra files", bytes, ModelDetails::FILE_BYTES_MAX)?;
+    at_most("wire precisions", wire_kl.len(), WIRE_PRECISIONS_MAX)?;
+    for (name, kl) in wire_kl {
+        at_most("bytes of a wire precision's name", name.len(), NAME_BYTES_MAX)?;
+        if !kl.is_finite() || *kl < 0.0 {
+            return Err(Refusal::Sensitivity(format!("the KL divergence of {name} is {kl}")));
+        }
+    }
+    Ok(())
+}
+
+fn check_gate_energy(model: &Model, energy: &[Vec<f32>]) -> Result<(), Refusal> {
+    if !energy.is_empty() && !same_shape(energy, &model.popularity) {
+        return Err(Refusal::Sensitivity("their gate energy and popularity differ in shape".into()));
+    }
+    at_most("gate energies of the model", energy.iter().map(Vec::len).sum(), COUNTS_MAX)?;
+    match energy.iter().flatten().find(|energy| !energy.is_finite() || **energy < 0.0) {
+        Some(energy) => Err(Refusal::Sensitivity(format!("a gate energy is {energy}"))),
+        None => Ok(()),
+    }
+}
+
+fn check_sensitivity(model: &Model) -> Result<(), Refusal> {
+    let Model { popularity, sensitivity, .. } = model;
+    if !sensitivity.is_empty() && !same_shape(popularity, sensitivity) {
+        return Err(Refusal::Sensitivity("it has another shape than their popularity".into()));
+    }
+    let is_loss = |loss: f32| loss.is_finite() && loss >= 0.0;
+    match sensitivity.iter().flatten().find(|loss| !is_loss(loss.q4) || !is_loss(loss.q8)) {
+        Some(loss) => Err(Refusal::Sensitivity(format!("{loss:?}"))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn alias(state: &mut MeshState, name: &str, model: Option<ModelId>) -> Step<()> {
+    let Some(model) = model else {
+        state.aliases.remove(name);
+        return Ok(());
+    };
+    at_most("bytes of the alias", name.len(), NAME_BYTES_MAX)?;
+    staying(state, model)?;
+    let invalid = |why: &str| Err(UpdateRefusal::InvalidAlias { name: name.into(), why: why.into() });
+    if name.is_empty() {
+        return invalid("it is empty");
+    }
+    if name.chars().any(|c| c.is_whitespace() || c.is_control()) {
+        return invalid("it contains whitespace or a control character");
+    }
+    if name.parse::<ModelId>().is_ok() {
+        return invalid("it has the form of a model id");
+    }
+    if state.named(name).is_some() {
+        return invalid("it is the name of a model");
+    }
+    at_most("aliases", state.aliases.len() + usize::from(!state.aliases.contains_key(name)), ALIASES_MAX)?;
+    state.aliases.insert(name.into(), model);
+    Ok(())
+}

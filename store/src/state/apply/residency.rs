@@ -1,0 +1,168 @@
+//! The steps that change the default model, pins, wishes and the residency, and that remove models.
+
+use super::Step;
+use super::deployment::drop_reports;
+use crate::ids::{ModelId, NodeId};
+use crate::state::command::Refusal;
+use crate::state::extensions::{Drain, Removed, ResidencyChange, Resident, UpdateRefusal, Wish};
+use crate::state::mesh::{MeshState, ModelRecord};
+use std::collections::BTreeSet;
+use std::mem::{replace, take};
+use std::sync::Arc;
+
+/// Most removals that wait for absent members; beyond that the oldest is forgotten. One takes at most 140 KiB of a snapshot.
+pub(super) const REMOVED_MAX: usize = 64;
+
+/// The record of a model that is registered, and is not about to be removed.
+pub(super) fn staying(state: &mut MeshState, id: ModelId) -> Step<&mut Arc<ModelRecord>> {
+    let record = state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?;
+    match record.wish {
+        Some(Wish::Remove) => Err(UpdateRefusal::BeingRemoved(record.registration.name.clone())),
+        _ => Ok(record),
+    }
+}
+
+pub(super) fn set_default(state: &mut MeshState, id: ModelId) -> Step<()> {
+    staying(state, id)?;
+    state.revision += u64::from(state.default.replace(id) != Some(id));
+    Ok(())
+}
+
+pub(super) fn pin(state: &mut MeshState, id: ModelId, pinned: bool) -> Step<()> {
+    let record = Arc::make_mut(staying(state, id)?);
+    record.wish.take_if(|wish| pinned && *wish == Wish::Unload);
+    let is_changed = replace(&mut record.pinned, pinned) != pinned;
+    state.revision += u64::from(is_changed);
+    Ok(())
+}
+
+pub(super) fn wish(state: &mut MeshState, id: ModelId, wish: Wish) -> Step<()> {
+    let record = match staying(state, id) {
+        Err(_) if wish == Wish::Remove => return Ok(()),
+        record => Arc::make_mut(record?),
+    };
+    let is_unpinned = matches!(wish, Wish::Unload | Wish::Remove) && take(&mut record.pinned);
+    let pending = Some(wish).filter(|wish| !is_met(*wish, record.resident.as_ref()));
+    let before = replace(&mut record.wish, pending);
+    state.revision += u64::from(is_unpinned || before != pending);
+    Ok(())
+}
+
+fn is_met(wish: Wish, resident: Option<&Resident>) -> bool {
+    match wish {
+        Wish::Added | Wish::Load => resident.is_some_and(|resident| resident.drain.is_none()),
+        Wish::Unload => resident.is_none(),
+        Wish::Remove => false,
+    }
+}
+
+fn check_change(state: &MeshState, change: &ResidencyChange) -> Step<()> {
+    let ResidencyChange { expect, loaded, draining, remove, .. } = change;
+    if *expect != state.revision {
+        return Err(UpdateRefusal::StaleResidency { expected: *expect, actual: state.revision });
+    }
+    if let Some(unknown) = loaded.keys().chain(draining).chain(remove).find(|id| !state.models.contains_key(id)) {
+        return Err(Refusal::UnknownModel(*unknown).into());
+    }
+    for (id, record) in &state.models {
+        let (was, is_loaded) = (record.resident.as_ref(), loaded.contains_key(id));
+        let is_unloaded = was.is_some() && !is_loaded;
+        let is_to_remove = record.wish == Some(Wish::Remove);
+        let faults = [
+            (is_unloaded && was.is_some_and(|was| was.drain.is_none()), "is unloaded without a drain"),
+            (record.pinned && (is_unloaded || draining.contains(id)), "is pinned"),
+            (loaded.len() > 1 && loaded.get(id) == Some(&None), "has whole budgets beside another model"),
+            (draining.contains(id) && !is_loaded, "drains but is not loaded"),
+            (remove.contains(id) && is_loaded, "is removed but stays loaded"),
+            (remove.contains(id) && !is_to_remove, "is removed without a request"),
+            (is_to_remove && is_loaded && was.is_none(), "is loaded while it is being removed"),
+        ];
+        if let Some((_, fault)) = faults.iter().find(|(applies, _)| *applies) {
+            return Err(UpdateRefusal::Residency(format!("{} {fault}", record.registration.name)));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()> {
+    check_change(state, change)?;
+    state.revision += u64::from(!state.models.is_empty());
+    for (id, record) in &mut state.models {
+        let resident = change.loaded.get(id).map(|shares| {
+            let mut resident = record.resident.clone().unwrap_or_else(|| {
+                state.loads += 1;
+                Resident::new(state.loads, None)
+            });
+            resident.shares.clone_from(shares);
+            resident.shares.iter_mut().for_each(|shares| shares.retain(|node, _| state.members.contains_key(node)));
+            let started = || Drain { number: state.revision, drained: BTreeSet::new() };
+            resident.drain = change.draining.contains(id).then(|| resident.drain.take().unwrap_or_else(started));
+            resident
+        });
+        let is_over = |wish| change.dismiss.contains(id) || is_met(wish, resident.as_ref());
+        let wish = record.wish.filter(|wish| *wish == Wish::Remove || !is_over(*wish));
+        if (&record.resident, record.wish) == (&resident, wish) {
+            continue;
+        }
+        let record = Arc::make_mut(record);
+        if record.resident.is_some() != resident.is_some() {
+            // The new epoch outdates reports that are still on their way.
+            record.placement.iter_mut().for_each(|placement| placement.epoch = placement.epoch.next());
+            drop_reports(record, |_| true);
+            if resident.is_none() {
+                record.unloaded_at = state.revision;
+            }
+        }
+        (record.resident, record.wish) = (resident, wish);
+    }
+    change.remove.iter().for_each(|id| remove(state, *id));
+    Ok(())
+}
+
+fn remove(state: &mut MeshState, id: ModelId) {
+    let Some(record) = state.models.remove(&id) else { return };
+    if state.default == Some(id) {
+        let next = state.models.iter().min_by_key(|&(_, next)| {
+            (next.wish == Some(Wish::Remove), next.resident.is_none(), &next.registration.name)
+        });
+        state.default = next.map(|(id, _)| *id);
+        // The next first model is loaded by its registration, under a load number of its own.
+        state.loads += u64::from(next.is_none());
+    }
+    state.aliases.retain(|_, model| *model != id);
+    let removed = Removed {
+        number: state.revision,
+        name: record.registration.name.clone(),
+        manifest_bytes: record.registration.manifest_bytes,
+        adapters: record.deployment.adapters.values().flatten().map(|version| version.manifest).collect(),
+        freed: BTreeSet::new(),
+    };
+    state.removed.insert(id, removed);
+    let oldest = state.removed.iter().min_by_key(|(_, removed)| removed.number).map(|(id, _)| *id);
+    if let Some(oldest) = oldest.filter(|_| state.removed.len() > REMOVED_MAX) {
+        state.removed.remove(&oldest);
+    }
+}
+
+pub(super) fn drained(state: &mut MeshState, model: ModelId, node: NodeId, number: u64) {
+    let drain = state.models.get_mut(&model).and_then(|record| Arc::make_mut(record).resident.as_mut()?.drain.as_mut());
+    if let Some(drain) = drain.filter(|drain| drain.number == number && state.members.contains_key(&node)) {
+        drain.drained.insert(node);
+    }
+}
+
+pub(super) fn freed(state: &mut MeshState, model: ModelId, node: NodeId, number: u64) {
+    let removed = state.removed.get_mut(&model);
+    if let Some(removed) = removed.filter(|removed| removed.number == number && state.members.contains_key(&node)) {
+        removed.freed.insert(node);
+    }
+}
+
+/// Drops the removals that every member has carried out, and those of models that are registered again. After a recovery,
+/// members of the former mesh may still come back with the model on disk.
+pub(super) fn close_removals(state: &mut MeshState) {
+    let is_anyone_expected = state.former.iter().any(|former| !former.members.is_empty());
+    state.removed.retain(|id, removed| {
+        !state.models.contains_key(id) && (is_anyone_expected || state.members.keys().any(|node| removed.awaits(*node)))
+    });
+}

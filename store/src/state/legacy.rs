@@ -1,0 +1,79 @@
+//! Applies encoded entries, and keeps the meaning that those of formats 1 to 5 had when they were written.
+//!
+//! One member may replay such entries while another starts from a snapshot taken after them, and both must reach the same
+//! state. Those formats began with one placement and one set of precision settings for the mesh:
+//!
+//! - At first these belong to the placed model, or else to the first by id, and pass on when that changes. That model is the
+//!   default, and entries that name no model mean it.
+//! - The first entry that tells models apart ends this, and fixes [`MeshState::implied`] at the default of that moment: an entry
+//!   without a model was proposed before its author knew of that one. Removing the last model starts over.
+
+pub(crate) mod snapshot;
+
+use super::apply::{Step, apply_change};
+use super::change::{Change, ModelChange};
+use super::command::{Command, Origin};
+use super::extensions::Update;
+use super::mesh::{MeshState, PrecisionSettings};
+use crate::ids::ModelId;
+use std::mem::take;
+
+impl MeshState {
+    /// Applies one command. Without an origin its author is not checked.
+    ///
+    /// # Errors
+    /// Why it was refused; nothing has changed then.
+    pub fn apply_command(&mut self, command: &Command, origin: Option<Origin>) -> Step {
+        self.apply(Change::of_command(command, self.implied.or(self.default)), false, origin)
+    }
+
+    /// Like [`Self::apply_command`], for an update.
+    pub fn apply_update(&mut self, update: &Update, origin: Option<Origin>) -> Step {
+        let is_scoped =
+            matches!(update, Update::Command { .. } | Update::FreezeModel { .. } | Update::ModelMoves { .. });
+        self.apply(Change::of_update(update, self.implied.or(self.default))?, is_scoped, origin)
+    }
+
+    fn apply(&mut self, change: Change, is_scoped: bool, origin: Option<Origin>) -> Step {
+        let default = self.default;
+        let is_other = |id| Some(id) != default;
+        let tells_apart = match change {
+            _ if self.implied.is_some() => true,
+            Change::Model(id, _) if is_scoped => is_other(id),
+            Change::Model(id, ModelChange::Place(..) | ModelChange::Deploy(..)) if is_other(id) => {
+                let mut next = self.clone();
+                next.pass_on(id);
+                return apply_change(&mut next, change, origin).inspect(|_| *self = next);
+            }
+            Change::SetDefault(id) => is_other(id),
+            Change::Register { id, announces, .. } => announces && !self.models.contains_key(&id),
+            Change::Reside(_) => true,
+            _ => false,
+        };
+        let outcome = apply_change(self, change, origin)?;
+        if tells_apart {
+            self.implied = self.implied.or(default).filter(|_| !self.models.is_empty());
+        } else if let Change::Register { id, .. } = change
+            && Some(id) < default
+            && self.default_record().placement.is_none()
+        {
+            self.pass_on(id);
+        }
+        Ok(outcome)
+    }
+
+    /// Makes `heir` the default, with the placement, settings and residency of the present one.
+    fn pass_on(&mut self, heir: ModelId) {
+        let old = self.default_record_mut();
+        let precision = PrecisionSettings { frozen: None, ..take(&mut old.precision) };
+        let passed = (old.placement.take(), precision, take(&mut old.moves), old.resident.take());
+        self.default = Some(heir);
+        let new = self.default_record_mut();
+        (new.placement, new.precision, new.moves, new.resident) = passed;
+    }
+
+    /// Whether reports on `id` are refused because it is not loaded. They never were before the log told models apart.
+    pub(super) fn refuses_reports(&self, id: ModelId) -> bool {
+        self.implied.is_some() && self.models.get(&id).is_some_and(|record| record.resident.is_none())
+    }
+}

@@ -1,0 +1,132 @@
+//! The layout of snapshot formats 1 to 5, which spread a model's data over two values and many maps.
+
+use crate::ids::{ExpertId, MeshId, ModelId, NodeId, TokenHash};
+use crate::precision::{Bounds, Precision, Preference};
+use crate::state::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
+use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings};
+use crate::state::{Applied, FormerMesh, Invite, Member, Model, ModelDetails, Placement};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+/// The placement and the precision settings are the default model's.
+#[derive(Deserialize)]
+pub(crate) struct StoredState {
+    pub mesh: MeshId,
+    pub members: BTreeMap<NodeId, Member>,
+    pub next_node_id: u64,
+    pub invites: BTreeMap<TokenHash, Invite>,
+    pub models: BTreeMap<ModelId, Model>,
+    pub placement: Option<Placement>,
+    pub precisions: Bounds,
+    #[serde(default)]
+    pub preference: Preference,
+    #[serde(default)]
+    pub preferred: BTreeMap<ExpertId, Precision>,
+    #[serde(default)]
+    pub applied: Applied,
+    #[serde(default)]
+    pub former: Vec<FormerMesh>,
+}
+
+/// From format 3 on. `frozen` and `moves` are the default model's.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StoredExtensions {
+    pub replicas: Option<u8>,
+    pub frozen: Option<(ModelId, BTreeMap<ExpertId, Precision>)>,
+    pub routing: BTreeMap<ModelId, Vec<Vec<u32>>>,
+    pub routing_checkpoints: BTreeMap<ModelId, Vec<Vec<u32>>>,
+    pub details: BTreeMap<ModelId, ModelDetails>,
+    pub moves: VecDeque<Move>,
+    pub move_totals: BTreeMap<Cause, u64>,
+    pub split: Split,
+    pub deployments: BTreeMap<ModelId, Deployment>,
+    pub aliases: BTreeMap<String, ModelId>,
+    pub pinned: BTreeSet<ModelId>,
+    pub wishes: BTreeMap<ModelId, Wish>,
+    pub removed: BTreeMap<ModelId, Removed>,
+    pub revision: u64,
+    pub loads: u64,
+    pub table: Option<StoredTable>,
+}
+
+/// In format 5, once the log tells models apart.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoredTable {
+    pub default: ModelId,
+    /// [`MeshState::implied`].
+    pub original: ModelId,
+    pub loaded: BTreeMap<ModelId, Resident>,
+    pub unloaded_at: BTreeMap<ModelId, u64>,
+    /// The models other than the default, unless all their values are defaults.
+    pub others: BTreeMap<ModelId, StoredModel>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoredModel {
+    pub placement: Option<Placement>,
+    pub precisions: Bounds,
+    pub preference: Preference,
+    pub preferred: BTreeMap<ExpertId, Precision>,
+    pub frozen: Option<(ModelId, BTreeMap<ExpertId, Precision>)>,
+    pub moves: VecDeque<Move>,
+}
+
+impl StoredModel {
+    fn into_record(self, id: Option<ModelId>) -> ModelRecord {
+        let Self { placement, precisions: bounds, preference, preferred, frozen, moves } = self;
+        let frozen = frozen.filter(|(of, _)| Some(*of) == id).map(|(_, frozen)| frozen);
+        let precision = PrecisionSettings { bounds, preference, preferred, frozen };
+        ModelRecord { placement, precision, moves, ..ModelRecord::default() }
+    }
+}
+
+/// Gathers each model's data into its record.
+pub(crate) fn upgrade(state: StoredState, mut rest: StoredExtensions) -> MeshState {
+    let StoredState { models, placement, precisions, preference, preferred, .. } = state;
+    let (default, implied, mut loaded, unloaded_at, mut others) = match rest.table {
+        Some(table) => (Some(table.default), Some(table.original), table.loaded, table.unloaded_at, table.others),
+        None => {
+            let default = placement.as_ref().map(|placed| placed.model).or(models.keys().next().copied());
+            let loaded = default.map(|id| (id, Resident::new(rest.loads, None))).into_iter().collect();
+            (default, None, loaded, BTreeMap::new(), BTreeMap::new())
+        }
+    };
+    let StoredExtensions { frozen, moves, .. } = rest;
+    let mut own = Some(StoredModel { placement, precisions, preference, preferred, frozen, moves });
+    let record = |(id, model): (ModelId, Model)| {
+        let stored = if default == Some(id) { own.take() } else { others.remove(&id) };
+        let record = ModelRecord {
+            registration: Arc::new(model),
+            details: Arc::new(rest.details.remove(&id).unwrap_or_default()),
+            routing: rest.routing.remove(&id).map(Arc::new),
+            routing_checkpoint: rest.routing_checkpoints.remove(&id).map(Arc::new),
+            deployment: rest.deployments.remove(&id).unwrap_or_default(),
+            resident: loaded.remove(&id),
+            unloaded_at: unloaded_at.get(&id).copied().unwrap_or(0),
+            pinned: rest.pinned.contains(&id),
+            wish: rest.wishes.remove(&id),
+            ..stored.unwrap_or_default().into_record(Some(id))
+        };
+        (id, Arc::new(record))
+    };
+    MeshState {
+        mesh: state.mesh,
+        applied: state.applied,
+        members: state.members,
+        next_node_id: state.next_node_id,
+        invites: state.invites,
+        former: state.former,
+        settings: MeshSettings { replicas: rest.replicas, split: rest.split },
+        default: default.filter(|id| models.contains_key(id)),
+        models: models.into_iter().map(record).collect(),
+        aliases: rest.aliases,
+        removed: rest.removed,
+        move_totals: rest.move_totals,
+        revision: rest.revision,
+        loads: rest.loads,
+        template: Arc::new(own.unwrap_or_default().into_record(default)),
+        implied,
+    }
+}

@@ -1,0 +1,167 @@
+//! [`MeshState`], the value that the log replicates, and its record of each model.
+//!
+//! Snapshots encode these types. A new field needs a default, and raises `SNAPSHOT_FORMAT` and `RPC_VERSION`.
+
+use super::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
+use super::{Applied, FormerMesh, Invite, Member, MemberInfo, Model, ModelDetails, Placement};
+use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
+use crate::precision::{Bounds, Precision, Preference};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::{replace, take};
+use std::sync::Arc;
+
+/// Most former meshes that are remembered.
+pub(super) const FORMER_MAX: usize = 8;
+pub(crate) const REPLICAS_DEFAULT: u8 = 2;
+/// A placement lists every replica and must fit into one log entry.
+pub(crate) const REPLICAS_MAX: u8 = 16;
+pub(crate) const MOVES_KEPT: usize = 64;
+
+/// Everything that the mesh has agreed on, as of one entry. `Default` is an empty log. A clone shares the model records.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct MeshState {
+    /// All zero before the mesh is created.
+    pub mesh: MeshId,
+    pub applied: Applied,
+    pub members: BTreeMap<NodeId, Member>,
+    pub next_node_id: u64,
+    /// Open and used-up invites.
+    pub invites: BTreeMap<TokenHash, Invite>,
+    /// The meshes that this one was recovered from, the latest last.
+    pub former: Vec<FormerMesh>,
+    pub settings: MeshSettings,
+    /// Serves the requests that name no model. There is one whenever a model is registered.
+    pub default: Option<ModelId>,
+    /// An entry for one model leaves the others' pointers unchanged.
+    pub models: BTreeMap<ModelId, Arc<ModelRecord>>,
+    /// Further names of registered models. None is also a model's name.
+    pub aliases: BTreeMap<String, ModelId>,
+    /// Unregistered models that some member has yet to delete.
+    pub removed: BTreeMap<ModelId, Removed>,
+    /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created.
+    pub move_totals: BTreeMap<Cause, u64>,
+    /// Counts the changes of everything that the residency is planned from, except for drain reports.
+    pub revision: u64,
+    /// The latest [`Resident::load`].
+    pub(crate) loads: u64,
+    /// Takes the settings that are made while there is no model, and becomes the first model's record.
+    pub(crate) template: Arc<ModelRecord>,
+    /// The model of entries that name none; see [`legacy`](super::legacy).
+    pub(crate) implied: Option<ModelId>,
+}
+
+/// The settings that hold for every model.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeshSettings {
+    /// See [`Self::replicas()`].
+    pub replicas: Option<u8>,
+    pub split: Split,
+}
+
+impl MeshSettings {
+    /// The target number of replicas per expert.
+    pub fn replicas(&self) -> usize {
+        self.replicas.unwrap_or(REPLICAS_DEFAULT).into()
+    }
+}
+
+/// Everything about one registered model. A clone shares the large parts that rarely change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ModelRecord {
+    pub registration: Arc<Model>,
+    pub details: Arc<ModelDetails>,
+    /// Popularity blended with live routing counts, `[layer][expert]`.
+    pub routing: Option<Arc<Vec<Vec<u32>>>>,
+    /// Counts that are newer than `routing` but not worth a new plan.
+    pub routing_checkpoint: Option<Arc<Vec<Vec<u32>>>>,
+    pub precision: PrecisionSettings,
+    /// An unloaded model keeps its last one, with no replica ready.
+    pub placement: Option<Placement>,
+    pub deployment: Deployment,
+    /// The latest moves, oldest first.
+    pub moves: VecDeque<Move>,
+    /// Set while it is loaded.
+    pub resident: Option<Resident>,
+    /// The [`MeshState::revision`] at which it was last unloaded, or 0.
+    pub unloaded_at: u64,
+    /// It is never evicted.
+    pub pinned: bool,
+    pub wish: Option<Wish>,
+}
+
+/// The precisions at which a model's experts are placed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct PrecisionSettings {
+    pub bounds: Bounds,
+    pub preference: Preference,
+    /// Experts that get at least this precision before others are raised.
+    pub preferred: BTreeMap<ExpertId, Precision>,
+    /// Experts that had no replica at the time of the freeze are absent.
+    pub frozen: Option<BTreeMap<ExpertId, Precision>>,
+}
+
+impl ModelRecord {
+    /// The placement's epoch; zero before the first.
+    pub fn epoch(&self) -> Epoch {
+        self.placement.as_ref().map_or(Epoch(0), |placement| placement.epoch)
+    }
+}
+
+impl MeshState {
+    /// The node id of a peer, if it is a member.
+    pub fn node_of(&self, peer: &Peer) -> Option<NodeId> {
+        self.members.iter().find(|(_, member)| member.peer == *peer).map(|(node, _)| *node)
+    }
+
+    /// The model that is registered under this name.
+    pub fn named(&self, name: &str) -> Option<ModelId> {
+        self.models.iter().find(|(_, record)| record.registration.name == name).map(|(id, _)| *id)
+    }
+
+    /// The default model's record, or the settings for the first model if there is none.
+    pub fn default_record(&self) -> &ModelRecord {
+        self.default.and_then(|id| self.models.get(&id)).unwrap_or(&self.template)
+    }
+
+    pub(super) fn default_record_mut(&mut self) -> &mut ModelRecord {
+        Arc::make_mut(self.default.and_then(|id| self.models.get_mut(&id)).unwrap_or(&mut self.template))
+    }
+
+    fn records_mut(&mut self) -> impl Iterator<Item = &mut ModelRecord> {
+        self.models.values_mut().chain([&mut self.template]).map(Arc::make_mut)
+    }
+
+    /// Drops the replicas, shares and reports of all other nodes.
+    pub(super) fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool + Copy) {
+        self.removed.values_mut().for_each(|removed| removed.freed.retain(stays));
+        for record in self.records_mut() {
+            record.placement.iter_mut().for_each(|placement| placement.retain_nodes(stays));
+            record.deployment.retain(stays);
+            if let Some(Resident { shares, drain, .. }) = &mut record.resident {
+                shares.iter_mut().for_each(|shares| shares.retain(|node, _| stays(node)));
+                drain.iter_mut().for_each(|drain| drain.drained.retain(stays));
+            }
+        }
+    }
+
+    /// Makes `node`, as `peer`, the only member of the new `mesh`. Models and settings stay, and so does what is placed on
+    /// `node`, which must report it again.
+    pub(crate) fn recover(&mut self, node: NodeId, peer: Peer, mesh: MeshId) {
+        let mut others = take(&mut self.members);
+        // The survivor may have left, or been forgotten.
+        let survivor =
+            others.remove(&node).unwrap_or_else(|| Member { name: format!("node-{node}"), ..Member::default() });
+        self.members.insert(node, Member { peer, leaving: false, awaited: false, ..survivor });
+        let info = |Member { peer, name, addresses, .. }| MemberInfo { peer, name, addresses };
+        let members = others.into_iter().map(|(node, member)| (node, info(member))).collect();
+        self.former.push(FormerMesh { mesh: replace(&mut self.mesh, mesh), members });
+        self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
+        self.invites.clear();
+        for record in self.records_mut() {
+            record.placement = record.placement.as_ref().map(|placement| placement.recovered(node));
+            record.deployment.retain(|_| false);
+        }
+        self.retain_nodes(|other| *other == node);
+    }
+}
