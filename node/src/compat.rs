@@ -2,6 +2,8 @@
 
 #![allow(deprecated)]
 
+pub(crate) mod in_config;
+
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::console::{ReplyText, note};
 use super::{Failure, interruptible, stdin, until_ctrl_c};
-use crate::config::NodeArgs;
+use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
 use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use failover::Failover;
@@ -88,7 +88,7 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         (Some(adapter), None) => request["model"] = format!("{}:{adapter}", scope.model.unwrap_or("default")).into(),
         (None, _) => {}
     }
-    let api = ChatApi::new(api_key.or_else(|| NodeArgs::api_key_on(data)))?;
+    let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
     let mut nodes = Failover::new(api, request, local, args.fallback.clone()).expect("a local node or a fallback");
     if args.prompt.is_none() {
         // The node may be lost before the first message.

@@ -15,7 +15,7 @@ use super::console::note;
 use super::provision::{self, WantedModel};
 use super::{Failure, interruptible};
 use crate::config::spelling::unquote;
-use crate::config::{DataArgs, FILE_NAME, Limits, NodeArgs, Settings, Size, StartArgs, Startup};
+use crate::config::{DataArgs, FILE_NAME, Flags, Limits, Settings, Size, StartArgs, Startup};
 use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Origin, RunError, Shutdown};
@@ -117,7 +117,7 @@ pub fn join(invite: Option<String>, data: &Path, node: StartArgs) -> Result<(), 
             Ok(Some(text))
         }
         Some(line) => Ok(Some(line)),
-        None => NodeArgs::invite_on(data),
+        None => Flags::in_file(data).map(|file| file.invite),
     };
     let none =
         "which mesh? Pass the output of `coel invite` as an argument, in COEL_INVITE, or as `invite` in coel.toml";
@@ -162,7 +162,7 @@ pub fn origin_for(model: &WantedModel, data: &Path) -> Result<Origin, Failure> {
     if runtime::has_mesh(data) {
         return Ok(Origin::Existing);
     }
-    if NodeArgs::invite_on(data).map_err(Failure::usage)?.is_some() {
+    if Flags::in_file(data).map_err(Failure::usage)?.invite.is_some() {
         let file = data.join(FILE_NAME);
         return Err(Failure::new(format!("{} has an invite; run `coel join` first", file.display())));
     }

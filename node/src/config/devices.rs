@@ -32,7 +32,7 @@ pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, String> {
 }
 
 /// Reads `device` of `coel.toml`, a string or a list of strings, as the text that the flag would have.
-pub(super) fn text_or_list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+pub(crate) fn text_or_list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let name = |name: &str| match name.parse::<f64>() {
         Ok(_) => Err(r#"expected a device such as "cuda:0", or a list such as ["cuda:0", "cuda:1"]"#),
         Err(_) => Ok(name.to_ascii_lowercase()),

@@ -22,42 +22,42 @@ pub(crate) fn tokens<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>
     optional(from, |text| spelling::tokens(text).map(|tokens| usize::try_from(tokens).unwrap_or(usize::MAX)))
 }
 
-pub(super) fn switch<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+pub(crate) fn switch<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     parsed(from, spelling::boolean)
 }
 
-pub(super) fn boolean<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
+pub(crate) fn boolean<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
     optional(from, spelling::boolean)
 }
 
-pub(super) fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+pub(crate) fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     list(from, str::parse)
 }
 
-pub(super) fn numbers<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<f32>, D::Error> {
+pub(crate) fn numbers<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<f32>, D::Error> {
     list(from, number)
 }
 
-pub(super) fn api<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
+pub(crate) fn api<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
     optional(from, socket_address)
 }
 
-pub(super) fn addresses<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Multiaddr>, D::Error> {
+pub(crate) fn addresses<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Multiaddr>, D::Error> {
     list(from, multiaddr)
 }
 
-pub(super) fn number(text: &str) -> Result<f32, String> {
+pub(crate) fn number(text: &str) -> Result<f32, String> {
     text.parse().map_err(|_| format!("'{text}' is not a number; write e.g. 0.5"))
 }
 
-pub(super) fn socket_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn socket_address(text: &str) -> Result<SocketAddr, String> {
     let address = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
     address
         .parse()
         .map_err(|_| format!("'{text}' is not an IP address with a port up to 65535; write e.g. 127.0.0.1:4680"))
 }
 
-pub(super) fn multiaddr(text: &str) -> Result<Multiaddr, String> {
+pub(crate) fn multiaddr(text: &str) -> Result<Multiaddr, String> {
     text.parse().map_err(|_| {
         format!("'{text}' is not a multiaddr; write e.g. /ip4/192.168.1.20/tcp/4600 or /dns4/example.org/tcp/4600")
     })

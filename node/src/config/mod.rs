@@ -1,8 +1,8 @@
 //! A node's configuration: defaults, then remembered settings, `coel.toml` in the data folder, `COEL_*` and flags; checked
 //! once, trusted from then on.
 
-mod devices;
-mod extra_args;
+pub(crate) mod devices;
+pub(crate) mod flags;
 mod folder;
 pub(crate) mod keys;
 mod remembered;
@@ -16,26 +16,25 @@ pub mod toml_file;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use clap::builder::{OsStr, Resettable};
-use clap::{ArgAction, Args};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
-use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use coel_model::system::memory_bytes;
 use coel_model::weights::input::{fault, text};
-use coel_store::Bounds;
 use serde::Deserialize;
 use toml::de::DeTable;
 
 use coel_api::http::{self, Auth, Cors};
 use coel_base::system;
 
+pub use crate::compat::in_config::*;
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
 pub(crate) use devices::parse_devices;
-use extra_args::ExtraArgs;
+pub(crate) use flags::Flags;
 pub use folder::user_folder;
 pub(crate) use remembered::Settings;
 pub(crate) use startup::{NodeConfig, StartArgs, Startup};
@@ -52,13 +51,6 @@ pub const NAME_BYTES_MAX: usize = 64;
 /// Default port for peers, TCP and UDP.
 const PEER_PORT: u16 = 4600;
 
-// Headings of `--help`.
-const NODE: &str = "Node";
-const RESOURCES: &str = "Resources";
-const PRECISION: &str = "Precision";
-const API: &str = "HTTP API";
-const NETWORK: &str = "Network";
-
 /// `--data DIR`, which every command takes that runs or talks to a node.
 #[derive(Debug, Clone, Args)]
 pub struct DataArgs {
@@ -67,147 +59,6 @@ pub struct DataArgs {
     #[arg(default_value = Resettable::from(folder::usual().map(|usual| OsStr::from(usual.as_os_str()))))]
     #[arg(required = folder::usual().is_none())]
     pub dir: PathBuf,
-}
-
-/// What `coel up` and `coel join` take. The same names, with `_` for `-`, are the keys of `coel.toml`.
-#[derive(Debug, Clone, Default, Args, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "snake_case", default)]
-pub struct NodeArgs {
-    /// Name of the node [default: the hostname].
-    #[arg(long, env = "COEL_NAME", value_name = "NAME", help_heading = NODE)]
-    pub name: Option<String>,
-    /// Store weights for other nodes, up to --disk, and compute nothing.
-    #[arg(long, env = "COEL_STORE_ONLY", value_name = "BOOL", help_heading = NODE, hide_possible_values = true)]
-    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false)]
-    #[serde(deserialize_with = "keys::switch")]
-    pub store_only: bool,
-    /// The invite that `coel join` uses if it is given none.
-    #[arg(skip)]
-    pub invite: Option<String>,
-
-    /// Memory budget for trunk, experts, KV cache and buffers [default: 75 % of the machine's memory or cgroup limit].
-    #[arg(long, env = "COEL_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
-    #[serde(deserialize_with = "size")]
-    pub memory: Option<Size>,
-    /// Memory budget of each GPU, scratch memory included [default: the GPU's free memory].
-    ///
-    /// By default, experts that do not fit the GPU are offloaded to system memory, and are computed on the CPU or copied to the
-    /// GPU on demand. --vram alone turns that off. With both flags, --memory is the budget for offload; --memory alone bounds the
-    /// sum.
-    #[arg(long, env = "COEL_VRAM", value_name = "SIZE", help_heading = RESOURCES)]
-    #[serde(deserialize_with = "size")]
-    pub vram: Option<Size>,
-    /// Disk budget for weights; enables paging [default: unlimited, no paging].
-    ///
-    /// With a disk budget the node may be assigned more experts than fit in memory, and reads them from disk on demand. An
-    /// imported checkpoint does not count towards the budget.
-    #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
-    #[serde(deserialize_with = "size")]
-    pub disk: Option<Size>,
-    /// Size of the KV cache in tokens, shared by all requests to this node [default: automatic].
-    ///
-    /// By default 4096 tokens are reserved for each loaded model, and the cache grows into memory that is left after placement, up to the model's
-    /// context length. An explicit size is never exceeded.
-    #[arg(long, env = "COEL_KV_TOKENS", value_name = "N", help_heading = RESOURCES)]
-    #[serde(deserialize_with = "keys::tokens")]
-    pub kv_tokens: Option<usize>,
-    /// Compute device: `auto`, `cpu`, `cuda:N`, `vulkan:N`, or a list of GPUs such as `cuda:0,cuda:1` [default: auto].
-    ///
-    /// Each GPU of a list runs a pipeline stage: a range of layers, with their KV cache and experts.
-    #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]
-    #[serde(deserialize_with = "devices::text_or_list")]
-    pub device: Option<String>,
-    /// CPU priority of the compute threads [default: low].
-    #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
-    pub priority: Option<Priority>,
-
-    /// Expert precision that this node accepts: `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` or `..q8` [default: auto].
-    ///
-    /// For a dense model it applies to the whole model, unless --trunk is set.
-    #[arg(long, env = "COEL_PRECISION", value_name = "PRECISION", help_heading = PRECISION)]
-    #[serde(deserialize_with = "keys::keyword")]
-    pub precision: Option<Bounds>,
-    /// Trunk precision, with the same values as --precision [default: auto].
-    ///
-    /// With `auto` or a range, it is chosen together with the experts' precision, by loss per byte.
-    #[arg(long, env = "COEL_TRUNK", value_name = "PRECISION", help_heading = PRECISION)]
-    #[serde(deserialize_with = "keys::keyword")]
-    pub trunk: Option<Bounds>,
-    /// KV cache precision: `f32`, `f16` or `q8` [default: f16].
-    #[arg(long, env = "COEL_KV", value_name = "PRECISION", help_heading = PRECISION)]
-    #[serde(deserialize_with = "keys::keyword")]
-    pub kv: Option<KvPrecision>,
-    /// Precision of activations sent between nodes: `exact`, `bf16`, `int8` to `int4`, a preset, or `auto` [default: exact].
-    ///
-    /// Lower precision changes the output. The presets are `high` (int8) and `balanced` (int6). `auto` is calibrated for each
-    /// model: it quantizes only on slow links, within a KL divergence of 1e-3 nats or a limit such as `auto:1e-4` or
-    /// `auto:int8`. `coel status` and `coel eval --wire` report the cost. With `auto` and `bf16`, the same request may get
-    /// different replies.
-    #[arg(long, env = "COEL_QUALITY", value_name = "QUALITY", visible_alias = "wire", help_heading = PRECISION)]
-    #[serde(deserialize_with = "keys::keyword", alias = "wire")]
-    pub quality: Option<WireMode>,
-    /// Bias routing towards local experts, in standard deviations of the router logits: faster, but lossy [default: 0].
-    ///
-    /// A comma-separated list sets one value per layer; `coel model gate-bias` fits them.
-    #[arg(long, env = "COEL_GATE_BIAS", value_name = "NUMBER", value_delimiter = ',', help_heading = PRECISION)]
-    #[arg(value_parser = keys::number)]
-    #[serde(deserialize_with = "keys::numbers")]
-    pub gate_bias: Vec<f32>,
-
-    /// Address of the HTTP API; a non-loopback address requires an API key [default: 127.0.0.1:4680].
-    #[arg(long, env = "COEL_API", value_name = "ADDR", help_heading = API)]
-    #[arg(value_parser = keys::socket_address)]
-    #[serde(deserialize_with = "keys::api")]
-    pub api: Option<SocketAddr>,
-    /// Key that clients must send as `Authorization: Bearer KEY`. It is not remembered; set `api_key` in coel.toml to keep it.
-    #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true, help_heading = API)]
-    pub api_key: Option<String>,
-    /// Hostname that clients may use when there is no API key, besides localhost and IP addresses.
-    #[arg(long, env = "COEL_API_NAME", value_name = "HOST", value_delimiter = ',', help_heading = API)]
-    #[serde(deserialize_with = "keys::texts")]
-    pub api_name: Vec<String>,
-    /// Origin allowed to call the API from a browser, e.g. http://localhost:3000, or * for any [default: none].
-    #[arg(long, env = "COEL_CORS", value_name = "ORIGIN", value_delimiter = ',', help_heading = API)]
-    #[serde(deserialize_with = "keys::texts")]
-    pub cors: Vec<String>,
-    /// Reject requests with unknown fields, instead of listing those fields in the response.
-    #[arg(long, env = "COEL_STRICT_API", value_name = "BOOL", help_heading = API, hide_possible_values = true)]
-    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false)]
-    #[serde(deserialize_with = "keys::switch")]
-    pub strict_api: bool,
-
-    /// Address to listen on for peers [default: TCP and QUIC on port 4600 of every interface].
-    #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
-    #[arg(value_parser = keys::multiaddr)]
-    #[serde(deserialize_with = "keys::addresses")]
-    pub listen: Vec<Multiaddr>,
-    /// Additional address to advertise to peers, such as a forwarded port or a DNS name.
-    #[arg(long, env = "COEL_ANNOUNCE", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
-    #[arg(value_parser = keys::multiaddr)]
-    #[serde(deserialize_with = "keys::addresses")]
-    pub announce: Vec<Multiaddr>,
-    /// Peer to dial, besides known members and those found by mDNS.
-    #[arg(long = "peer", env = "COEL_PEER", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
-    #[arg(value_parser = keys::multiaddr)]
-    #[serde(deserialize_with = "keys::addresses")]
-    pub peer: Vec<Multiaddr>,
-    /// Discover peers on the LAN with mDNS [default: true].
-    #[arg(long, env = "COEL_MDNS", value_name = "BOOL", help_heading = NETWORK)]
-    #[serde(deserialize_with = "keys::boolean")]
-    pub mdns: Option<bool>,
-    /// Relay traffic for members behind NATs or firewalls [default: true].
-    #[arg(long, env = "COEL_RELAY", value_name = "BOOL", help_heading = NETWORK)]
-    #[serde(deserialize_with = "keys::boolean")]
-    pub relay: Option<bool>,
-    /// Bandwidth limit for sending weights to other nodes, e.g. 12.5MB/s [default: unlimited].
-    #[arg(long, env = "COEL_UPLOAD_LIMIT", value_name = "RATE", help_heading = NETWORK)]
-    #[serde(deserialize_with = "keys::from_text")]
-    pub upload_limit: Option<Rate>,
-    /// Smallest change in free memory or compute that is gossiped, on a scale of 1 to 255 [default: 8].
-    #[arg(long, env = "COEL_LOAD_THRESHOLD", value_name = "N", help_heading = NETWORK)]
-    pub load_threshold: Option<u8>,
 }
 
 /// Sizes are written as text with a unit, or as a number of bytes.
@@ -286,79 +137,18 @@ pub enum ConfigError {
     Cors(#[from] http::BadOrigin),
 }
 
-impl NodeArgs {
-    /// These values where they are given, `below` where they are not.
-    fn over(self, below: Self) -> Self {
-        fn or<T>(above: Vec<T>, below: Vec<T>) -> Vec<T> {
-            if above.is_empty() { below } else { above }
-        }
-        Self {
-            listen: or(self.listen, below.listen),
-            announce: or(self.announce, below.announce),
-            invite: self.invite.or(below.invite),
-            api: self.api.or(below.api),
-            api_key: self.api_key.or(below.api_key),
-            api_name: or(self.api_name, below.api_name),
-            cors: or(self.cors, below.cors),
-            strict_api: self.strict_api || below.strict_api,
-            peer: or(self.peer, below.peer),
-            memory: self.memory.or(below.memory),
-            vram: self.vram.or(below.vram),
-            disk: self.disk.or(below.disk),
-            store_only: self.store_only || below.store_only,
-            upload_limit: self.upload_limit.or(below.upload_limit),
-            kv_tokens: self.kv_tokens.or(below.kv_tokens),
-            kv: self.kv.or(below.kv),
-            precision: self.precision.or(below.precision),
-            trunk: self.trunk.or(below.trunk),
-            device: self.device.or(below.device),
-            priority: self.priority.or(below.priority),
-            gate_bias: or(self.gate_bias, below.gate_bias),
-            quality: self.quality.or(below.quality),
-            name: self.name.or(below.name),
-            mdns: self.mdns.or(below.mdns),
-            relay: self.relay.or(below.relay),
-            load_threshold: self.load_threshold.or(below.load_threshold),
-        }
+impl Flags {
+    /// What the `coel.toml` of the data folder sets.
+    pub fn in_file(data: &Path) -> Result<Self, ConfigError> {
+        Ok(File::read(&data.join(FILE_NAME))?.args)
     }
 
-    /// The invite that the configuration on `data` has.
-    ///
-    /// # Errors
-    /// [`ConfigError`], of the file.
-    pub fn invite_on(data: &Path) -> Result<Option<String>, ConfigError> {
-        Ok(Self::from_file(&data.join(FILE_NAME))?.invite)
-    }
-
-    /// The API key in the `coel.toml` of `data`, if that can be read.
-    pub(crate) fn api_key_on(data: &Path) -> Option<String> {
-        Self::from_file(&data.join(FILE_NAME)).ok()?.api_key
-    }
-
-    fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        Ok(File::read(path)?.args)
-    }
-
-    /// The configuration on `data`: the file there, then these arguments (which clap has already put over `COEL_*`).
-    /// Settings that the `coel` program has remembered are not applied.
-    ///
-    /// # Errors
-    /// [`ConfigError`] names the file or the value. A list of devices is refused, because a [`Config`] holds only one.
-    pub fn resolve(self, data: &Path) -> Result<Config, ConfigError> {
-        let data = data_folder(data)?;
-        let args = self.over(Self::from_file(&data.join(FILE_NAME))?);
-        if args.devices()?.len() > 1 {
-            return Err(ConfigError::Value("--device: only the coel program can run a node on several devices".into()));
-        }
-        args.check(data)
-    }
-
-    fn devices(&self) -> Result<Vec<Device>, ConfigError> {
+    pub fn devices(&self) -> Result<Vec<Device>, ConfigError> {
         parse_devices(self.device.as_deref().unwrap_or("auto")).map_err(ConfigError::Value)
     }
 
     /// Fills in defaults and validates the result.
-    fn check(self, data: PathBuf) -> Result<Config, ConfigError> {
+    pub fn check(self, data: PathBuf) -> Result<Config, ConfigError> {
         let args = self;
         let device = args.devices()?[0];
         let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4680)));
@@ -411,8 +201,7 @@ impl NodeArgs {
 
 /// What `coel.toml` holds. A missing file is an empty one.
 struct File {
-    args: NodeArgs,
-    extra: ExtraArgs,
+    args: Flags,
     /// The keys that it sets.
     keys: Vec<String>,
     document: Document,
@@ -427,24 +216,13 @@ impl File {
             read => read.map_err(|error| fault(error.to_string().replacen(&format!("{}: ", path.display()), "", 1)))?,
         };
         let document = Document::new(&text).map_err(fault)?;
-        let extra = document.deserialize().map_err(fault)?;
-        let mut table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error)))?;
+        let table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error)))?;
         let keys = table.get_ref().keys().map(|key| key.get_ref().to_string());
         let keys: Vec<_> = keys.map(|key| if key == "wire" { "quality".into() } else { key }).collect();
         if keys.iter().filter(|key| *key == "quality").count() > 1 {
             return Err(fault(document.at_key("wire", "this is another name for quality; remove one of them")));
         }
-        for key in ExtraArgs::KEYS {
-            table.get_mut().remove(key);
-        }
-        let args = NodeArgs::deserialize(toml::Deserializer::from(table)).map_err(|error| {
-            // Serde lists only the keys of `NodeArgs`.
-            match error.message().starts_with("unknown field") {
-                true => fault(format!("{}, `{}`", document.explain(&error), ExtraArgs::KEYS.join("`, `"))),
-                false => fault(document.explain(&error)),
-            }
-        })?;
-        Ok(Self { args, extra, keys, document })
+        Ok(Self { args: document.deserialize().map_err(fault)?, keys, document })
     }
 }
 
@@ -491,7 +269,7 @@ impl Config {
 }
 
 /// The absolute path of the data folder.
-fn data_folder(data: &Path) -> Result<PathBuf, ConfigError> {
+pub(crate) fn data_folder(data: &Path) -> Result<PathBuf, ConfigError> {
     let data = std::path::absolute(data)
         .map_err(|error| ConfigError::Value(format!("--data: {}", fault::cause(data, &error))))?;
     match folder::file_in_the_way(&data) {
@@ -513,6 +291,8 @@ fn default_memory() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use coel_model::kernels::kv::KvPrecision;
+    use coel_store::Bounds;
 
     fn resolve(file: &str, args: NodeArgs) -> Result<Config, ConfigError> {
         let data = tempfile::tempdir().unwrap();

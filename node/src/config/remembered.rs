@@ -1,6 +1,6 @@
 //! The settings that a node remembers between starts, in `settings.json` of its data folder.
 //!
-//! Values are stored as they were typed and parsed again as flags, so every flag of [`NodeArgs`] is covered.
+//! Values are stored as they were typed and parsed again as flags, so every flag is covered.
 //! Invariant: the file holds no secret.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use coel_model::weights::input::{fault, json};
 use coel_store::replace_file;
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, ExtraArgs, NodeArgs};
+use super::{ConfigError, Flags};
 
 const FILE_NAME: &str = "settings.json";
 const SECRETS: [&str; 1] = ["api_key"];
@@ -24,10 +24,9 @@ const SECRETS: [&str; 1] = ["api_key"];
 #[serde(transparent)]
 pub(crate) struct Settings(BTreeMap<String, Vec<String>>);
 
-/// The flags of [`NodeArgs`] and [`ExtraArgs`], without their environment variables.
+/// The flags, without their environment variables.
 fn parser() -> Command {
-    ExtraArgs::augment_args(NodeArgs::augment_args(Command::new("coel").no_binary_name(true)))
-        .mut_args(|arg| arg.env(None))
+    Flags::augment_args(Command::new("coel").no_binary_name(true)).mut_args(|arg| arg.env(None))
 }
 
 /// The keys that can be remembered.
@@ -73,9 +72,9 @@ impl Settings {
     }
 
     /// Parses settings that were read from `data`.
-    pub(super) fn parse<A: FromArgMatches>(&self, data: &Path) -> Result<A, ConfigError> {
+    pub(super) fn parse(&self, data: &Path) -> Result<Flags, ConfigError> {
         let words = self.0.iter().flat_map(|(key, values)| values.iter().map(|value| format!("{}={value}", flag(key))));
-        let parsed = parser().try_get_matches_from(words).and_then(|matches| A::from_arg_matches(&matches));
+        let parsed = parser().try_get_matches_from(words).and_then(|matches| Flags::from_arg_matches(&matches));
         parsed.map_err(|error| {
             invalid(data, error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: "))
         })

@@ -19,17 +19,16 @@ use coel_store::Split;
 use super::remembered::{Settings, flag, keys};
 use super::spelling::unquote;
 use super::toml_file::Document;
-use super::{Config, ConfigError, ExtraArgs, FILE_NAME, File, NodeArgs, PEER_PORT, Rate, data_folder, default_listen};
+use super::{Config, ConfigError, FILE_NAME, File, Flags, PEER_PORT, Rate, data_folder, default_listen};
 use coel_api::http;
 
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
 
-/// [`NodeArgs`] as a command received them, and `--reset`.
+/// [`Flags`] as a command received them, and `--reset`.
 #[derive(Debug, Clone)]
 pub(crate) struct StartArgs {
-    pub args: NodeArgs,
-    extra: ExtraArgs,
+    pub args: Flags,
     /// The values given on the command line.
     pub flags: Settings,
     /// The values given there or in the environment.
@@ -80,9 +79,8 @@ impl Args for StartArgs {
         let details = "A node remembers the flags and COEL_* variables of its last successful starts, except the API key. \
                        Flags, variables and coel.toml override remembered values.";
         let reset = Arg::new("reset").long("reset").env("COEL_RESET").value_name("NAME").value_delimiter(',');
-        let reset = reset.action(ArgAction::Append).value_parser(reset_key).help_heading(super::NODE);
-        ExtraArgs::augment_args(NodeArgs::augment_args(command))
-            .arg(reset.help(help).long_help(format!("{help}\n\n{details}")))
+        let reset = reset.action(ArgAction::Append).value_parser(reset_key).help_heading(super::flags::NODE);
+        Flags::augment_args(command).arg(reset.help(help).long_help(format!("{help}\n\n{details}")))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -93,8 +91,7 @@ impl Args for StartArgs {
 impl FromArgMatches for StartArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self {
-            args: NodeArgs::from_arg_matches(matches)?,
-            extra: ExtraArgs::from_arg_matches(matches)?,
+            args: Flags::from_arg_matches(matches)?,
             flags: Settings::given(matches, &[ValueSource::CommandLine]),
             given: Settings::given(matches, &[ValueSource::CommandLine, ValueSource::EnvVariable]),
             reset: matches.get_many("reset").into_iter().flatten().cloned().collect(),
@@ -118,12 +115,12 @@ fn reset_key(name: &str) -> Result<String, String> {
 impl StartArgs {
     /// The configuration of the node on `data`.
     pub fn resolve(self, data: &Path) -> Result<Startup, ConfigError> {
-        let Self { args, extra, given, reset, .. } = self;
+        let Self { args, given, reset, .. } = self;
         let data = data_folder(data)?;
         let path = data.join(FILE_NAME);
-        let File { args: file, extra: file_extra, keys: file_keys, document } = File::read(&path)?;
+        let File { args: file, keys: file_keys, document } = File::read(&path)?;
         let key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
-        let explicit = NodeArgs {
+        let explicit = Flags {
             // `over` cannot tell `false` from absent.
             store_only: if given.has("store_only") { args.store_only } else { file.store_only },
             strict_api: if given.has("strict_api") { args.strict_api } else { file.strict_api },
@@ -143,7 +140,6 @@ impl StartArgs {
         let mut notes: Vec<_> = conflicts.iter().map(dropped).collect();
 
         let mut args = explicit.over(restored.parse(&data)?);
-        let extra = extra.over(file_extra).over(restored.parse(&data)?);
         if let Some(api) =
             args.api.filter(|api| restored.has("api") && http::check_bind(*api, args.api_key.as_deref()).is_err())
         {
@@ -174,7 +170,7 @@ impl StartArgs {
                 None => error,
             }
         };
-        let gate_kl = extra.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0);
+        let gate_kl = args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0);
         if gate_kl.is_some() && args.gate_bias.iter().any(|strength| *strength > 0.0) {
             let cause = "--gate-kl fits the bias that --gate-bias sets by hand; set one of them to 0";
             return Err(locate(ConfigError::Value(cause.into())));
@@ -186,14 +182,14 @@ impl StartArgs {
                 kv_tokens_is_default: args.kv_tokens.is_none(),
                 memory_is_default: args.memory.is_none(),
                 devices: args.devices().map_err(locate)?,
-                executor: extra.executor.unwrap_or_default(),
-                sheds: extra.shed.unwrap_or(true),
-                keeps_standby: extra.standby.unwrap_or(true),
-                train_memory_bytes: extra.train_memory.map(|size| size.0),
-                split: extra.split,
-                predictor: extra.predictor.unwrap_or(PredictorMode::Lookahead),
+                executor: args.executor.unwrap_or_default(),
+                sheds: args.shed.unwrap_or(true),
+                keeps_standby: args.standby.unwrap_or(true),
+                train_memory_bytes: args.train_memory.map(|size| size.0),
+                split: args.split,
+                predictor: args.predictor.unwrap_or(PredictorMode::Lookahead),
                 kl_budget,
-                lossy: LossySettings::new(extra.fuse, extra.prune),
+                lossy: LossySettings::new(args.fuse, args.prune),
                 gate_kl,
                 config: args.check(data).map_err(locate)?,
             },
@@ -216,8 +212,8 @@ fn wire_setting(given: &Settings, file: &Document, restored: &Settings) -> Optio
 }
 
 /// The remembered keys that cannot be combined with `explicit`, each with the setting that displaces it.
-fn conflicts(remembered: &NodeArgs, explicit: &NodeArgs) -> Vec<(&'static str, &'static str)> {
-    let is_cpu = |args: &NodeArgs| args.device.as_ref().is_some_and(|device| matches!(device.parse(), Ok(Device::Cpu)));
+fn conflicts(remembered: &Flags, explicit: &Flags) -> Vec<(&'static str, &'static str)> {
+    let is_cpu = |args: &Flags| args.device.as_ref().is_some_and(|device| matches!(device.parse(), Ok(Device::Cpu)));
     let rules = [
         (remembered.vram.is_some() && is_cpu(explicit), "vram", "--device cpu"),
         (remembered.vram.is_some() && explicit.store_only, "vram", "--store-only"),

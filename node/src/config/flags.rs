@@ -1,0 +1,265 @@
+//! A node's flags, which are also its `COEL_*` variables and the keys of `coel.toml`.
+
+use std::net::SocketAddr;
+
+use clap::{ArgAction, Args};
+use coel_gossip::Multiaddr;
+use coel_model::kernels::kv::KvPrecision;
+use coel_model::lossy::{Fuse, Prune};
+use coel_model::nn::rounding::WireMode;
+use coel_model::nn::wire_costs::KlBudget;
+use coel_model::offload::trained::PredictorMode;
+use coel_model::serve::setup::ExecutorKind;
+use coel_store::{Bounds, Split};
+use serde::Deserialize;
+
+use super::{Priority, Rate, Size, devices, keys, size};
+
+// Headings of `--help`.
+pub(crate) const NODE: &str = "Node";
+pub(crate) const RESOURCES: &str = "Resources";
+pub(crate) const PRECISION: &str = "Precision";
+pub(crate) const API: &str = "HTTP API";
+pub(crate) const NETWORK: &str = "Network";
+
+/// What `coel up` and `coel join` take. The same names, with `_` for `-`, are the keys of `coel.toml`.
+#[derive(Debug, Clone, Default, Args, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case", default)]
+pub(crate) struct Flags {
+    /// Name of the node [default: the hostname].
+    #[arg(long, env = "COEL_NAME", value_name = "NAME", help_heading = NODE)]
+    pub name: Option<String>,
+    /// Store weights for other nodes, up to --disk, and compute nothing.
+    #[arg(long, env = "COEL_STORE_ONLY", value_name = "BOOL", help_heading = NODE, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    #[serde(deserialize_with = "keys::switch")]
+    pub store_only: bool,
+    /// The invite that `coel join` uses if it is given none.
+    #[arg(skip)]
+    pub invite: Option<String>,
+
+    /// Memory budget for trunk, experts, KV cache and buffers [default: 75 % of the machine's memory or cgroup limit].
+    #[arg(long, env = "COEL_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "size")]
+    pub memory: Option<Size>,
+    /// Memory budget of each GPU, scratch memory included [default: the GPU's free memory].
+    ///
+    /// By default, experts that do not fit the GPU are offloaded to system memory, and are computed on the CPU or copied to the
+    /// GPU on demand. --vram alone turns that off. With both flags, --memory is the budget for offload; --memory alone bounds the
+    /// sum.
+    #[arg(long, env = "COEL_VRAM", value_name = "SIZE", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "size")]
+    pub vram: Option<Size>,
+    /// Disk budget for weights; enables paging [default: unlimited, no paging].
+    ///
+    /// With a disk budget the node may be assigned more experts than fit in memory, and reads them from disk on demand. An
+    /// imported checkpoint does not count towards the budget.
+    #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "size")]
+    pub disk: Option<Size>,
+    /// Size of the KV cache in tokens, shared by all requests to this node [default: automatic].
+    ///
+    /// By default 4096 tokens are reserved for each loaded model, and the cache grows into memory that is left after placement, up to the model's
+    /// context length. An explicit size is never exceeded.
+    #[arg(long, env = "COEL_KV_TOKENS", value_name = "N", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::tokens")]
+    pub kv_tokens: Option<usize>,
+    /// Compute device: `auto`, `cpu`, `cuda:N`, `vulkan:N`, or a list of GPUs such as `cuda:0,cuda:1` [default: auto].
+    ///
+    /// Each GPU of a list runs a pipeline stage: a range of layers, with their KV cache and experts.
+    #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "devices::text_or_list")]
+    pub device: Option<String>,
+    /// CPU priority of the compute threads [default: low].
+    #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
+    pub priority: Option<Priority>,
+
+    /// Expert precision that this node accepts: `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` or `..q8` [default: auto].
+    ///
+    /// For a dense model it applies to the whole model, unless --trunk is set.
+    #[arg(long, env = "COEL_PRECISION", value_name = "PRECISION", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub precision: Option<Bounds>,
+    /// Trunk precision, with the same values as --precision [default: auto].
+    ///
+    /// With `auto` or a range, it is chosen together with the experts' precision, by loss per byte.
+    #[arg(long, env = "COEL_TRUNK", value_name = "PRECISION", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub trunk: Option<Bounds>,
+    /// KV cache precision: `f32`, `f16` or `q8` [default: f16].
+    #[arg(long, env = "COEL_KV", value_name = "PRECISION", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub kv: Option<KvPrecision>,
+    /// Precision of activations sent between nodes: `exact`, `bf16`, `int8` to `int4`, a preset, or `auto` [default: exact].
+    ///
+    /// Lower precision changes the output. The presets are `high` (int8) and `balanced` (int6). `auto` is calibrated for each
+    /// model: it quantizes only on slow links, within a KL divergence of 1e-3 nats or a limit such as `auto:1e-4` or
+    /// `auto:int8`. `coel status` and `coel eval --wire` report the cost. With `auto` and `bf16`, the same request may get
+    /// different replies.
+    #[arg(long, env = "COEL_QUALITY", value_name = "QUALITY", visible_alias = "wire", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::keyword", alias = "wire")]
+    pub quality: Option<WireMode>,
+    /// Bias routing towards local experts, in standard deviations of the router logits: faster, but lossy [default: 0].
+    ///
+    /// A comma-separated list sets one value per layer; `coel model gate-bias` fits them.
+    #[arg(long, env = "COEL_GATE_BIAS", value_name = "NUMBER", value_delimiter = ',', help_heading = PRECISION)]
+    #[arg(value_parser = keys::number)]
+    #[serde(deserialize_with = "keys::numbers")]
+    pub gate_bias: Vec<f32>,
+
+    /// Address of the HTTP API; a non-loopback address requires an API key [default: 127.0.0.1:4680].
+    #[arg(long, env = "COEL_API", value_name = "ADDR", help_heading = API)]
+    #[arg(value_parser = keys::socket_address)]
+    #[serde(deserialize_with = "keys::api")]
+    pub api: Option<SocketAddr>,
+    /// Key that clients must send as `Authorization: Bearer KEY`. It is not remembered; set `api_key` in coel.toml to keep it.
+    #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true, help_heading = API)]
+    pub api_key: Option<String>,
+    /// Hostname that clients may use when there is no API key, besides localhost and IP addresses.
+    #[arg(long, env = "COEL_API_NAME", value_name = "HOST", value_delimiter = ',', help_heading = API)]
+    #[serde(deserialize_with = "keys::texts")]
+    pub api_name: Vec<String>,
+    /// Origin allowed to call the API from a browser, e.g. http://localhost:3000, or * for any [default: none].
+    #[arg(long, env = "COEL_CORS", value_name = "ORIGIN", value_delimiter = ',', help_heading = API)]
+    #[serde(deserialize_with = "keys::texts")]
+    pub cors: Vec<String>,
+    /// Reject requests with unknown fields, instead of listing those fields in the response.
+    #[arg(long, env = "COEL_STRICT_API", value_name = "BOOL", help_heading = API, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    #[serde(deserialize_with = "keys::switch")]
+    pub strict_api: bool,
+
+    /// Address to listen on for peers [default: TCP and QUIC on port 4600 of every interface].
+    #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
+    #[arg(value_parser = keys::multiaddr)]
+    #[serde(deserialize_with = "keys::addresses")]
+    pub listen: Vec<Multiaddr>,
+    /// Additional address to advertise to peers, such as a forwarded port or a DNS name.
+    #[arg(long, env = "COEL_ANNOUNCE", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
+    #[arg(value_parser = keys::multiaddr)]
+    #[serde(deserialize_with = "keys::addresses")]
+    pub announce: Vec<Multiaddr>,
+    /// Peer to dial, besides known members and those found by mDNS.
+    #[arg(long = "peer", env = "COEL_PEER", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
+    #[arg(value_parser = keys::multiaddr)]
+    #[serde(deserialize_with = "keys::addresses")]
+    pub peer: Vec<Multiaddr>,
+    /// Discover peers on the LAN with mDNS [default: true].
+    #[arg(long, env = "COEL_MDNS", value_name = "BOOL", help_heading = NETWORK)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub mdns: Option<bool>,
+    /// Relay traffic for members behind NATs or firewalls [default: true].
+    #[arg(long, env = "COEL_RELAY", value_name = "BOOL", help_heading = NETWORK)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub relay: Option<bool>,
+    /// Bandwidth limit for sending weights to other nodes, e.g. 12.5MB/s [default: unlimited].
+    #[arg(long, env = "COEL_UPLOAD_LIMIT", value_name = "RATE", help_heading = NETWORK)]
+    #[serde(deserialize_with = "keys::from_text")]
+    pub upload_limit: Option<Rate>,
+    /// Smallest change in free memory or compute that is gossiped, on a scale of 1 to 255 [default: 8].
+    #[arg(long, env = "COEL_LOAD_THRESHOLD", value_name = "N", help_heading = NETWORK)]
+    pub load_threshold: Option<u8>,
+
+    /// Give up experts while other programs need this machine's memory or CPU [default: true].
+    ///
+    /// Set it to false on a dedicated server. The node still reports its load, and peers still prefer idle replicas.
+    #[arg(long, env = "COEL_SHED", value_name = "BOOL", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub shed: Option<bool>,
+    /// Implementation that computes the model: `tuned` (coel's kernels) or `burn` (burn's tensor operations) [default: tuned].
+    #[arg(long, env = "COEL_EXECUTOR", value_name = "EXECUTOR", help_heading = RESOURCES)]
+    pub executor: Option<ExecutorKind>,
+    /// How the mesh divides the model among nodes: `layers` (pipeline stages), `experts`, or `auto` for the faster one [default: auto].
+    ///
+    /// This is a setting of the whole mesh. It lasts until a node starts with another value.
+    #[arg(long, env = "COEL_SPLIT", value_name = "auto|experts|layers", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub split: Option<Split>,
+    /// Keep the KV cache of an idle replica of each stage warm during long requests, for a shorter pause on failover [default: true].
+    ///
+    /// It applies to the requests that this node takes, and uses the replica's compute, KV cache and link.
+    #[arg(long, env = "COEL_STANDBY", value_name = "BOOL", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub standby: Option<bool>,
+    /// How offloaded experts are predicted: `auto`, `trained`, `lookahead` or `off` [default: lookahead].
+    ///
+    /// `auto` uses the trained predictor while experts are paged from disk. It learns from this node's traffic, and is kept as
+    /// coel.predictor in the data folder. To start from `coel predictor train`, put its file there.
+    #[arg(long, env = "COEL_PREDICTOR", value_name = "PREDICTOR", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub predictor: Option<PredictorMode>,
+    /// Token fusion in expert calls: `off`, `auto`, or a similarity from 0.5 to 1 [default: off; auto with `--wire auto`].
+    ///
+    /// A prompt row takes the expert outputs of an earlier row that is at least this similar, which changes the output. With
+    /// `--wire int4` to `int8`, the other rows are sent as differences from earlier ones, which does not. `1` only sends
+    /// differences. `auto` uses what the model's calibration shows to be a gain, on slow links. `coel eval --fuse` reports the cost.
+    #[arg(long, env = "COEL_FUSE", value_name = "SIMILARITY", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub fuse: Option<Fuse>,
+    /// Token pruning in expert calls: `off`, `auto`, or an effect such as 0.02 [default: off; auto with `--wire auto`].
+    ///
+    /// A prompt row skips its remote experts if their routing weight, times the share of the layers that remain, is below this.
+    /// That changes the output. The first and last prompt tokens are never pruned. `coel eval --prune` reports the cost.
+    #[arg(long, env = "COEL_PRUNE", value_name = "EFFECT", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::keyword")]
+    pub prune: Option<Prune>,
+    /// Avoid slow expert hosts within this KL divergence, e.g. 0.01: faster, but lossy [default: 0, off].
+    ///
+    /// The node fits a gate bias to its own recent requests and to the latency and load of each host, and repeats that as they
+    /// change. It applies to a node that runs all layers and calls remote experts.
+    #[arg(long, env = "COEL_GATE_KL", value_name = "NUMBER", help_heading = PRECISION)]
+    #[serde(deserialize_with = "keys::from_text")]
+    pub gate_kl: Option<KlBudget>,
+    /// Memory that `coel train` may use on this node, in addition to --memory; 0 refuses training [default: half of the free memory].
+    #[arg(long, env = "COEL_TRAIN_MEMORY", value_name = "SIZE", value_parser = Size::parse_limit, help_heading = RESOURCES)]
+    #[serde(deserialize_with = "size")]
+    pub train_memory: Option<Size>,
+}
+
+impl Flags {
+    /// These values where they are given, `below` where they are not.
+    pub fn over(self, below: Self) -> Self {
+        fn or<T>(above: Vec<T>, below: Vec<T>) -> Vec<T> {
+            if above.is_empty() { below } else { above }
+        }
+        Self {
+            listen: or(self.listen, below.listen),
+            announce: or(self.announce, below.announce),
+            invite: self.invite.or(below.invite),
+            api: self.api.or(below.api),
+            api_key: self.api_key.or(below.api_key),
+            api_name: or(self.api_name, below.api_name),
+            cors: or(self.cors, below.cors),
+            strict_api: self.strict_api || below.strict_api,
+            peer: or(self.peer, below.peer),
+            memory: self.memory.or(below.memory),
+            vram: self.vram.or(below.vram),
+            disk: self.disk.or(below.disk),
+            store_only: self.store_only || below.store_only,
+            upload_limit: self.upload_limit.or(below.upload_limit),
+            kv_tokens: self.kv_tokens.or(below.kv_tokens),
+            kv: self.kv.or(below.kv),
+            precision: self.precision.or(below.precision),
+            trunk: self.trunk.or(below.trunk),
+            device: self.device.or(below.device),
+            priority: self.priority.or(below.priority),
+            gate_bias: or(self.gate_bias, below.gate_bias),
+            quality: self.quality.or(below.quality),
+            name: self.name.or(below.name),
+            mdns: self.mdns.or(below.mdns),
+            relay: self.relay.or(below.relay),
+            load_threshold: self.load_threshold.or(below.load_threshold),
+            shed: self.shed.or(below.shed),
+            executor: self.executor.or(below.executor),
+            split: self.split.or(below.split),
+            standby: self.standby.or(below.standby),
+            predictor: self.predictor.or(below.predictor),
+            fuse: self.fuse.or(below.fuse),
+            prune: self.prune.or(below.prune),
+            gate_kl: self.gate_kl.or(below.gate_kl),
+            train_memory: self.train_memory.or(below.train_memory),
+        }
+    }
+}
