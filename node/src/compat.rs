@@ -238,6 +238,18 @@ pub(crate) mod in_members {
 
 /// Re-exported by [`crate::runtime`].
 pub(crate) mod in_runtime {
+    use crate::config::Config;
+    use crate::control::NodeFile;
+    use crate::runtime::{Origin, RunError, Shutdown, run_until};
+
+    /// Runs a node until it is asked to stop: by a signal, by `coel leave`, or by a fault. Calls `started` once the node listens.
+    ///
+    /// # Errors
+    /// [`RunError`]; everything that was started has been stopped again.
+    pub async fn run(config: Config, origin: Origin, started: impl FnOnce(&NodeFile) + Send) -> Result<(), RunError> {
+        run_until(config.into(), origin, Shutdown::default(), |file, _| started(file)).await
+    }
+
     #[doc(hidden)]
     #[deprecated(note = "use `mesh::members::own_addresses`")]
     pub fn addresses(gossip: &coel_gossip::Handle) -> Vec<String> {

@@ -29,7 +29,7 @@ use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::{open_files_max, raise_open_files, run_blocking};
 pub use crate::compat::in_runtime::*;
-use crate::config::{Config, Limits, NodeConfig, Size};
+use crate::config::{Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
@@ -143,14 +143,6 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> RunError {
     move |source| RunError::Io { what, source }
 }
 
-/// Runs a node until it is asked to stop: by a signal, by `coel leave`, or by a fault. Calls `started` once the node listens.
-///
-/// # Errors
-/// [`RunError`]; everything that was started has been stopped again.
-pub async fn run(config: Config, origin: Origin, started: impl FnOnce(&NodeFile) + Send) -> Result<(), RunError> {
-    run_until(config.into(), origin, Shutdown::default(), |file, _| started(file)).await
-}
-
 /// What stops a node besides SIGTERM.
 pub(crate) struct Shutdown {
     /// Whether SIGINT does.
@@ -229,7 +221,7 @@ pub(crate) async fn run_until(
             .await?
     {
         // Clients find it where it was.
-        config.config.api = api;
+        config.api = api;
         (origin, kept) = (Origin::Existing, Some(blobs));
     }
     Ok(())
@@ -335,7 +327,7 @@ async fn run_once(
 }
 
 /// Starts the network, once its ports are free.
-async fn start_network(config: &Config, identity: Identity, port_patience: Duration) -> Result<Handle, RunError> {
+async fn start_network(config: &NodeConfig, identity: Identity, port_patience: Duration) -> Result<Handle, RunError> {
     let deadline = tokio::time::Instant::now() + port_patience;
     loop {
         let mut swarm = coel_gossip::Config::new(identity.clone());

@@ -1,17 +1,22 @@
 //! The released forms of a node's configuration, which cannot grow. Re-exported by [`crate::config`].
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args};
+use coel_api::http;
 use coel_gossip::Multiaddr;
 use coel_model::kernels::kv::KvPrecision;
+use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
+use coel_model::offload::trained::PredictorMode;
+use coel_model::serve::device::Device;
+use coel_model::serve::setup::ExecutorKind;
 use coel_store::Bounds;
 use serde::Deserialize;
 
 use crate::config::flags::{API, Flags, NETWORK, NODE, PRECISION, RESOURCES};
-use crate::config::{Config, ConfigError, Priority, Rate, Size, data_folder, devices, keys, size};
+use crate::config::{ConfigError, Limits, NodeConfig, Priority, Rate, Size, data_folder, devices, keys, size};
 
 /// What `coel up` and `coel join` take. The same names, with `_` for `-`, are the keys of `coel.toml`.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
@@ -174,7 +179,27 @@ impl NodeArgs {
         if args.devices()?.len() > 1 {
             return Err(ConfigError::Value("--device: only the coel program can run a node on several devices".into()));
         }
-        args.check(data)
+        // A `Config` has no fitted gate for a bias to conflict with.
+        let config = Flags { gate_kl: None, ..args }.check(data)?;
+        Ok(Config {
+            data: config.data,
+            listen: config.listen,
+            announce: config.announce,
+            api: config.api,
+            http: config.http,
+            peers: config.peers,
+            limits: config.limits,
+            store_only: config.store_only,
+            upload_limit: config.upload_limit,
+            device: config.device,
+            priority: config.priority,
+            gate_bias: config.gate_bias,
+            quality: config.quality,
+            name: config.name,
+            mdns: config.mdns,
+            relay: config.relay,
+            load_threshold: config.load_threshold,
+        })
     }
 
     fn into_flags(self) -> Flags {
@@ -206,6 +231,91 @@ impl NodeArgs {
             upload_limit: self.upload_limit,
             load_threshold: self.load_threshold,
             ..Flags::default()
+        }
+    }
+}
+
+/// A checked configuration.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Data folder, absolute.
+    pub data: PathBuf,
+    /// Where to listen for peers.
+    pub listen: Vec<Multiaddr>,
+    /// Where others reach it besides.
+    pub announce: Vec<Multiaddr>,
+    /// Where to serve HTTP.
+    pub api: SocketAddr,
+    /// Who may use HTTP, and how.
+    pub http: http::Options,
+    /// Given peers.
+    pub peers: Vec<Multiaddr>,
+    /// What it may take, and how exactly it holds weights.
+    pub limits: Limits,
+    /// It keeps weights for the others and computes nothing.
+    pub store_only: bool,
+    /// Most weights that it sends in a second.
+    pub upload_limit: Option<Rate>,
+    /// Where to compute. Of a list of GPUs, this is the first.
+    pub device: Device,
+    /// How it computes beside other programs.
+    pub priority: Priority,
+    /// How much its answers prefer experts that it holds, in standard deviations of the router's logits, by layer; the last one
+    /// holds for all others too.
+    pub gate_bias: Vec<f32>,
+    /// How exactly values travel to other nodes and back.
+    pub quality: WireMode,
+    /// Name of the node.
+    pub name: String,
+    /// Whether to look for peers on the LAN.
+    pub mdns: bool,
+    /// Whether it relays for members that cannot reach one another.
+    pub relay: bool,
+    /// Smallest change of its load that is gossiped, of 255.
+    pub load_threshold: u8,
+}
+
+impl Config {
+    /// Whether routers of this node prefer experts that it holds, somewhere.
+    pub fn is_gate_biased(&self) -> bool {
+        self.gate_bias.iter().any(|strength| *strength > 0.0)
+    }
+}
+
+/// Takes every value as chosen by the user.
+impl From<Config> for NodeConfig {
+    fn from(config: Config) -> Self {
+        let executor = ExecutorKind::default();
+        Self {
+            devices: vec![config.device],
+            data: config.data,
+            listen: config.listen,
+            announce: config.announce,
+            api: config.api,
+            http: config.http,
+            peers: config.peers,
+            limits: config.limits,
+            store_only: config.store_only,
+            upload_limit: config.upload_limit,
+            device: config.device,
+            priority: config.priority,
+            gate_bias: config.gate_bias,
+            quality: config.quality,
+            name: config.name,
+            mdns: config.mdns,
+            relay: config.relay,
+            load_threshold: config.load_threshold,
+            kv_tokens_is_default: false,
+            memory_is_default: false,
+            executor,
+            sheds: true,
+            keeps_standby: true,
+            train_memory_bytes: None,
+            split: None,
+            kl_budget: None,
+            lossy: LossySettings::default(),
+            predictor: PredictorMode::Lookahead,
+            gate_kl: None,
         }
     }
 }

@@ -20,10 +20,15 @@ use clap::Args;
 use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
+use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
+use coel_model::nn::wire_costs::KlBudget;
+use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::Device;
+use coel_model::serve::setup::ExecutorKind;
 use coel_model::system::memory_bytes;
 use coel_model::weights::input::{fault, text};
+use coel_store::Split;
 use serde::Deserialize;
 use toml::de::DeTable;
 
@@ -37,7 +42,7 @@ pub(crate) use devices::parse_devices;
 pub(crate) use flags::Flags;
 pub use folder::user_folder;
 pub(crate) use remembered::Settings;
-pub(crate) use startup::{NodeConfig, StartArgs, Startup};
+pub(crate) use startup::{StartArgs, Startup};
 use toml_file::Document;
 
 /// Name of the configuration file in the data folder.
@@ -79,7 +84,7 @@ pub enum Priority {
 
 /// A checked configuration.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub(crate) struct NodeConfig {
     /// Data folder, absolute.
     pub data: PathBuf,
     /// Where to listen for peers.
@@ -115,6 +120,21 @@ pub struct Config {
     pub relay: bool,
     /// Smallest change of its load that is gossiped, of 255.
     pub load_threshold: u8,
+    pub kv_tokens_is_default: bool,
+    pub memory_is_default: bool,
+    pub devices: Vec<Device>,
+    pub executor: ExecutorKind,
+    pub sheds: bool,
+    pub keeps_standby: bool,
+    pub train_memory_bytes: Option<u64>,
+    /// The mesh's new setting, if this start was given one.
+    pub split: Option<Split>,
+    pub kl_budget: Option<KlBudget>,
+    /// `--fuse` and `--prune`.
+    pub lossy: LossySettings,
+    pub predictor: PredictorMode,
+    /// `--gate-kl`, if it is on.
+    pub gate_kl: Option<f64>,
 }
 
 /// A configuration that cannot be run, with the values at fault.
@@ -148,15 +168,15 @@ impl Flags {
     }
 
     /// Fills in defaults and validates the result.
-    pub fn check(self, data: PathBuf) -> Result<Config, ConfigError> {
+    pub fn check(self, data: PathBuf) -> Result<NodeConfig, ConfigError> {
         let args = self;
-        let device = args.devices()?[0];
+        let devices = args.devices()?;
         let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4680)));
         if args.api_key.as_deref().is_some_and(str::is_empty) {
             return Err(ConfigError::Value("--api-key must not be empty".into()));
         }
         http::check_bind(api, args.api_key.as_deref())?;
-        let config = Config {
+        let config = NodeConfig {
             listen: if args.listen.is_empty() { default_listen(PEER_PORT) } else { args.listen },
             announce: args.announce,
             api,
@@ -184,7 +204,19 @@ impl Flags {
             },
             store_only: args.store_only,
             upload_limit: args.upload_limit,
-            device,
+            device: devices[0],
+            kv_tokens_is_default: args.kv_tokens.is_none(),
+            memory_is_default: args.memory.is_none(),
+            devices,
+            executor: args.executor.unwrap_or_default(),
+            sheds: args.shed.unwrap_or(true),
+            keeps_standby: args.standby.unwrap_or(true),
+            train_memory_bytes: args.train_memory.map(|size| size.0),
+            split: args.split,
+            predictor: args.predictor.unwrap_or(PredictorMode::Lookahead),
+            kl_budget: None,
+            lossy: LossySettings::new(args.fuse, args.prune),
+            gate_kl: args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0),
             priority: args.priority.unwrap_or_default(),
             gate_bias: args.gate_bias,
             quality: args.quality.unwrap_or_default(),
@@ -226,7 +258,46 @@ impl File {
     }
 }
 
-impl Config {
+impl NodeConfig {
+    /// Whether `limits.kv_tokens` is the default, which the node may raise, rather than the user's choice.
+    pub fn kv_tokens_is_default(&self) -> bool {
+        self.kv_tokens_is_default
+    }
+
+    /// Whether `--memory` was left to its default, a share of the host's memory.
+    pub fn memory_is_default(&self) -> bool {
+        self.memory_is_default
+    }
+
+    /// The devices of `--device`, in order; at least one. A stage's `Slot::device` is an index into them.
+    pub fn devices(&self) -> &[Device] {
+        &self.devices
+    }
+
+    /// Whether long requests to this node keep an idle replica of each stage warm.
+    pub fn keeps_standby(&self) -> bool {
+        self.keeps_standby
+    }
+
+    /// The limit of `--train-memory`.
+    pub fn train_memory_bytes(&self) -> Option<u64> {
+        self.train_memory_bytes
+    }
+
+    pub fn executor(&self) -> ExecutorKind {
+        self.executor
+    }
+
+    /// The budget of `--wire auto`, which `quality` holds only as resolved for the bundled model.
+    pub fn kl_budget(&self) -> Option<KlBudget> {
+        self.kl_budget
+    }
+
+    /// Whether the node gives up experts under outside load.
+    pub fn sheds(&self) -> bool {
+        self.sheds
+    }
+
     /// Whether routers of this node prefer experts that it holds, somewhere.
     pub fn is_gate_biased(&self) -> bool {
         self.gate_bias.iter().any(|strength| *strength > 0.0)
@@ -248,6 +319,9 @@ impl Config {
         }
         if let Some(wrong) = self.gate_bias.iter().find(|strength| !(0.0..=4.0).contains(*strength)) {
             return fault(format!("--gate-bias {wrong}: values must be between 0 and 4"));
+        }
+        if self.gate_kl.is_some() && self.is_gate_biased() {
+            return fault("--gate-kl fits the bias that --gate-bias sets by hand; set one of them to 0".into());
         }
         if let (Some(vram), Device::Cpu) = (self.limits.vram_bytes, self.device) {
             return fault(format!(

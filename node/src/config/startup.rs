@@ -4,22 +4,17 @@
 //! value gives way where it conflicts with a higher layer. Nothing is written here.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::ops::Deref;
 use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use coel_model::lossy::LossySettings;
-use coel_model::nn::wire_costs::{KlBudget, WireSetting};
-use coel_model::offload::trained::PredictorMode;
+use coel_model::nn::wire_costs::WireSetting;
 use coel_model::serve::device::Device;
-use coel_model::serve::setup::ExecutorKind;
-use coel_store::Split;
 
 use super::remembered::{Settings, flag, keys};
 use super::spelling::unquote;
 use super::toml_file::Document;
-use super::{Config, ConfigError, FILE_NAME, File, Flags, PEER_PORT, Rate, data_folder, default_listen};
+use super::{ConfigError, FILE_NAME, File, Flags, NodeConfig, PEER_PORT, Rate, data_folder, default_listen};
 use coel_api::http;
 
 /// The value of `--reset` that stands for every setting.
@@ -34,27 +29,6 @@ pub(crate) struct StartArgs {
     /// The values given there or in the environment.
     given: Settings,
     reset: Vec<String>,
-}
-
-/// A [`Config`], and what a node needs to know about the origin of its values.
-#[derive(Debug, Clone)]
-pub(crate) struct NodeConfig {
-    pub config: Config,
-    kv_tokens_is_default: bool,
-    memory_is_default: bool,
-    devices: Vec<Device>,
-    executor: ExecutorKind,
-    sheds: bool,
-    keeps_standby: bool,
-    train_memory_bytes: Option<u64>,
-    /// The mesh's new setting, if this start was given one.
-    pub split: Option<Split>,
-    kl_budget: Option<KlBudget>,
-    /// `--fuse` and `--prune`.
-    pub lossy: LossySettings,
-    pub predictor: PredictorMode,
-    /// `--gate-kl`, if it is on.
-    pub gate_kl: Option<f64>,
 }
 
 /// Everything that one start of a node needs.
@@ -170,29 +144,10 @@ impl StartArgs {
                 None => error,
             }
         };
-        let gate_kl = args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0);
-        if gate_kl.is_some() && args.gate_bias.iter().any(|strength| *strength > 0.0) {
-            let cause = "--gate-kl fits the bias that --gate-bias sets by hand; set one of them to 0";
-            return Err(locate(ConfigError::Value(cause.into())));
-        }
         Ok(Startup {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
-            config: NodeConfig {
-                kv_tokens_is_default: args.kv_tokens.is_none(),
-                memory_is_default: args.memory.is_none(),
-                devices: args.devices().map_err(locate)?,
-                executor: args.executor.unwrap_or_default(),
-                sheds: args.shed.unwrap_or(true),
-                keeps_standby: args.standby.unwrap_or(true),
-                train_memory_bytes: args.train_memory.map(|size| size.0),
-                split: args.split,
-                predictor: args.predictor.unwrap_or(PredictorMode::Lookahead),
-                kl_budget,
-                lossy: LossySettings::new(args.fuse, args.prune),
-                gate_kl,
-                config: args.check(data).map_err(locate)?,
-            },
+            config: NodeConfig { kl_budget, ..args.check(data).map_err(locate)? },
             // The mesh remembers its split. Restoring an old value would undo a later change on another node.
             next: given.without(|key| is_guarded(key) || key == "split").over(restored.clone()),
             previous,
@@ -226,7 +181,7 @@ fn conflicts(remembered: &Flags, explicit: &Flags) -> Vec<(&'static str, &'stati
 impl Startup {
     /// Replaces default ports that another process holds with free ones, for this start only.
     pub fn avoid_taken_ports(&mut self) {
-        let config = &mut self.config.config;
+        let config = &mut self.config;
         let peers = (Ipv4Addr::UNSPECIFIED, PEER_PORT);
         let mut taken = Vec::new();
         if self.listen_is_default && (TcpListener::bind(peers).is_err() || UdpSocket::bind(peers).is_err()) {
@@ -241,81 +196,11 @@ impl Startup {
     }
 }
 
-impl NodeConfig {
-    /// Whether `limits.kv_tokens` is the default, which the node may raise, rather than the user's choice.
-    pub fn kv_tokens_is_default(&self) -> bool {
-        self.kv_tokens_is_default
-    }
-
-    /// Whether `--memory` was left to its default, a share of the host's memory.
-    pub fn memory_is_default(&self) -> bool {
-        self.memory_is_default
-    }
-
-    /// The devices of `--device`, in order; at least one. A stage's `Slot::device` is an index into them.
-    pub fn devices(&self) -> &[Device] {
-        &self.devices
-    }
-
-    /// Whether long requests to this node keep an idle replica of each stage warm.
-    pub fn keeps_standby(&self) -> bool {
-        self.keeps_standby
-    }
-
-    /// The limit of `--train-memory`.
-    pub fn train_memory_bytes(&self) -> Option<u64> {
-        self.train_memory_bytes
-    }
-
-    pub fn executor(&self) -> ExecutorKind {
-        self.executor
-    }
-
-    /// The budget of `--wire auto`, which `quality` holds only as resolved for the bundled model.
-    pub fn kl_budget(&self) -> Option<KlBudget> {
-        self.kl_budget
-    }
-
-    /// Whether the node gives up experts under outside load.
-    pub fn sheds(&self) -> bool {
-        self.sheds
-    }
-}
-
-impl Deref for NodeConfig {
-    type Target = Config;
-
-    fn deref(&self) -> &Config {
-        &self.config
-    }
-}
-
-/// Takes every value as chosen by the user.
-impl From<Config> for NodeConfig {
-    fn from(config: Config) -> Self {
-        let executor = ExecutorKind::default();
-        Self {
-            devices: vec![config.device],
-            config,
-            kv_tokens_is_default: false,
-            memory_is_default: false,
-            executor,
-            sheds: true,
-            keeps_standby: true,
-            train_memory_bytes: None,
-            split: None,
-            kl_budget: None,
-            lossy: LossySettings::default(),
-            predictor: PredictorMode::Lookahead,
-            gate_kl: None,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::KV_TOKENS;
+    use coel_model::serve::setup::ExecutorKind;
 
     struct Folder(tempfile::TempDir);
 

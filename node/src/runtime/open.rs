@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::base::ids;
-use crate::config::{Config, stored_formats};
+use crate::config::{NodeConfig, stored_formats};
 use crate::mesh::admission::handshake::Newcomer;
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::readmission::{Readmitted, remove_note};
@@ -26,7 +26,7 @@ const REJOIN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Opens the node's log and its blobs. Where the folder belongs to no mesh yet, the node creates one or joins one first.
 pub(super) async fn open(
-    config: &Config,
+    config: &NodeConfig,
     origin: Origin,
     gossip: &Handle,
     data: &Path,
@@ -36,7 +36,12 @@ pub(super) async fn open(
 }
 
 /// The same without the blobs.
-pub(super) async fn open_log(config: &Config, origin: Origin, gossip: &Handle, data: &Path) -> Result<Log, RunError> {
+pub(super) async fn open_log(
+    config: &NodeConfig,
+    origin: Origin,
+    gossip: &Handle,
+    data: &Path,
+) -> Result<Log, RunError> {
     stored_formats::record(data).map_err(RunError::Fatal)?;
     let transport = Arc::new(raft_network::RaftNetwork(gossip.clone()));
     let timing = Timing::default();

@@ -17,7 +17,7 @@ use futures::future::join_all;
 use super::console::single_line;
 use super::{ClientArgs, Failure, print};
 use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
-use crate::config::{Config, NodeConfig, StartArgs};
+use crate::config::{NodeConfig, StartArgs};
 use crate::control::{ControlError, Request, ask};
 use crate::monitor::status::{FullStatus, ModelState, Status};
 use crate::placement::Proposal;
@@ -127,7 +127,7 @@ fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
 }
 
 /// Looks at the mesh through the node that runs here, and knocks at its peers.
-async fn mesh(config: &Config, status: &FullStatus) -> Vec<Finding> {
+async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let (own, peers): (Vec<_>, Vec<_>) = status.nodes.iter().partition(|node| node.node_id == status.node_id);
     let own: Vec<_> = own.iter().flat_map(|node| endpoints(&node.addresses)).collect();
     let replies = join_all(peers.iter().map(|peer| {
