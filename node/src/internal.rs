@@ -1,1 +1,3 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
+
+pub use crate::import::reuse::reuse_calibrations;

@@ -4,9 +4,17 @@ use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
 
 use crate::precision::is_settled;
-use crate::support::{Copy, MODEL, coel_at, fixture, guarded, lone_node, spec, turn, until};
+use crate::support::{CALIBRATIONS, Copy, MODEL, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
+
+/// A mesh of one node whose imports do all of their work, and so last long enough to be interrupted.
+async fn calibrating_node() -> Mesh {
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { env: vec![(CALIBRATIONS.into(), "".into())], ..spec("a") }).await.unwrap();
+    mesh
+}
 
 /// Imports a folder on a node, without giving a name.
 async fn import(mesh: &Mesh, index: usize, dir: std::path::PathBuf) -> ModelInfo {
@@ -57,7 +65,7 @@ async fn a_model_is_what_it_consists_of_whatever_its_folder_is_called() {
 #[tokio::test]
 async fn an_import_that_was_killed_goes_on_where_it_stopped() {
     let _turn = turn().await;
-    let mut mesh = lone_node().await;
+    let mut mesh = calibrating_node().await;
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
     // The node is killed while it cuts the checkpoint, as soon as it reports progress.
     let (seen, mut began) = tokio::sync::mpsc::channel(1);
@@ -84,7 +92,7 @@ async fn an_import_that_was_killed_goes_on_where_it_stopped() {
 #[tokio::test]
 async fn the_same_import_twice_is_one_and_is_seen_while_it_runs() {
     let _turn = turn().await;
-    let mesh = lone_node().await;
+    let mesh = calibrating_node().await;
     let node = &mesh.nodes()[0];
     let request = Request::Import { dir: fixture(), name: None };
     let ask = || guarded(node.ask::<ModelInfo>(&request, |_, _, _| ()));

@@ -17,8 +17,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::golden::Alone;
 use crate::support::{
-    MODEL, QUESTION, coel_at, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh, post, program, run, testnet,
-    turn,
+    CALIBRATIONS, MODEL, QUESTION, coel_at, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh, post, program,
+    run, testnet, turn,
 };
 
 #[tokio::test]
@@ -26,7 +26,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
     let _turn = exclusive_turn().await;
     let folder = tempfile::Builder::new().prefix("c").tempdir_in("/tmp").unwrap();
     let mut command = std::process::Command::new(program());
-    command.args(["--once", "--json"]).env("TMPDIR", folder.path());
+    command.args(["--once", "--json"]).env("TMPDIR", folder.path()).env(CALIBRATIONS, "");
     let ended = run(command).await;
     let document: Value = serde_json::from_str(ended.printed()).unwrap();
     assert_eq!(document["answer"], "The capital of France is Paris.");

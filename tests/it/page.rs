@@ -31,7 +31,7 @@ async fn a_mesh_is_seen_and_asked_in_a_browser() {
     browser.resize(1280, 900, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
     browser
-        .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 3 replicas.'")
+        .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 3 replicas. The target is 2.'")
         .await;
     browser.until("document.querySelectorAll('#each tbody tr').length === 3").await;
     // Three machines, and the round trips between them.

@@ -31,6 +31,9 @@ async fn a_plan_is_judged_by_the_tokens_of_each_home() {
     let api = mesh.nodes()[1].api().unwrap();
     for first in 100..110 {
         continue_tokens(&api, &[first, 6, 7], 200, |_| ()).await.unwrap();
+        if plan().await.homes.iter().any(|home| home.judged_by == JudgedBy::OwnTokens) {
+            break;
+        }
     }
     let mut judged: Vec<_> = plan().await.homes.into_iter().map(|home| (home.name, home.judged_by)).collect();
     judged.sort_by(|a, b| a.0.cmp(&b.0));

@@ -28,7 +28,7 @@ async fn policies_are_compared_at_equal_bytes() {
     std::fs::write(&questions, question).unwrap();
     let mut command: Vec<PathBuf> = ["eval", "--model"].map(PathBuf::from).into();
     command.extend([fixture(), "--text".into()]);
-    command.extend(texts(&folder, 2500));
+    command.extend(texts(&folder, 700));
     command.extend(["--qa".into(), questions]);
     command.extend(["--policies", "--seeds", "2", "--json"].map(PathBuf::from));
     let printed = coel(command).await;

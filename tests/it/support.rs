@@ -3,6 +3,7 @@
 //! The invariant: everything that a test started is gone when the test ends, even if it fails, since meshes and
 //! commands are killed when dropped. The module asserts nothing about `coel` except that a mesh can be assembled.
 
+mod environment;
 mod needs;
 mod turns;
 
@@ -27,6 +28,7 @@ use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::process::Child;
 
+pub use self::environment::CALIBRATIONS;
 pub use self::needs::{has_ipv6, has_namespaces, report_skip, skip};
 pub use self::turns::{exclusive_turn, turn};
 

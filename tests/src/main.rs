@@ -1,6 +1,10 @@
 //! The program that the tests run: the testnet, and behind its hidden first argument the whole of `coel`.
 
 fn main() -> std::process::ExitCode {
+    // Without the prefix `COEL_`, so that a testnet passes it on to its nodes.
+    if let Some(folder) = std::env::var_os("TEST_CALIBRATIONS").filter(|folder| !folder.is_empty()) {
+        coel_node::internal::reuse_calibrations(folder.into());
+    }
     coel_testnet::set_commit(coel_commit::commit!());
     coel_testnet::main()
 }

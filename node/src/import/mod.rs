@@ -11,6 +11,7 @@ mod cut;
 mod files;
 pub mod pull;
 pub mod restore;
+pub(crate) mod reuse;
 mod source;
 
 use std::collections::BTreeMap;
@@ -332,7 +333,9 @@ fn registered_or_measured(
         Some(registered) => registered.name,
         None => called,
     };
-    Ok(registration(called, meta, &surveyed(meta.sizes.spec(), &meta.text, trunk, experts)?))
+    reuse::kept_or(meta.id, called, |called| {
+        Ok(registration(called, meta, &surveyed(meta.sizes.spec(), &meta.text, trunk, experts)?))
+    })
 }
 
 /// Measures the experts and the wire precisions on the built-in text, layer by layer, each read once.

@@ -80,6 +80,7 @@ impl Machine {
 
 #[tokio::test]
 async fn the_commands_run() {
+    // The testnet fails if a slow expert call is retried.
     let _turn = exclusive_turn().await;
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let blocks = readme.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());

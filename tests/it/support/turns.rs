@@ -56,18 +56,3 @@ pub async fn exclusive_turn() -> Turn {
     SHARING.closed().await;
     Turn { _slots: FREE.acquire_many(SLOTS).await.unwrap(), _sharing: None }
 }
-
-/// libtest starts one thread per core, and a test that awaits its turn occupies one. This raises the default so that the
-/// slots stay filled while the exclusive tests wait. Cargo has no per-target setting for it, so it runs before `main`.
-/// `--test-threads` and `RUST_TEST_THREADS` take precedence.
-#[used]
-#[unsafe(link_section = ".init_array")]
-static RAISE_TEST_THREADS: extern "C" fn() = {
-    extern "C" fn raise() {
-        if std::env::var_os("RUST_TEST_THREADS").is_none() {
-            // SAFETY: the process has only one thread before `main`.
-            unsafe { std::env::set_var("RUST_TEST_THREADS", "24") };
-        }
-    }
-    raise
-};

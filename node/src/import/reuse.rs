@@ -1,0 +1,30 @@
+//! Lets the nodes of a test run share calibrations, which depend only on the model. The released binaries never enable it.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use coel_store::{Model, ModelId, cbor};
+
+use super::Registration;
+
+static FOLDER: OnceLock<PathBuf> = OnceLock::new();
+
+/// Makes this process's imports keep their calibrations in `folder`, and use those that they find there.
+pub fn reuse_calibrations(folder: PathBuf) {
+    FOLDER.get_or_init(|| folder);
+}
+
+/// The kept registration of `model` under `name`, or else the result of `measure`.
+pub(super) fn kept_or(
+    model: ModelId,
+    name: String,
+    measure: impl FnOnce(String) -> Result<Registration, String>,
+) -> Result<Registration, String> {
+    let Some(file) = FOLDER.get().map(|folder| folder.join(model.to_string())) else { return measure(name) };
+    // A file that another process is still writing does not decode.
+    match fs::read(&file).ok().and_then(|bytes| cbor::from_slice::<Registration>(&bytes, bytes.len()).ok()) {
+        Some((kept, details)) => Ok((Model { name, ..kept }, details)),
+        None => measure(name).inspect(|measured| _ = cbor::to_vec(measured).map(|bytes| fs::write(file, bytes))),
+    }
+}
