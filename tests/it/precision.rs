@@ -211,12 +211,19 @@ async fn slices_are_made_where_exact_weights_are() {
     // Only the importer has slices, and it leaves. The other node has the exact weights.
     coel_at(&mesh.nodes()[0].data(), ["leave"]).await.printed();
     assert!(mesh.node(0).wait_end().await.is_some_and(|ended| ended.success()));
-    until(&mut mesh, 1, "alone", |status| status.nodes.len() == 1 && is_settled(status) && status.leader.is_some())
-        .await;
+    let is_alone = |status: &Status| status.nodes.len() == 1 && is_settled(status) && status.leader.is_some();
+    until(&mut mesh, 1, "alone", is_alone).await;
     let data = mesh.nodes()[1].data();
+    // Any slices that were handed over are lost.
+    mesh.node(1).stop().await;
+    for slice in manifest.experts.values().flat_map(|slices| slices.base.iter().chain(&slices.refine)) {
+        let _ = std::fs::remove_file(crate::weights::blob_path(&data, &slice.id));
+    }
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 1, "alone again", is_alone).await;
     coel_at(&data, ["model", "precision", "q8"]).await.printed();
     let sliced = until(&mut mesh, 1, "everything at Q8", all(Counts { q8: 144, ..Counts::default() })).await;
-    assert_eq!(sliced.own.bytes_fetched, exact.own.bytes_fetched, "sliced here");
+    assert_eq!(sliced.own.bytes_fetched, 0, "sliced here");
     let api = mesh.nodes()[1].api().unwrap();
     assert_eq!(ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap().text, "The capital of France is Paris.");
 

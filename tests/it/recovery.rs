@@ -20,6 +20,11 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
     ask::chat(&mesh.nodes()[index].api().unwrap(), MODEL, QUESTION, |_| ()).await.unwrap().text
 }
 
+/// Whether the node has loaded the whole model. Being ready is not enough, because it may serve through its peers.
+fn has_loaded(status: &Status) -> bool {
+    status.readiness.ready && status.own.experts == status.placement.len()
+}
+
 fn warns(status: &Status, of: &str) -> bool {
     status.warnings.iter().any(|warning| warning.contains(of))
 }
@@ -68,7 +73,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     let invite = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await;
     let invite: String = invite.unwrap();
     mesh.node(0).start(&Start::Join(invite.clone())).await.unwrap();
-    let follower = until(&mut mesh, 0, "service in the new mesh", |status| status.readiness.ready).await;
+    let follower = until(&mut mesh, 0, "service in the new mesh", has_loaded).await;
     assert_eq!((&follower.mesh, follower.own.bytes_fetched), (&after.mesh, 0));
     assert!(!warns(&follower, "recovered without"), "{:?}", follower.warnings);
     // The same command again is a restart.
@@ -138,7 +143,7 @@ async fn a_node_whose_log_is_damaged_joins_anew_with_its_weights() {
 
     let invite = mesh.invite(1).await.unwrap();
     mesh.node(2).start(&Start::Join(invite.clone())).await.unwrap();
-    let after = until(&mut mesh, 2, "service as a new member", |status| status.readiness.ready).await;
+    let after = until(&mut mesh, 2, "service as a new member", has_loaded).await;
     assert!(after.node_id > before.node_id && after.mesh == before.mesh, "{:?}", after.node_id);
     assert_eq!((after.peer_id, after.own.bytes_fetched), (before.peer_id, 0));
     assert!(data.join("damaged-log/db").is_file() && data.join("log/db").is_file());
@@ -201,7 +206,7 @@ async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
     let _command = tokio::net::UnixStream::connect(NodeFile::read(&data).unwrap().socket).await.unwrap();
     signal_others(libc::SIGCONT);
-    let is_new = |status: &Status| status.readiness.ready && status.node_id > before.node_id;
+    let is_new = |status: &Status| has_loaded(status) && status.node_id > before.node_id;
     let after = until(&mut mesh, CREATOR, "service under a new id", is_new).await;
     assert_eq!((&after.mesh, &after.peer_id, after.own.bytes_fetched), (&before.mesh, &before.peer_id, 0));
     let said = std::fs::read_to_string(data.with_file_name("log")).unwrap();
