@@ -14,14 +14,14 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{coel_at, launcher, post, run, setting, start, turn, until};
+use crate::support::{coel, coel_at, launcher, post, run, setting, start, turn, until};
 
 fn spec(name: &str) -> NodeSpec {
     NodeSpec { name: name.into(), memory_bytes: 64 << 20, kv_tokens: 128, ..NodeSpec::default() }
 }
 
 /// The two stopped nodes of `release`, and what that release said about them.
-async fn unpack(release: &str) -> (Mesh, Value) {
+async fn unpack(release: &str, spec: fn(&str) -> NodeSpec) -> (Mesh, Value) {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let unpacked = mesh.folder().join("unpacked");
     std::fs::create_dir(&unpacked).unwrap();
@@ -37,9 +37,8 @@ async fn unpack(release: &str) -> (Mesh, Value) {
     (mesh, serde_json::from_slice(&std::fs::read(unpacked.join("expected.json")).unwrap()).unwrap())
 }
 
-async fn complete(mesh: &Mesh, index: usize, expected: &Value) -> Value {
-    let body =
-        json!({"model": expected["model"]["id"], "prompt": expected["prompt"], "max_tokens": 12, "temperature": 0});
+async fn complete(mesh: &Mesh, index: usize, model: &str, expected: &Value) -> Value {
+    let body = json!({"model": model, "prompt": expected["prompt"], "max_tokens": 12, "temperature": 0});
     let (code, reply) = post(&format!("{}/v1/completions", mesh.nodes()[index].api().unwrap()), body.to_string()).await;
     assert_eq!(code, 200, "{reply}");
     reply["choices"][0]["text"].clone()
@@ -49,9 +48,32 @@ fn serves(status: &Status) -> bool {
     status.readiness.ready && status.leader.is_some() && status.replicas_min >= 2
 }
 
+fn assert_same_mesh(status: &Status, expected: &Value) {
+    let members: BTreeMap<_, _> = status.nodes.iter().map(|node| (&node.name, node.node_id)).collect();
+    assert_eq!(
+        json!([status.mesh, status.model, members]),
+        json!([expected["mesh"], expected["model"], expected["members"]])
+    );
+}
+
+async fn assert_same_digest(mesh: &mut Mesh) {
+    crate::support::guarded(async {
+        loop {
+            let statuses: Vec<_> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
+            if statuses.iter().all(|status| status.applied == statuses[0].applied) {
+                assert!(statuses.iter().all(|status| status.state_hash == statuses[0].state_hash), "{statuses:#?}");
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+}
+
 async fn opens_whole(release: &str) {
     let _turn = turn().await;
-    let (mut mesh, expected) = unpack(release).await;
+    let (mut mesh, expected) = unpack(release, spec).await;
+    let id = expected["model"]["id"].as_str().unwrap();
     let mut rng = StdRng::seed_from_u64(crate::support::seed());
     for round in 0..setting("COEL_KILL_ROUNDS").unwrap_or(2) {
         let flags = ["up", "--mdns=false", "--api=127.0.0.1:0", "--listen=/ip4/127.0.0.1/tcp/0", "--memory=64MiB"];
@@ -65,12 +87,8 @@ async fn opens_whole(release: &str) {
     }
     for index in 0..2 {
         let status = until(&mut mesh, index, "the old mesh serves", serves).await;
-        let members: BTreeMap<_, _> = status.nodes.iter().map(|node| (&node.name, node.node_id)).collect();
-        assert_eq!(
-            json!([status.mesh, status.model, members]),
-            json!([expected["mesh"], expected["model"], expected["members"]])
-        );
-        assert_eq!(complete(&mesh, index, &expected).await, expected["text"]);
+        assert_same_mesh(&status, &expected);
+        assert_eq!(complete(&mesh, index, id, &expected).await, expected["text"]);
         assert_eq!(status.own.bytes_fetched, 0);
         coel_at(&mesh.nodes()[index].data(), ["weights", "verify"]).await.printed();
     }
@@ -79,18 +97,8 @@ async fn opens_whole(release: &str) {
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("d")], &invite).await.unwrap();
     until(&mut mesh, 2, "the new member serves", serves).await;
-    assert_eq!(complete(&mesh, 2, &expected).await, expected["text"]);
-    crate::support::guarded(async {
-        loop {
-            let statuses: Vec<_> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
-            if statuses.iter().all(|status| status.applied == statuses[0].applied) {
-                assert!(statuses.iter().all(|status| status.state_hash == statuses[0].state_hash), "{statuses:#?}");
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    })
-    .await;
+    assert_eq!(complete(&mesh, 2, id, &expected).await, expected["text"]);
+    assert_same_digest(&mut mesh).await;
 
     // The weight tools work, and the same checkpoint imports under the id that it has.
     let (data, exported) = (mesh.nodes()[0].data(), mesh.folder().join("exported"));
@@ -110,6 +118,72 @@ async fn folders_of_35fbcdc_open_whole() {
     opens_whole("35fbcdc").await;
 }
 
+#[tokio::test]
+async fn folders_of_8d6fda7_open_whole() {
+    opens_whole("8d6fda7").await;
+}
+
+async fn shown(data: &Path, command: &str) -> Value {
+    serde_json::from_str(coel_at(data, command.split(' ').chain(["--json"])).await.printed()).unwrap()
+}
+
+/// Checks that a node has the release's settings, and that every model and adapter generates the release's text.
+async fn assert_same_models(mesh: &Mesh, index: usize, expected: &Value) {
+    for (model, text) in expected["texts"].as_object().unwrap() {
+        assert_eq!(&complete(mesh, index, model, expected).await, text, "{model}");
+    }
+    for (command, old) in expected["settings"].as_object().unwrap() {
+        let new = shown(&mesh.nodes()[index].data(), command).await;
+        let mut rows = new.as_array().cloned().unwrap_or_else(|| vec![new]);
+        for row in &mut rows {
+            row.as_object_mut().unwrap().retain(|key, _| old[0].get(key).is_some());
+        }
+        assert_eq!(&Value::from(rows), old, "coel {command}");
+    }
+}
+
+#[tokio::test]
+async fn stages_models_and_training_of_8d6fda7_open_whole() {
+    let _turn = turn().await;
+    // The limits that the folders were written with, under which no node holds all layers.
+    let limited = |name: &str| NodeSpec { kv_tokens: 65536, ..spec(name) };
+    let (mut mesh, expected) = unpack("8d6fda7-models", limited).await;
+    let is_ready =
+        |status: &Status| status.readiness.ready && status.leader.is_some() && json!(status.model) == expected["model"];
+    for index in 0..2 {
+        mesh.node(index).start(&Start::Again).await.unwrap();
+    }
+    for index in 0..2 {
+        assert_same_mesh(&until(&mut mesh, index, "the old stages serve", is_ready).await, &expected);
+        assert_same_models(&mesh, index, &expected).await;
+        let data = mesh.nodes()[index].data();
+        let status = shown(&data, "status").await;
+        assert_eq!(status["deployment"]["split"], "layers");
+        assert_eq!(status["deployment"]["route"], expected["route"]);
+        assert_eq!(status["own"]["bytes_fetched"], 0);
+        coel_at(&data, ["weights", "verify"]).await.printed();
+    }
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![limited("d")], &invite).await.unwrap();
+    assert_same_digest(&mut mesh).await;
+    until(&mut mesh, 2, "the new member serves", is_ready).await;
+    assert_same_models(&mesh, 2, &expected).await;
+
+    // The interrupted run resumes.
+    let data = mesh.nodes()[0].data();
+    let [notes, exported] = ["notes.jsonl", "exported"].map(|name| mesh.folder().join(name).display().to_string());
+    std::fs::write(&notes, expected["train"]["data"].as_str().unwrap()).unwrap();
+    let flags = expected["train"]["flags"].as_str().unwrap().split(' ');
+    let trained = coel_at(&data, ["train", &notes].into_iter().chain(flags)).await;
+    assert!(serde_json::from_str::<Value>(trained.printed()).unwrap()["resumed_at"].is_u64(), "{trained:#?}");
+
+    // A node would replace a predictor that it cannot read, whereas this command fails.
+    coel_at(&data, ["weights", "export", &exported]).await.printed();
+    let predictor = data.join("coel.predictor").display().to_string();
+    coel(["predictor", "eval", "--model", &exported, "--text", &notes, "--predictor", &predictor]).await.printed();
+}
+
 fn contents(folder: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
     let paths = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let each = paths.map(|path| match path.is_dir() {
@@ -121,7 +195,7 @@ fn contents(folder: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
 
 #[tokio::test]
 async fn a_folder_of_a_newer_release_is_refused_untouched() {
-    let (mesh, _) = unpack("35fbcdc").await;
+    let (mesh, _) = unpack("35fbcdc", spec).await;
     let data = mesh.nodes()[0].data();
     std::fs::write(data.join("formats.json"), r#"{"release": "7.0.0", "formats": {"log": 99}}"#).unwrap();
     let before = contents(&data);

@@ -1,7 +1,10 @@
 #!/usr/bin/env python3
-"""Writes RELEASE.tar.gz beside this script: two data folders made by that release's binary, for tests/it/upgrade.rs.
+"""Writes archives beside this script, each with two data folders made by a release's binary, for tests/it/upgrade.rs.
 
-Usage: make_folders.py RELEASE BINARY
+Usage: make_folders.py RELEASE BINARY [--only single|models]
+
+RELEASE.tar.gz has one model on the default settings. RELEASE-models.tar.gz needs 8d6fda7 or later, and has a model in
+two stages with an adapter, a GGUF model, an interrupted training run and a predictor.
 
 Build BINARY in a checkout of RELEASE with `cargo build --release -p coel-node`.
 """
@@ -9,15 +12,27 @@ Build BINARY in a checkout of RELEASE with `cargo build --release -p coel-node`.
 import argparse
 import json
 import shutil
+import signal
+import subprocess
 import tarfile
 import tempfile
+import time
 from pathlib import Path
 
-from nodes import PROMPT, ROOT, is_settled, mesh
+from nodes import ENVIRONMENT, PROMPT, ROOT, Json, Node, is_settled, mesh
 
 # Every release takes a snapshot after 500 entries.
 SNAPSHOT_AFTER = 500
 LEFT_OUT = {"ballast", "node.sock", "node.json", "listening.json", "fingerprint"}
+# Commands whose JSON shows what the log stores, each with the fields that do not depend on the moment.
+SETTINGS = {
+    "model ls": ["id", "name", "aliases", "default", "pinned", "size_bytes"],
+    "model precision --model staged": ["bounds", "preference", "frozen"],
+    "model precision --model gguf": ["bounds", "preference", "frozen"],
+    "model replicas": ["replicas"],
+    "adapter ls": ["model", "version"],
+}
+TRAIN = "--name notes --steps 20 --batch-size 1 --rank 1 --checkpoint-every 1 --force --json"
 
 
 def checkpoint(folder: Path) -> Path:
@@ -34,36 +49,110 @@ def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if Path(entry.name).name in LEFT_OUT else entry
 
 
+def pass_snapshot(node: Node) -> None:
+    while node.status()["applied"] < SNAPSHOT_AFTER + 10:
+        for _ in range(20):
+            node.run("invite")
+
+
+def identity(status: Json) -> Json:
+    members = {member["name"]: member["node_id"] for member in status["nodes"]}
+    return {"mesh": status["mesh"], "model": status["model"], "members": members, "prompt": PROMPT}
+
+
+def single(folder: Path, binary: Path) -> Json:
+    with mesh(folder, binary, checkpoint(folder), "64MiB") as (importer, *kept):
+        pass_snapshot(importer)
+        # The importer's weights are references into the checkpoint, so its folder cannot be moved.
+        importer.run("leave")
+        for node in kept:
+            status = node.until("two members", lambda status: is_settled(status, 2))
+        expected = identity(status) | {"text": kept[0].complete()}
+        for node in kept:
+            node.stop()
+    return expected
+
+
+def interrupt_training(node: Node, data: Path) -> None:
+    """Leaves a checkpoint that has at least one step."""
+    command = [str(node.binary), "train", data.name, *TRAIN.split(), "--data", str(node.data)]
+    saved, versions = node.data / "training/notes/checkpoint", set[int]()
+    with subprocess.Popen(command, cwd=data.parent, env=ENVIRONMENT) as run:
+        while run.poll() is None and len(versions) < 3:
+            if saved.exists():
+                versions.add(saved.stat().st_mtime_ns)
+            time.sleep(0.002)
+        run.send_signal(signal.SIGINT)
+    if not saved.exists():
+        raise RuntimeError("the training run left no checkpoint")
+
+
+def setting(node: Node, command: str) -> list[Json]:
+    shown = json.loads(node.run(*command.split(), "--json"))
+    return [{key: row[key] for key in SETTINGS[command]} for row in (shown if isinstance(shown, list) else [shown])]
+
+
+def models(folder: Path, binary: Path) -> Json:
+    # With this shape and KV cache, neither node has memory for all layers.
+    changes = {"num_hidden_layers": 4, "num_key_value_heads": 4, "num_local_experts": 4}
+    changes["max_position_embeddings"] = 2048
+    shape, model = shutil.copytree(ROOT / "model/tests/families/granite-moe", folder / "shape"), folder / "model"
+    (shape / "config.json").write_text(json.dumps(json.loads((shape / "config.json").read_text()) | changes))
+    subprocess.run([binary, "model", "synth", "--like", shape, model], env=ENVIRONMENT, check=True)
+    b, c = nodes = [Node(folder, name, binary, "64MiB", 65536) for name in "bc"]
+    notes = folder / "notes.jsonl"
+    notes.write_text("".join(json.dumps({"text": f"Shelf {n} holds {n * n} books."}) + "\n" for n in range(20)))
+    try:
+        b.start("up", "--new", "--split", "layers")
+        b.until("a leader", lambda status: status["leader"])
+        c.start("join", b.run("invite").splitlines()[0])
+        c.until("a leader", lambda status: status["leader"])
+        # Unlike an import, a pull copies the weights.
+        b.run("model", "pull", (ROOT / "model/tests/gguf/gpt-oss-mxfp4.gguf").as_uri(), "--name", "gguf")
+        b.run("model", "pull", model.as_uri(), "--name", "staged")
+        b.run("model", "precision", "exact", "--model", "staged")
+        b.run("model", "load", "staged", "--pin")
+        b.run("model", "load", "gguf")
+        b.run("model", "alias", "small", "gguf")
+        b.run("train", str(notes), "--name=lora", "--model=staged", "--rank=1", "--learning-rate=0.01", "--force")
+        pass_snapshot(b)
+        # These are in entries after the snapshot.
+        b.run("model", "precision", "--prefer", "speed")
+        b.run("model", "default", "staged")
+        b.run("model", "replicas", "3")
+        for node in nodes:
+            node.until("two stages", lambda status: len(status["deployment"]["route"]) == 2)
+        interrupt_training(b, notes)
+        flags = [f"--model={model}", f"--text={notes}", "--tokens=128", f"--out={b.data / 'coel.predictor'}"]
+        subprocess.run([binary, "predictor", "train", *flags], env=ENVIRONMENT, check=True)
+        return identity(b.status()) | {
+            "texts": {name: b.complete(name) for name in ("staged", "staged:lora", "small")},
+            "route": b.status()["deployment"]["route"],
+            "settings": {command: setting(b, command) for command in SETTINGS},
+            "train": {"flags": TRAIN, "data": notes.read_text()},
+        }
+    finally:
+        for node in nodes:
+            node.stop()
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("release")
     parser.add_argument("binary", type=Path)
+    parser.add_argument("--only", choices=["single", "models"])
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary)
-        with mesh(folder, args.binary.resolve(), checkpoint(folder), "64MiB") as (importer, *kept):
-            while importer.status()["applied"] < SNAPSHOT_AFTER + 10:
-                for _ in range(20):
-                    importer.run("invite")
-            # The importer's weights are references into the checkpoint, so its folder cannot be moved.
-            importer.run("leave")
-            for node in kept:
-                status = node.until("two members", lambda status: is_settled(status, 2))
-            expected = {
-                "mesh": status["mesh"],
-                "model": status["model"],
-                "members": {member["name"]: member["node_id"] for member in status["nodes"]},
-                "prompt": PROMPT,
-                "text": kept[0].complete(),
-            }
-            for node in kept:
-                node.stop()
-        (folder / "expected.json").write_text(json.dumps(expected, indent=2))
-        archive = Path(__file__).with_name(f"{args.release}.tar.gz")
-        with tarfile.open(archive, "w:gz") as tar:
-            for name in ["expected.json", *(node.name for node in kept)]:
-                tar.add(folder / name, name, filter=anonymous)
-    print(f"{archive.name}: {archive.stat().st_size} bytes")
+    for make, suffix in [(single, ""), (models, "-models")]:
+        if args.only not in (None, make.__name__):
+            continue
+        archive = Path(__file__).with_name(f"{args.release}{suffix}.tar.gz")
+        with tempfile.TemporaryDirectory() as temporary:
+            folder = Path(temporary)
+            (folder / "expected.json").write_text(json.dumps(make(folder, args.binary.resolve()), indent=2))
+            with tarfile.open(archive, "w:gz") as tar:
+                for name in ["expected.json", "b", "c"]:
+                    tar.add(folder / name, name, filter=anonymous)
+        print(f"{archive.name}: {archive.stat().st_size} bytes")
 
 
 if __name__ == "__main__":

@@ -37,14 +37,15 @@ def free_port() -> int:
 class Node:
     """A data folder, fixed ports, and the process that runs on them."""
 
-    def __init__(self, folder: Path, name: str, binary: Path, memory: str) -> None:
-        self.name, self.binary, self.memory = name, binary, memory
+    def __init__(self, folder: Path, name: str, binary: Path, memory: str, kv_tokens: int = 128) -> None:
+        self.name, self.binary = name, binary
+        self.limits = ["--memory", memory, "--kv-tokens", str(kv_tokens)]
         self.data, self.log = folder / name, folder / f"{name}.log"
         self.port, self.api = free_port(), free_port()
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self, *command: str) -> None:
-        flags = ["--data", str(self.data), "--name", self.name, "--memory", self.memory, "--kv-tokens", "128"]
+        flags = ["--data", str(self.data), "--name", self.name, *self.limits]
         flags += ["--api", f"127.0.0.1:{self.api}", "--mdns", "false", "--device", "cpu"]
         for transport in (f"udp/{self.port}/quic-v1", f"tcp/{self.port}"):
             flags += ["--listen", f"/ip4/127.0.0.1/{transport}"]
