@@ -15,6 +15,9 @@ from typing import Any
 # Crate name to the file that `--extern` takes.
 Externs = dict[str, Path]
 
+# Members that are not libraries for other programs.
+INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit"}
+
 
 @dataclass(frozen=True)
 class Package:
@@ -70,6 +73,10 @@ def packages(root: Path) -> list[Package]:
     return list(ordered.values())
 
 
+def libraries(root: Path) -> list[Package]:
+    return [package for package in packages(root) if package.library.exists() and package.name not in INTERNAL]
+
+
 def output(*command: str) -> str:
     """The standard output of a command that must succeed."""
     result = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
@@ -93,16 +100,16 @@ def resolve(root: Path) -> tuple[dict[str, Any], dict[str, str]]:
 
 def check_working_tree() -> tuple[Externs, dict[str, Path]]:
     """Checks the working tree's libraries. Returns them and their direct dependencies, and every library by id."""
-    # Clippy, to share the results of .ci/run. coel-testnet depends on every library, and the gossip tests add the
-    # dev-dependencies.
-    flags = ["--release", "--locked", "--quiet", "--message-format=json-render-diagnostics"]
-    messages = output("cargo", "clippy", *flags, "-p", "coel-testnet", "-p", "coel-gossip", "--lib", "--test", "it")
+    # The same command as in .ci/run. With other lint flags, Clippy would check every crate again.
+    flags = ["--release", "--workspace", "--all-targets", "--locked", "--quiet"]
+    messages = output("cargo", "clippy", *flags, "--message-format=json-render-diagnostics", "--", "-D", "warnings")
     checked: dict[str, Path] = {}
     for message in map(json.loads, messages.splitlines()):
         if message["reason"] == "compiler-artifact" and not message["profile"]["test"]:
             # Dependencies of build scripts are compiled in full, and list an .rlib first.
             file, kinds = Path(message["filenames"][0]), message["target"]["kind"]
-            if "proc-macro" in kinds or file.suffix == ".rmeta":
+            # A package's binaries and examples have metadata too, and so has a procedural macro that is only checked.
+            if kinds[0] not in ("bin", "example") and (file.suffix == ".rmeta") != ("proc-macro" in kinds):
                 checked[message["package_id"]] = file
     _, direct = resolve(Path.cwd())
     return {name: checked[id_] for name, id_ in direct.items() if id_ in checked}, checked
@@ -176,16 +183,26 @@ class Compiler:
             sys.exit(f"{result.stderr}error: {package.library} does not compile with the current dependencies")
         self.externs[package.name] = file
 
-    def document(self, package: Package) -> Path:
-        """Writes a library's rustdoc JSON, including private and hidden items."""
+    def document(self, package: Package, *options: str) -> Path:
+        """Writes a library's rustdoc JSON, including hidden items."""
         file = self.out / "raw" / f"{package.name}.json"
-        flags = ["-Zunstable-options", "--output-format=json", "--document-private-items", "--document-hidden-items"]
+        flags = ["-Zunstable-options", "--output-format=json", "--document-hidden-items", *options]
         flags += [f"--crate-version={package.version}", f"--out-dir={file.parent}"]
         result = self.run("rustdoc", package, package.library, *flags)
         if result.returncode != 0:
             sys.exit(f"{result.stderr}error: rustdoc failed on {package.library}")
         remove_blanket_impls(file)
         return file.replace(self.out / file.name)
+
+    def document_if_changed(self, package: Package, *options: str) -> Path:
+        """The rustdoc JSON of a library in the working tree. It is reused until Cargo checks the library again."""
+        file = self.out / f"{package.name}.json"
+        stamp, library = file.with_suffix(".stamp"), self.externs[package.name]
+        source = f"{library} {library.stat().st_mtime_ns}"
+        if not (file.exists() and stamp.exists() and stamp.read_text() == source):
+            self.document(package, *options)
+            stamp.write_text(source)
+        return file
 
     def test_errors(self, package: Package, test: Path, tree: Path) -> dict[str, str]:
         """Type-checks an integration test. Returns each error's message by its location in `tree`."""

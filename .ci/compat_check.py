@@ -1,4 +1,4 @@
-"""Checks the working tree's public API against a release, and fails on breaks that are not listed as known."""
+"""Runs cargo-semver-checks against a release, and type-checks its tests against the working tree."""
 
 import argparse
 import gc
@@ -9,11 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from compat_api import Api, breaks
-from compat_build import Compiler, Externs, Package, check_dropped_dependencies, check_working_tree, output, packages
+from compat_build import Compiler, Externs, check_dropped_dependencies, check_working_tree, libraries, output, packages
 
-# Members that are not libraries for other programs.
-INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit"}
+# cargo-semver-checks needs them to tell which types are exhaustive.
+PRIVATE_ITEMS = "--document-private-items"
 
 # Replacements in private code that let a release compile with the current dependencies: file, old text, new text.
 PATCHES = {
@@ -24,14 +23,10 @@ PATCHES = {
 }
 
 # cargo-semver-checks reports these for every path that is hidden or re-exported from another crate, although it still
-# resolves. compat_api reports the paths that do not.
+# resolves. .ci/api reports the paths that do not.
 PATH_LINTS = re.compile(
     r"(module|struct|enum|trait|function|inherent_method|pub_module_level_const|pub_static)_(missing|now_doc_hidden)"
 )
-
-
-def libraries(tree: Path) -> list[Package]:
-    return [package for package in packages(tree) if package.library.exists() and package.name not in INTERNAL]
 
 
 def extract(commit: str, folder: Path) -> Path:
@@ -58,21 +53,10 @@ def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Pat
         for package, file in zip(members, files, strict=True):
             print(f"Building the baseline of {package.name}", file=sys.stderr)
             if not file.exists():
-                compiler.document(package)
+                compiler.document(package, PRIVATE_ITEMS)
             if any(package.name in other.dependencies for other in members):
                 compiler.check(package)
     return files
-
-
-def current(compiler: Compiler, package: Package) -> Path:
-    """The rustdoc JSON of a library in the working tree. It is reused until Cargo checks the library again."""
-    file = compiler.out / f"{package.name}.json"
-    stamp, library = file.with_suffix(".stamp"), compiler.externs[package.name]
-    source = f"{library} {library.stat().st_mtime_ns}"
-    if not (file.exists() and stamp.exists() and stamp.read_text() == source):
-        compiler.document(package)
-        stamp.write_text(source)
-    return file
 
 
 def semver_breaks(old: Path, new: Path) -> dict[str, str]:
@@ -99,9 +83,8 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
     tree = extract(commit, work / commit[:7])
     old = baseline(tree, externs, checked)
     compiler = Compiler(externs, work / "current")
-    print("Comparing public paths", file=sys.stderr)
-    new = {package.name: current(compiler, package) for package in libraries(Path.cwd())}
-    found = breaks(Api(old), Api(list(new.values())))
+    new = {package.name: compiler.document_if_changed(package, PRIVATE_ITEMS) for package in libraries(Path.cwd())}
+    found: dict[str, str] = {}
     for file in old:
         if file.stem in new:
             print(f"Running cargo-semver-checks on {file.stem}", file=sys.stderr)
@@ -117,7 +100,6 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog=".ci/compat", description=__doc__)
     parser.add_argument("release", help="commit or tag of the release")
-    parser.add_argument("--accept", action="store_true", help="replace the list of known breaks with the current ones")
     arguments = parser.parse_args()
     command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{arguments.release}^{{commit}}"]
     commit = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout.strip()
@@ -128,10 +110,9 @@ def main() -> int:
     gc.disable()
     found = find_breaks(commit, Path(os.environ["CARGO_TARGET_DIR"]) / "compat")
     listed = Path(".ci/compat-known") / f"{commit[:7]}.txt"
-    if arguments.accept:
-        listed.parent.mkdir(exist_ok=True)
-        listed.write_text("".join(f"{line}\n" for line in sorted(found)))
-    known = set(listed.read_text().splitlines()) if listed.exists() else set()
+    lines = listed.read_text().splitlines() if listed.exists() else []
+    # The other lines record changed paths. .ci/api keeps every path that the latest release still has.
+    known = {line for line in lines if line.startswith(("semver ", "test "))}
     new, fixed = sorted(found.keys() - known), sorted(known - found.keys())
     for line in fixed:
         print(f"fixed: {line}")
