@@ -31,7 +31,7 @@ use crate::config::Config;
 use crate::error::DialError;
 use crate::membership::addresses::{AddressBook, is_tcp, split_peer};
 use crate::membership::liveness::{self, Detector, Liveness};
-use crate::membership::measure::Rtt;
+use crate::membership::measure::RttFilter;
 use crate::membership::message::Message;
 use crate::membership::process::Process;
 use crate::membership::state::{self, State};
@@ -110,7 +110,7 @@ pub(crate) struct Driver {
     /// Former members and when to disconnect them.
     farewells: HashMap<PeerId, Instant>,
     /// With the time of the last sample.
-    rtt: HashMap<PeerId, (Rtt, Instant)>,
+    rtt: HashMap<PeerId, (RttFilter, Instant)>,
     heard: HashMap<PeerId, Instant>,
     /// When a busy member was asked last, for the round trip.
     asked: HashMap<PeerId, Instant>,
@@ -445,7 +445,7 @@ impl Driver {
 
     fn on_round_trip(&mut self, peer: PeerId, sample: Duration) {
         if self.members.contains(&peer) {
-            self.rtt.insert(peer, (Rtt::after(self.rtt.get(&peer).map(|(rtt, _)| *rtt), sample), Instant::now()));
+            self.rtt.insert(peer, (RttFilter::after(self.rtt.get(&peer).map(|(rtt, _)| *rtt), sample), Instant::now()));
             self.on_heard(peer);
         }
     }
@@ -620,8 +620,11 @@ impl Driver {
                 self.feed_state(state::Input::Used(peer));
             }
             // After a transfer has filled a link, what was measured meanwhile must not stay.
-            let is_raised = self.rtt.get(&peer).is_some_and(|(rtt, _)| rtt.smoothed > 2 * rtt.least + RAISED_BY);
-            if frames >= BUSY_FRAMES || is_raised {
+            let is_doubtful = self
+                .rtt
+                .get(&peer)
+                .is_some_and(|(it, _)| it.is_unconfirmed() || it.rtt.smoothed > 2 * it.rtt.least + RAISED_BY);
+            if frames >= BUSY_FRAMES || is_doubtful {
                 self.measure(peer, now);
             }
         }
@@ -674,7 +677,7 @@ impl Driver {
             let status = record.and_then(|record| record.status.as_ref());
             let facts = record.and_then(|record| record.facts.as_ref());
             let link = self.endpoint.link(peer);
-            let (rtt, rtt_measured) = self.rtt.get(peer).copied().unzip();
+            let (rtt, rtt_measured) = self.rtt.get(peer).map(|(filter, at)| (filter.rtt, *at)).unzip();
             let (throughput_bytes_s, throughput_measured) = link.as_ref().and_then(|link| link.throughput()).unzip();
             PeerView {
                 liveness: self.state.liveness(peer),

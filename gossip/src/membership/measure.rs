@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// Weight of a new round-trip sample.
 const RTT_WEIGHT: f64 = 0.2;
+/// A sample that differs from the mean by this factor counts only once the next one confirms it.
+const OUTLIER: u32 = 2;
 /// How much of the past remains with each new transfer.
 const TRANSFER_KEPT: f64 = 0.8;
 /// Smallest payload whose transfer tells throughput; the time of a smaller one is mostly latency.
@@ -31,6 +33,38 @@ impl Rtt {
         };
         let smoothed = before.smoothed.mul_f64(1.0 - RTT_WEIGHT) + sample.mul_f64(RTT_WEIGHT);
         Rtt { smoothed, least: before.least.min(sample) }
+    }
+}
+
+/// Keeps outliers out of an [`Rtt`]. An idle link is sampled so rarely that one late reply would raise its mean for minutes,
+/// and plans would treat the peer as distant.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RttFilter {
+    pub rtt: Rtt,
+    /// The latest sample, if it was the first or an outlier.
+    unconfirmed: Option<Duration>,
+}
+
+impl RttFilter {
+    pub fn after(before: Option<Self>, sample: Duration) -> Self {
+        let next = Rtt::after(before.map(|before| before.rtt), sample);
+        let Some(Self { rtt: Rtt { smoothed: mean, .. }, unconfirmed }) = before else {
+            return Self { rtt: next, unconfirmed: Some(sample) };
+        };
+        let usual = mean / OUTLIER..=mean * OUTLIER;
+        let smoothed = match unconfirmed {
+            _ if usual.contains(&sample) => return Self { rtt: next, unconfirmed: None },
+            Some(last) if last.min(sample) > *usual.end() => next.smoothed,
+            // Noise only adds time, so two quick replies show that the mean is wrong.
+            Some(last) if last.max(sample) < *usual.start() => last.max(sample),
+            _ => mean,
+        };
+        Self { rtt: Rtt { smoothed, ..next }, unconfirmed: Some(sample) }
+    }
+
+    /// Whether another sample should be taken soon.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.unconfirmed.is_some()
     }
 }
 
@@ -65,6 +99,18 @@ mod tests {
         assert_eq!(first, Rtt { smoothed: 10 * MS, least: 10 * MS });
         let second = Rtt::after(Some(first), 20 * MS);
         assert_eq!(second, Rtt { smoothed: 12 * MS, least: 10 * MS });
+    }
+
+    #[test]
+    fn an_outlier_counts_only_once_it_is_confirmed() {
+        let after = |samples: &[u32]| {
+            let filter = samples.iter().fold(None, |before, ms| Some(RttFilter::after(before, *ms * MS))).unwrap();
+            (filter.rtt.smoothed.as_millis(), filter.is_unconfirmed())
+        };
+        assert_eq!([after(&[10]), after(&[10, 20])], [(10, true), (12, false)]);
+        assert_eq!([after(&[10, 10, 500]), after(&[10, 10, 500, 10])], [(10, true), (10, false)]);
+        assert_eq!(after(&[10, 10, 500, 500]), (108, true));
+        assert_eq!(after(&[500, 10, 10, 10]), (10, false), "the first reply came from a process that was starting");
     }
 
     #[test]
