@@ -155,6 +155,13 @@ pub fn open(number: usize) -> Result<Opened, String> {
 #[cfg(test)]
 pub(crate) fn or_skip<T>(needed: Result<T, String>) -> Option<T> {
     let is_required = std::env::var_os("COEL_REQUIRE_VULKAN").is_some();
+    if needed.is_err() && !is_required {
+        // The test harness hides what `eprintln!` writes.
+        _ = std::io::Write::write_all(
+            &mut std::io::stderr(),
+            b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n",
+        );
+    }
     needed.inspect_err(|why| assert!(!is_required, "a Vulkan device is required here: {why}")).ok()
 }
 

@@ -194,6 +194,10 @@ mod tests {
     fn a_vulkan_device_passes_the_self_check() {
         if let Err(why) = probe::probe(Device::Vulkan(0)) {
             assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why:?}");
+            _ = std::io::Write::write_all(
+                &mut std::io::stderr(),
+                b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n",
+            );
             return;
         }
         let check = probe::examine(Device::Vulkan(0), ExecutorKind::Tuned).unwrap();

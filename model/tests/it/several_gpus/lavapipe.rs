@@ -11,7 +11,10 @@ pub fn twice(folder: &Path) -> Option<Vec<(String, String)>> {
     let names = [format!("lvp_icd.{}.json", env::consts::ARCH), "lvp_icd.json".into()];
     let Some(manifest) = names.iter().find_map(|name| fs::read(Path::new(MANIFESTS).join(name)).ok()) else {
         assert!(env::var_os("COEL_REQUIRE_VULKAN").is_none(), "lavapipe is required here, but is not in {MANIFESTS}");
-        eprintln!("skipped: no software Vulkan driver; apt-get install mesa-vulkan-drivers");
+        _ = std::io::Write::write_all(
+            &mut std::io::stderr(),
+            b"skipped: no software Vulkan driver; apt-get install mesa-vulkan-drivers\n",
+        );
         return None;
     };
     let copies = ["first.json", "second.json"].map(|name| {
