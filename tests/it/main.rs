@@ -33,6 +33,7 @@ mod import;
 mod interfaces;
 mod killed_tools;
 mod laboratory;
+mod lifecycle;
 mod lossy;
 mod main_job;
 mod manual;

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - a drain is reported only when no request runs, and none starts afterwards unless the drain is cancelled;
 //! - hosting never stops under a running request, even if the log has unloaded the model without this node's report;
-//! - a request that waited for a load is served by it, however soon the next drain follows.
+//! - a request that waited for a load is served by it, however soon the next drain follows, unless that load cannot finish.
 
 use std::collections::BTreeMap;
 
@@ -213,6 +213,13 @@ impl Admission {
     pub fn activity(&self) -> (u32, u32) {
         let Counts { waiting, running, .. } = self.counts();
         if self.residence == Residence::Unloaded { (waiting + running, 0) } else { (waiting, running) }
+    }
+}
+
+/// Lets a drain go ahead of the requests that wait for a load which cannot finish. They wait for the next one.
+pub fn requeue(admission: &mut Admission) {
+    if matches!(admission.residence, Residence::Draining { .. }) {
+        admission.requests.values_mut().filter(|turn| **turn == Turn::Admitted).for_each(|turn| *turn = Turn::Queued);
     }
 }
 

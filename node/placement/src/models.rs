@@ -17,6 +17,7 @@ mod division;
 mod facts;
 mod needs;
 mod node_budget;
+pub(crate) mod outlook;
 mod packing;
 mod planner;
 mod round;

@@ -2,10 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{Deployment, ExpertId, NodeId, Placement};
+use coel_store::{BlobId, Deployment, ExpertId, NodeId, Placement, Precision};
+
+use crate::catalog::inventory::parts::ModelPart;
+
+/// The parts that would be less precise without the blobs `here`, by their index, each with the precision to copy. A copy also stands for
+/// the lower precisions, which can be made from it.
+pub fn last_copies(
+    parts: &[ModelPart<'_>],
+    here: &BTreeSet<BlobId>,
+    elsewhere: &BTreeSet<BlobId>,
+) -> Vec<(u32, Precision)> {
+    let best = |part: &ModelPart<'_>, blobs: &BTreeSet<BlobId>| {
+        Precision::ALL.into_iter().rfind(|at| part.at(*at).all(|(_, blob)| blobs.contains(&blob.id)))
+    };
+    let both = here | elsewhere;
+    let each = (0..).zip(parts).filter(|(_, part)| best(part, &both) > best(part, elsewhere));
+    each.filter_map(|(index, part)| Some((index, best(part, here).or(best(part, &both))?))).collect()
+}
 
 /// The leaving node's view of the model.
-pub(super) struct Handover<'a> {
+pub struct Handover<'a> {
     pub node: NodeId,
     pub placement: &'a Placement,
     pub deployment: &'a Deployment,
@@ -17,6 +34,11 @@ impl Handover<'_> {
         let Self { node, placement, deployment } = self;
         let is_pending = deployment.pending.iter().any(|pending| pending.layout.nodes().any(|other| other == *node));
         is_pending || placement.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some()
+    }
+
+    /// Whether requests may pass through the node's layers.
+    pub fn runs_layers(&self) -> bool {
+        self.placement.trunk_ready.contains(&self.node) || self.deployment.stages_of(self.node).next().is_some()
     }
 
     /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Until then the node may have

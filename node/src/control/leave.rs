@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coel_store::{Command, NodeId, Resident, Split};
+use coel_store::{Command, NodeId, Resident};
 use futures::future::join_all;
 use tokio::time::timeout;
 use tracing::warn;
@@ -43,12 +43,12 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
     }
 }
 
-/// Whether the view's model needs another node to take over this one's layers, even if it is not split by them.
-fn depends_on_layers_here(view: &MeshView) -> bool {
-    let node = view.node();
-    // With shares, this may be the only node that runs the model.
-    let has_share = resident(view).is_some_and(|resident| resident.share(node).is_some_and(|bytes| bytes > 0));
-    has_share || view.extensions().deployments.values().any(|model| model.stages_of(node).next().is_some())
+/// Whether requests for the view's model may pass through this node's layers.
+fn runs_layers(view: &MeshView) -> bool {
+    let (node, state, extensions) = (view.node(), view.state(), view.extensions());
+    let mut placed = state.placement.iter();
+    placed
+        .any(|placement| Handover { node, placement, deployment: extensions.deployment(placement.model) }.runs_layers())
 }
 
 /// Waits until this node is assigned nothing of the view's model and other nodes run its layers, or until that is unloaded.
@@ -60,11 +60,7 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
         let Some(placement) = state.placement.as_ref().filter(|_| resident(view).is_some()) else { return };
         let deployment = extensions.deployment(placement.model);
         let handover = Handover { node, placement, deployment };
-        // Nodes that are too small for the whole trunk depend on this one's, and will fetch their stages from it.
-        awaits_layers |= deployment.stages_of(node).next().is_some()
-            || (extensions.split != Split::Experts
-                && placement.trunk_ready.contains(&node)
-                && view.too_small_for_trunk().difference(&view.down()).next().is_some());
+        awaits_layers |= handover.runs_layers();
         let layers = view.model_meta(placement.model).map(|meta| meta.config.num_hidden_layers);
         let is_covered = || layers.is_some_and(|layers| handover.is_covered(layers, &view.down()));
         if !handover.is_assigned() && (!awaits_layers || is_covered()) {
@@ -81,12 +77,13 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
     }
 }
 
-/// Copies to other nodes what only this one has of the models that no planner moves away from it.
-async fn hand_over_idle_weights(models: &[CommandHandles]) -> Result<(), String> {
-    for model in models.iter().filter(|model| model.view.model().is_some()) {
-        if resident(&model.view).is_none_or(|resident| resident.share(model.view.node()) == Some(0)) {
-            weights::hand_over(model).await?;
+/// Copies to other nodes the weights and adapters that only this one has.
+async fn hand_over_last_copies(models: &[CommandHandles]) -> Result<(), String> {
+    for model in models {
+        if let Ok(adapters) = model.status.loaded.adapters().registry() {
+            adapters.hand_over().await?;
         }
+        weights::hand_over(model).await?;
     }
     Ok(())
 }
@@ -117,25 +114,22 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
         once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
     }
-    for adapters in models.iter().filter_map(|model| model.status.loaded.adapters().registry().ok()) {
-        adapters.hand_over().await?;
-    }
-    hand_over_idle_weights(&models).await?;
-    let handovers: Vec<_> =
-        models.iter().map(|model| handed_over(&model.view, depends_on_layers_here(&model.view))).collect();
+    hand_over_last_copies(&models).await?;
+    let handovers: Vec<_> = models.iter().map(|model| handed_over(&model.view, runs_layers(&model.view))).collect();
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
         return Err("the other nodes did not take over this node's layers and experts in time, so it stays. `coel \
                     status` shows why"
             .into());
     }
-    // A model may have been unloaded or added in the meantime.
-    hand_over_idle_weights(&handles.of_each_model(deployments)).await?;
     // Other nodes compute for the answers being written here meanwhile. Once this node is no member, none does.
     handles.answers.close();
     if timeout(ANSWERS_DEADLINE, handles.answers.idle()).await.is_err() {
         warn!("leaving while requests are still running");
     }
+    // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.
+    view.catch_up().await;
+    hand_over_last_copies(&handles.of_each_model(deployments)).await.inspect_err(|_| handles.answers.open())?;
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {
         Err(why) if view.state().members.contains_key(&node) => {

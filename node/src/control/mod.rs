@@ -8,7 +8,7 @@
 pub(crate) mod adapters;
 pub mod commands;
 pub(crate) mod data_folder;
-mod handover;
+pub(crate) mod handover;
 mod leave;
 pub(crate) mod models;
 mod plan;

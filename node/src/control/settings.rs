@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use coel_store::{Bounds, Extensions, Preference, Split, Update};
+use coel_store::{Bounds, Extensions, Preference, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -55,10 +55,6 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
         }
         SettingsRequest::Settings => {}
         SettingsRequest::Replicas { count } => {
-            // The setting applies to every model.
-            if !has_stages(view) && view.unscoped().state().models.len() <= 1 {
-                check_has_experts(view, "it is not split by layers, so every node with enough memory holds all of it")?;
-            }
             commit(view, Update::Replicas(count), |now| now.replicas == Some(count)).await?;
             settings.replicas = count.into();
         }
@@ -69,13 +65,6 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
         }
     }
     Ok(settings)
-}
-
-/// Whether the model is split by layers or about to be, so that its stages can have replicas.
-fn has_stages(view: &MeshView) -> bool {
-    let extensions = view.extensions();
-    let mut deployments = extensions.deployments.values();
-    extensions.split == Split::Layers || deployments.any(|model| model.is_staged() || model.pending.is_some())
 }
 
 fn current(view: &MeshView) -> MeshSettings {

@@ -149,6 +149,7 @@ impl Deployment {
             gate: OwnGate::new(config.gate_kl),
             quality: config.quality,
             kv_tokens: limits.kv_tokens,
+            grows_kv: config.kv_tokens_is_default(),
         }));
         let wiring = Arc::new(Wiring { config: config.clone(), caller, hosting, broker: node.broker.clone() });
         Self { model, view, offer, loaded, readiness, traffic, requests, stages, admitter, wiring }

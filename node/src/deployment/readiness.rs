@@ -91,26 +91,6 @@ impl ReadinessView {
         self.leader_report.borrow().clone()
     }
 
-    /// Whether a new request is taken: it is served now, or after a change of layout whose nodes are all up.
-    pub(super) fn admits_requests(&self) -> bool {
-        let readiness = self.of_loaded();
-        readiness.ready || (readiness.problem.is_none() && self.is_changing_layout())
-    }
-
-    fn is_changing_layout(&self) -> bool {
-        let (state, extensions, down) = (self.view.state(), self.view.extensions(), self.view.down());
-        let Some(placement) = &state.placement else { return false };
-        let deployment = extensions.deployment(placement.model);
-        let is_up = |node: &_| state.members.contains_key(node) && !down.contains(node);
-        // The first layout is deployed without a revision.
-        deployment.revisions > 0
-            && self.view.is_caught_up(&state)
-            && !self.is_store_only()
-            && self.view.leader().is_some()
-            && deployment.stages.keys().all(|slot| is_up(&slot.node))
-            && placement.replicas.values().all(|hosts| hosts.keys().any(is_up))
-    }
-
     /// Whether a node has yet to get its share, because requests of other models still use that memory.
     pub(super) fn waits_for_memory(&self) -> bool {
         let Replicated { state, extensions, .. } = self.view.log().unscoped().replicated().borrow().clone();
@@ -140,8 +120,8 @@ impl ReadinessView {
         let Some(model) = model.filter(|id| self.view.model_meta(*id).is_some()) else { return Layers::Loading };
         let is_too_small = || self.view.too_small_for_trunk().contains(&self.view.node());
         if !self.view.extensions().deployment(model).is_staged() && !is_too_small() {
-            // A node that is given a copy of a busy model keeps using its peers' until it has loaded that.
-            let has_peer = self.view.loads_on_demand() && stages::route(&self.view, &self.loaded, model).is_ok();
+            // A node uses its peers until it has loaded its own copy.
+            let has_peer = stages::route(&self.view, &self.loaded, model).is_ok();
             return if has_peer { Layers::Running } else { Layers::Loading };
         }
         stages::route(&self.view, &self.loaded, model)

@@ -63,6 +63,7 @@ use coel_store::{ProposeError, Refusal};
 
 pub use crate::compat::in_mesh::*;
 pub use advert::OwnOffer;
+pub(crate) use models::ModelMember;
 pub use quorum::Quorum;
 pub use view::MeshView;
 

@@ -10,7 +10,7 @@ use super::advert::{Basis, ModelAdvert};
 use super::view::liveness;
 use super::{MeshView, OwnOffer};
 use crate::base::ids;
-use crate::placement::models::{Facts, NodeBudget, NodeFacts, Unloadable};
+use crate::placement::models::{Facts, NodeBudget, NodeFacts};
 use crate::placement::{Liveness, MeshContext, MeshFacts, model_to_serve};
 
 /// What each member has said of one model, if anything, and whether it is reachable.
@@ -66,9 +66,10 @@ impl MeshView {
         }
     }
 
-    /// Whether a request may have to wait for a load: the mesh has had a second model, or an operator has unloaded the first.
-    pub(crate) fn loads_on_demand(&self) -> bool {
-        self.log().unscoped().extensions().borrow().revision > 0
+    /// The members whose offers to this view's model are for their whole budgets.
+    pub(crate) fn offering_all(&self) -> BTreeSet<NodeId> {
+        let offers_all = |advert: ModelAdvert| advert.basis.filter(|basis| basis.share_bytes.is_none());
+        self.each_member(|node, peer| offers_all(self.advert_of(node, peer)?)).into_keys().collect()
     }
 
     /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`].
@@ -165,10 +166,9 @@ impl MeshView {
         facts
     }
 
-    /// Why a registered model cannot be loaded beside the pinned ones. `None` also while that is not known.
+    /// Why the members that are up cannot serve a model beside the pinned ones. `None` also while that is not known.
     pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
-        let why = self.model_inputs().can_load(id).err()?;
-        matches!(why, Unloadable::Short(_)).then(|| why.to_string())
+        coel_placement::internal::obstacle(&self.model_inputs(), id)
     }
 
     /// The inputs of a model's planner, in which a live member whose offer is for another load or share has made none yet.

@@ -20,7 +20,7 @@ mod estimate;
 mod imposed;
 mod readings;
 mod sensor;
-mod shares;
+pub(crate) mod shares;
 
 pub(crate) use driver::{PerceptionHandles, run};
 pub use estimate::{Estimator, Headroom, SAMPLE_PERIOD, reserve_bytes};

@@ -81,6 +81,7 @@ impl Generator {
             gate: Default::default(),
             quality: node.quality,
             kv_tokens: node.kv_tokens,
+            grows_kv: false,
         });
         let (dashboard, memory_bytes) = (node.dashboard, node.memory_bytes);
         Self { requests: Arc::new(requests), deployments: None, dashboard, memory_bytes }
@@ -136,13 +137,7 @@ impl Service for Generator {
 
     fn readiness(&self) -> Readiness {
         let Some(deployments) = &self.deployments else { return self.requests.node().readiness.now() };
-        let default = deployments.default();
-        let readiness = default.readiness.now();
-        // A load balancer must not take the node out of service each time that the default model is loaded.
-        if !readiness.ready && default.admitter.is_switching() {
-            return Readiness { ready: true, waiting_for: None, ..readiness };
-        }
-        readiness
+        deployments.default().readiness.now()
     }
 
     fn model_state(&self, model: &str) -> ModelState {

@@ -178,8 +178,7 @@ impl ModelTraining<'_> {
             // A load on demand takes as long as it takes, while it waits for its turn or weights arrive.
             let view = &self.node.view;
             let held = view.members_of(self.model).values().map(|member| u128::from(member.bytes_held)).sum::<u128>();
-            if view.loads_on_demand() && (view.resident().is_none() || std::mem::replace(&mut held_bytes, held) < held)
-            {
+            if view.resident().is_none() || std::mem::replace(&mut held_bytes, held) < held {
                 stuck_since = Instant::now();
             }
             if stuck_since.elapsed() >= ROUTE_WAIT {
@@ -214,10 +213,10 @@ impl ModelTraining<'_> {
             ModelState::Removing => Err(Fault::Failed("the model is being removed".into())),
             ModelState::Loaded => Ok(()),
             _ if !view.state().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
-            _ if !view.loads_on_demand() => Ok(()),
             _ => Err(match run_blocking(move || view.why_not_loadable(model)).await {
-                Some(why) => Fault::Failed(why),
-                None => Fault::Lost("the model is not loaded yet".into()),
+                Some(why) if self.node.view.down().is_empty() => Fault::Failed(why),
+                // A run outlasts the restart of a node.
+                why => Fault::Lost(why.unwrap_or_else(|| self.deployment.readiness.of_loaded().to_string())),
             }),
         }
     }

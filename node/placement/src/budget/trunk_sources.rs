@@ -22,13 +22,15 @@ pub fn best_trunk(
     let Some(lists) = lists.collect::<Option<Vec<_>>>() else { return Some(Precision::Exact) };
     let parts = manifest.trunk.iter().enumerate();
     let needed = parts.filter(|(_, part)| range_needs(spec, layers, &PartKind::Trunk { name: part.name.clone() }));
-    let best = needed.map(|(index, _)| {
-        let has = |slice| lists.iter().any(|holds| holds.has_trunk(index, slice));
-        match [Slice::Exact, Slice::Base, Slice::Refine].map(has) {
-            [true, ..] => Some(Precision::Exact),
-            [_, true, true] => Some(Precision::Q8),
-            [_, base, _] => base.then_some(Precision::Q4),
-        }
-    });
+    let best = needed.map(|(index, _)| precision(|slice| lists.iter().any(|holds| holds.has_trunk(index, slice))));
     best.min().unwrap_or(Some(Precision::Exact))
+}
+
+/// The best precision of a part of which one `has` these slices.
+pub(crate) fn precision(has: impl Fn(Slice) -> bool) -> Option<Precision> {
+    match [Slice::Exact, Slice::Base, Slice::Refine].map(has) {
+        [true, ..] => Some(Precision::Exact),
+        [_, true, true] => Some(Precision::Q8),
+        [_, base, _] => base.then_some(Precision::Q4),
+    }
 }

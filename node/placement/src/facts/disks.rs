@@ -1,8 +1,9 @@
 //! What the disks of the live members have of one model: whether it can be obtained, and whether placing it takes downloads.
 
-use coel_store::{Manifest, ModelId, Precision, Slice};
+use coel_store::{Manifest, ModelId, Precision};
 
 use crate::budget::Offer;
+use crate::budget::trunk_sources::precision;
 
 /// The sources of one model's weights.
 pub(crate) struct Disks<'a> {
@@ -44,13 +45,5 @@ impl Disks<'_> {
         let trunk = |index| precision(|slice| lists.iter().any(|holds| holds.has_trunk(index, slice)));
         let expert = |index| precision(|slice| lists.iter().any(|holds| holds.has(index, slice)));
         Some((0..self.manifest.trunk.len()).map(trunk).chain((0..self.manifest.experts.len()).map(expert)).collect())
-    }
-}
-
-fn precision(has: impl Fn(Slice) -> bool) -> Option<Precision> {
-    match [Slice::Exact, Slice::Base, Slice::Refine].map(has) {
-        [true, ..] => Some(Precision::Exact),
-        [_, true, true] => Some(Precision::Q8),
-        [_, base, _] => base.then_some(Precision::Q4),
     }
 }

@@ -136,7 +136,7 @@ impl Facts {
         self.check_beside(name, &Tenant::new(needs), &[], &rooms)
     }
 
-    fn check(&self, model: ModelId, precisions: Option<Bounds>, rooms: &Rooms) -> Result<(), Unloadable> {
+    pub(super) fn check(&self, model: ModelId, precisions: Option<Bounds>, rooms: &Rooms) -> Result<(), Unloadable> {
         let tenant = |model, precisions| self.tenant(model, rooms, precisions, &BTreeSet::new()).ok_or(NO_SIZES);
         let loaded = self.extensions.residency(&self.state).into_keys();
         let pinned = loaded.filter(|other| *other != model && self.is_pinned(*other));

@@ -185,7 +185,7 @@ pub fn model(model: &ModelSummary) -> Finding {
     match &model.problem {
         Some(problem) => {
             let remedy = "Give it what it lacks, or remove it with `coel model rm`";
-            wrong(check, format!("{}: {problem}", model.state), remedy)
+            wrong(check, format!("{}: {problem}", model.state_in_words()), remedy)
         }
         None => fine(check, model.state.to_string()),
     }

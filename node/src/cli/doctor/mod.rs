@@ -142,18 +142,17 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let replies = replies.await;
     let (is_placed, deployment) = (status.model.is_some(), status.extra.deployment.clone());
     let models = &status.extra.model_details;
-    let is_sole = models.len() <= 1 && models.iter().all(|model| model.state != ModelState::Unloaded);
+    // The status describes one model, which says all about a peer if that model has every whole budget.
+    let is_all =
+        status.selected_summary().is_none_or(|it| it.state != ModelState::Unloaded && it.share_bytes.is_none());
     let mut idle = Idle {
-        models: (!is_sole).then(|| models.clone()),
+        models: (!is_all).then(|| models.clone()),
         is_placed,
         is_dense: status.is_dense(),
         deployment,
         slow: Default::default(),
     };
-    if is_sole
-        && idle.is_placed
-        && !idle.is_dense
-        && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0)
+    if is_all && idle.is_placed && !idle.is_dense && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0)
     {
         let plan = Request::Plan { trace: None, answers: None };
         if let Ok(proposal) = ask::<Proposal>(&config.data, &plan, |_, _, _| ()).await {
@@ -164,6 +163,6 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let offsets = ask::<BTreeMap<NodeId, i64>>(&config.data, &Request::Clocks, |_, _, _| ()).await;
     let clocks = checks::clocks(&status.nodes, &offsets.unwrap_or_default());
     let peers = peers.iter().zip(&replies).map(|(peer, replies)| checks::peer(peer, replies, &idle));
-    let models = idle.models.iter().flatten().map(checks::model);
+    let models = models.iter().map(checks::model);
     checks::mesh(status).into_iter().chain(models).chain(clocks).chain(peers).collect()
 }

@@ -49,7 +49,7 @@ fn state(model: &ModelSummary) -> String {
         }
         _ => String::new(),
     };
-    format!("{}{progress}{}", model.state, if model.pinned { ", pinned" } else { "" })
+    format!("{}{progress}{}", model.state_in_words(), if model.pinned { ", pinned" } else { "" })
 }
 
 fn shares(model: &ModelSummary) -> String {

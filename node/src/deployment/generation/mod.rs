@@ -27,6 +27,7 @@ use coel_api::service::{
 };
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::{Sequence, SequenceError};
+use coel_placement::internal::expected_kv_tokens;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{Instrument, info_span};
@@ -38,6 +39,7 @@ use crate::base::metrics::Metrics;
 #[doc(hidden)]
 pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
+use crate::config::KV_TOKENS;
 use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::{KvHold, Loaded};
 use crate::deployment::readiness::ReadinessView;
@@ -99,6 +101,8 @@ pub(crate) struct RequestHandles {
     pub quality: WireMode,
     /// KV cache that was configured, in tokens.
     pub kv_tokens: usize,
+    /// Whether that was left to the default, so that the pool grows into free memory.
+    pub grows_kv: bool,
 }
 
 /// What generations wait for.
@@ -156,7 +160,11 @@ impl Requests {
     /// Most tokens of a prompt and its completion together, once the model is known here.
     pub fn max_model_len(&self, model: &str) -> Option<usize> {
         let meta = self.node.view.model_meta(self.node.view.state().model(model)?.0)?;
-        let pool = self.kv_tokens().unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
+        // Clients read this once, so it must not depend on whether the model is loaded.
+        let RequestHandles { view, grows_kv, kv_tokens, .. } = &self.node;
+        let grows = |node, tokens| if node == view.node() { *grows_kv } else { tokens == KV_TOKENS };
+        let pool = self.kv_tokens().or_else(|| expected_kv_tokens(&view.model_inputs(), meta.id, grows));
+        let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(*kv_tokens));
         Some(pool.min(meta.config.max_position_embeddings))
     }
 
@@ -189,14 +197,13 @@ impl Requests {
         metrics.sessions_waiting.set(self.waiting() as i64);
     }
 
-    /// Where requests wait for their model, they also do for its files.
+    /// Waits for the model's tokenizer, unless no source of it is up.
     async fn until_known(&self) {
         let view = &self.node.view;
-        let Some(model) = view.model().filter(|id| view.model_meta(*id).is_none() && self.node.admitter.waits()) else {
-            return;
-        };
-        let mut changes = view.changes();
-        let known = async { while view.model_meta(model).is_none() && changes.changed().await {} };
+        let Some(model) = view.model().filter(|id| view.model_meta(*id).is_none()) else { return };
+        let (mut changes, is_coming) =
+            (view.changes(), || view.model_meta(model).is_none() && view.why_not_loadable(model).is_none());
+        let known = async { while is_coming() && changes.changed().await {} };
         let known = self.node.lifecycle.stopping().run_until_cancelled(known);
         // The request is refused if they have not come.
         let _ = tokio::time::timeout(FILES_WAIT_MAX, known).await;
@@ -251,15 +258,13 @@ impl Requests {
     }
 
     fn not_ready(&self) -> ServiceError {
-        ServiceError::NotReady(self.node.readiness.now().to_string())
+        let obstacle = self.node.view.model().and_then(|model| self.node.view.why_not_loadable(model));
+        ServiceError::NotReady(obstacle.unwrap_or_else(|| self.node.readiness.now().to_string()))
     }
 
     /// Has the model loaded as a request would.
     pub async fn load(&self) -> Result<(), ServiceError> {
-        if self.node.admitter.waits() {
-            return self.node.admitter.wait().await.map(drop);
-        }
-        if self.node.readiness.admits_requests() { Ok(()) } else { Err(self.not_ready()) }
+        self.node.admitter.hold().await.map(drop)
     }
 
     /// Starts the completions of a request. Dropping the receiver of one cancels it.
@@ -270,10 +275,6 @@ impl Requests {
         let (meta, adapter) = self.select(&request.model)?;
         let admitter = &self.node.admitter;
         let hold = admitter.try_hold();
-        let is_served = hold.is_some() && (self.kv_tokens().is_some() || self.node.readiness.admits_requests());
-        if !is_served && !admitter.waits() {
-            return Err(self.not_ready());
-        }
         let places = if request.scores_prompt { &self.scored } else { &self.admitted };
         let mut admitted = places.clone().try_acquire_many_owned(request.answers as u32).map_err(|_| {
             let waiting = self.waiting();
@@ -318,15 +319,14 @@ impl Requests {
         let chat = is_chat.then_some(prompt.as_slice());
         let guide = Guide::new(meta.clone(), &self.encoding, request.form, chat, thinking).await?;
         // Faults of the request are reported before those of the node, and so a bad request evicts no model.
-        let (hold, _kv, sequences) = match serving.filter(|_| self.node.readiness.admits_requests()) {
+        let (hold, _kv, sequences) = match serving {
             Some((hold, (_, kv))) => (hold, kv, sequences),
-            None if admitter.waits() => {
-                let hold = admitter.wait().await?;
+            None => {
+                let hold = admitter.hold().await?;
                 let (limit, kv) = self.limit(&meta);
                 limit.check(prompt.len(), messages)?;
                 (hold, kv, within(limit)?)
             }
-            None => return Err(self.not_ready()),
         };
         let answering = Arc::new(answering);
         let scores = params.logprobs.filter(|_| request.scores_prompt);

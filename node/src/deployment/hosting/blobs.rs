@@ -17,8 +17,9 @@ use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, MutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tracing::{debug, info, warn};
 
+use super::roles::Role;
 use super::slicing::make;
-use super::{HeldExperts, Hosted, Hosting, HostingError, HostingHandles, trunk};
+use super::{Hosted, HostingError, HostingHandles};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
@@ -77,7 +78,13 @@ impl<'a> WantedPart<'a> {
     }
 }
 
-impl Hosting {
+/// The parts of the trunk that `role` loads.
+pub(super) fn trunk_parts<'a>(meta: &'a ModelMeta, role: &Role, precision: Precision) -> Vec<WantedPart<'a>> {
+    let needed = meta.manifest.trunk.iter().filter(|part| role.needs(meta.sizes.spec(), &part.name));
+    needed.map(|part| WantedPart::trunk(part, precision)).collect()
+}
+
+impl HostingHandles {
     /// The part's blobs, verified.
     pub(super) async fn get(
         &self,
@@ -103,9 +110,9 @@ impl Hosting {
         let blobs = wanted.blobs()?;
         let mut found: Vec<Option<T>> = blobs.iter().map(|_| None).collect();
         for _ in 0..2 {
-            self.node.hold(wanted, state, meta).await?;
+            self.hold(wanted, state, meta).await?;
             for ((_, entry), found) in blobs.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
-                *found = self.node.fetcher.held(&wanted.what, entry, read).await?;
+                *found = self.fetcher.held(&wanted.what, entry, read).await?;
             }
             if found.iter().all(Option::is_some) {
                 break;
@@ -118,43 +125,30 @@ impl Hosting {
 
     /// Gets again what should lie on the disk and does not, although it is loaded: other nodes ask for it, and this one needs it after a
     /// restart.
-    pub(super) async fn restore_files(
-        &self,
-        state: &State,
-        model: &Hosted,
-        assigned: &HeldExperts,
-    ) -> Result<(), HostingError> {
-        let meta = &model.meta;
-        let trunk = trunk::parts(meta, &model.role, model.trunk).into_iter().map(Ok);
-        let experts = assigned.iter().map(|(&expert, &precision)| WantedPart::expert(meta, expert, precision));
+    pub(super) async fn restore_files(&self, model: &Hosted) -> Result<(), HostingError> {
+        let (meta, state, (held, _)) = (&model.meta, &self.view.state(), self.loaded.held_on(model.device));
+        let trunk = trunk_parts(meta, &model.role, model.trunk).into_iter().map(Ok);
+        let experts = held.iter().map(|(&expert, &precision)| WantedPart::expert(meta, expert, precision));
         let parts = trunk.chain(experts).collect::<Result<Vec<_>, _>>()?;
         let blobs = parts.iter().map(|part| Ok(part.blobs()?.into_iter().map(|(_, entry)| entry.clone()).collect()));
         let blobs = blobs.collect::<Result<Vec<Vec<BlobEntry>>, HostingError>>()?;
-        let fetcher = self.node.fetcher.clone();
+        let fetcher = self.fetcher.clone();
         let is_gone = move |blob: &BlobEntry| fetcher.is_expected(&blob.id) && !fetcher.has(blob);
         let gone = run_blocking(move || blobs.iter().map(|part| part.iter().any(&is_gone)).collect::<Vec<_>>()).await;
         let gone = parts.iter().zip(gone).filter(|(_, is_gone)| *is_gone).map(|(part, _)| part);
         let fetches: Vec<_> = gone
             .map(|part| async {
-                let restored = self.node.hold(part, state, meta).await;
+                let restored = self.hold(part, state, meta).await;
                 restored.map_err(|error| HostingError::Gone { what: part.what.clone(), why: error.to_string() })?;
                 info!(part = part.what, "its weights were missing from the disk and have been restored");
                 Ok(())
             })
             .collect();
         // What nobody has any more keeps nothing else waiting.
-        let fetches = stream::iter(fetches).buffer_unordered(self.node.fetches_max()).collect::<Vec<_>>();
-        tokio::select! {
-            restored = fetches => {
-                let faults = restored.into_iter().filter_map(Result::err);
-                faults.min_by_key(ToString::to_string).map_or(Ok(()), Err)
-            }
-            () = self.outdated(state) => Ok(()),
-        }
+        let restored: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
+        restored.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)
     }
-}
 
-impl HostingHandles {
     /// Gets to the disk what is missing of the part.
     pub(super) async fn hold(
         &self,

@@ -4,9 +4,10 @@
 //! only after the model has freed the memory. Shrinking waits for no other model and no other node, so models that swap their
 //! shares cannot deadlock. [`Leases`] is pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coel_store::ModelId;
 use tokio::sync::watch;
 
 use super::budget;
@@ -14,7 +15,7 @@ use crate::config::Limits;
 
 /// The bytes of each lease. They never add up to more than the budget.
 #[derive(Debug, Default)]
-struct Leases {
+pub(super) struct Leases {
     budget_bytes: u64,
     held: BTreeMap<u64, u64>,
     next_id: u64,
@@ -54,8 +55,10 @@ impl Leases {
 
 /// The memory of a node. Cloning is cheap; all clones are the same.
 #[derive(Debug, Clone)]
-pub(crate) struct Broker {
+pub struct Broker {
     devices: Arc<[Limits]>,
+    /// Whether the node has made any offer since it started, and the models that it cannot run with its whole budget.
+    outcomes: Arc<watch::Sender<(bool, BTreeSet<ModelId>)>>,
     /// Subscribers hear only of freed memory.
     leases: Arc<watch::Sender<Leases>>,
 }
@@ -66,7 +69,7 @@ impl Broker {
     /// # Panics
     /// If there is no device.
     pub fn new(devices: Vec<Limits>) -> Self {
-        let broker = Self { devices: devices.into(), leases: Arc::default() };
+        let broker = Self { devices: devices.into(), outcomes: Arc::default(), leases: Arc::default() };
         broker.leases.send_replace(Leases { budget_bytes: broker.limits().memory_bytes, ..Leases::default() });
         broker
     }
@@ -76,13 +79,29 @@ impl Broker {
         self.devices.iter().copied().reduce(budget::sum).expect("a node has a device")
     }
 
-    /// The whole budget of one device.
-    pub(super) fn device(&self, index: u8) -> Option<Limits> {
-        self.devices.get(usize::from(index)).copied()
+    /// The whole budget of each device.
+    pub(super) fn devices(&self) -> impl Iterator<Item = Limits> {
+        self.devices.iter().copied()
+    }
+
+    /// The node has offered `model` so many bytes.
+    pub(super) fn note_offer(&self, model: ModelId, bytes: u64) {
+        self.outcomes.send_modify(|(has_offered, failed)| {
+            *has_offered = true;
+            failed.retain(|other| *other != model || bytes == 0);
+        });
+    }
+
+    /// The node cannot run `model`. Returns whether it should exit: it can run none of the `registered` models, and either it has
+    /// only just started or its device needs a new process.
+    pub(super) fn note_failure(&self, model: ModelId, is_device_fault: bool, registered: &BTreeSet<ModelId>) -> bool {
+        self.outcomes.send_modify(|(_, failed)| _ = failed.insert(model));
+        let (has_offered, failed) = &*self.outcomes.borrow();
+        registered.is_subset(failed) && (is_device_fault || !has_offered)
     }
 
     /// A lease of no bytes.
-    pub(super) fn lease(&self) -> Lease {
+    pub fn lease(&self) -> Lease {
         let mut id = 0;
         self.leases.send_if_modified(|leases| {
             id = leases.open();
@@ -94,7 +113,7 @@ impl Broker {
 
 /// The memory that one model may use. Dropping it returns all of it.
 #[derive(Debug)]
-pub(super) struct Lease {
+pub struct Lease {
     id: u64,
     leases: Arc<watch::Sender<Leases>>,
 }
@@ -119,14 +138,15 @@ impl Lease {
         self.leases.send_if_modified(|leases| leases.shrink(self.id, bytes));
     }
 
-    /// Waits until some lease returns memory after this call.
-    pub fn freed(&self) -> impl Future<Output = ()> + use<> {
-        let (leases, mut changes) = (self.leases.clone(), self.leases.subscribe());
-        async move {
-            let _ = changes.changed().await;
-            // The sender lives as long as the wait, so only a change ends it.
-            drop(leases);
-        }
+    /// The node's memory that no model has.
+    pub fn unleased_bytes(&self) -> u64 {
+        let leases = self.leases.borrow();
+        leases.budget_bytes - leases.held.values().sum::<u64>()
+    }
+
+    /// Tells when some lease returns memory.
+    pub(super) fn changes(&self) -> watch::Receiver<Leases> {
+        self.leases.subscribe()
     }
 }
 
@@ -139,7 +159,6 @@ impl Drop for Lease {
 #[cfg(test)]
 mod tests {
     use coel_store::Bounds;
-    use futures::FutureExt;
     use proptest::prelude::*;
 
     use super::*;
@@ -208,12 +227,24 @@ mod tests {
         let broker = Broker::new(vec![half; 2]);
         let (large, small) = (broker.lease(), broker.lease());
         assert!(large.grow(80) && small.grow(20));
-        let mut freed = Box::pin(small.freed());
+        let freed = small.changes();
         assert!(!small.grow(80) && large.grow(20));
-        assert_eq!((large.bytes(), small.bytes(), freed.as_mut().now_or_never()), (80, 20, None));
+        assert_eq!((large.bytes(), small.bytes(), freed.has_changed().unwrap()), (80, 20, false));
         large.shrink(21);
-        assert_eq!((freed.now_or_never(), small.grow(80), small.bytes()), (Some(()), false, 20));
+        assert_eq!((freed.has_changed().unwrap(), small.grow(80), small.bytes()), (true, false, 20));
         drop(large);
         assert!(small.grow(BUDGET) && !small.grow(BUDGET + 1));
+    }
+
+    #[test]
+    fn a_node_exits_only_if_it_can_run_no_model() {
+        let broker = Broker { devices: [].into(), outcomes: Arc::default(), leases: Arc::default() };
+        let (one, other) = (ModelId([1; 32]), ModelId([2; 32]));
+        let both = BTreeSet::from([one, other]);
+        assert!(!broker.note_failure(one, false, &both) && broker.note_failure(other, false, &both));
+        broker.note_offer(one, BUDGET);
+        assert!(!broker.note_failure(other, true, &both));
+        assert!(!broker.note_failure(one, false, &both), "a running node keeps its vote");
+        assert!(broker.note_failure(one, true, &both));
     }
 }

@@ -13,7 +13,7 @@ use crate::config::{Limits, NodeConfig, Size};
 
 /// What the user asked for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Request {
+pub struct Request {
     pub limits: Limits,
     pub device: Device,
     pub executor: ExecutorKind,
@@ -42,7 +42,7 @@ impl Portion {
 
 /// What a node may take on its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Budget {
+pub struct Budget {
     /// The limits as users see them, scratch included.
     pub granted: Limits,
     /// The part of them that no ledger counts. On a GPU it is GPU memory.
@@ -112,7 +112,7 @@ pub(crate) fn sum(one: Limits, other: Limits) -> Limits {
 }
 
 impl Request {
-    pub fn of(config: &NodeConfig) -> Self {
+    pub(crate) fn of(config: &NodeConfig) -> Self {
         Self {
             limits: config.limits,
             device: config.device,

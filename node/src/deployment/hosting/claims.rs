@@ -4,18 +4,15 @@
 //! is held serves all the same. Decisions are in [`correction`], which is pure. Invariant: what is reported ready was held
 //! when it was reported.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, State, Update};
-use tokio::sync::watch;
+use coel_store::{Command, ModelId, NodeId, Replicated, State};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::allotment::{is_sole_model, resident};
+use super::machine::reports::{Holding, correction_with};
 use super::{HeldExperts, Loaded, steps};
-use crate::mesh::{MeshView, ProposalError};
-use crate::placement::model_to_serve;
+use crate::mesh::MeshView;
 
 /// How long to gather experts for one log entry. Others can use the first while the last are being loaded.
 const GATHER: Duration = Duration::from_millis(200);
@@ -26,82 +23,58 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Reports to the log until the node stops.
 pub async fn follow(view: MeshView, loaded: Loaded) {
-    let (mut state, mut held, mut model) = (view.log().state(), loaded.held_changes(), loaded.model_changes());
-    let (mut extensions, mut running) = (view.log().extensions(), loaded.running());
-    loop {
+    let (mut log, mut held, mut model) = (view.log().replicated(), loaded.held_changes(), loaded.model_changes());
+    let (mut offer, mut running) = (view.offer().subscribe(), loaded.running());
+    'reports: loop {
+        offer.mark_unchanged();
         // Read before the experts, so that a stage is reported after the experts that it had loaded.
         let stages = running.borrow_and_update().clone();
-        let (agreed, now) = (state.borrow_and_update().clone(), held.borrow_and_update().clone());
-        let serving = model.borrow_and_update().as_ref().map(|model| model.meta.id);
-        // The log refuses reports of an unloaded model, whose engines may still be finishing requests.
-        let (is_loaded, mut is_refused) = (resident(&view).is_some(), false);
-        let command = correction_with(&agreed, view.node(), &now, serving, loaded.whole().is_some());
-        if let Some(command) = command.filter(|_| is_loaded) {
-            let Some(proposed) = unless_outdated(&view, &mut held, view.propose(command)).await else { continue };
-            match proposed {
-                // This node's own copy of the state has it in a moment.
-                Ok(_) => {}
-                // The placement has changed meanwhile, and so has what there is to say.
-                Err(ProposalError::Refused { refusal }) => {
-                    debug!(%refusal, "a report is out of date");
-                    is_refused = true;
-                }
-                Err(error) => {
-                    debug!(%error, "the log cannot be told what is ready; trying again");
-                    sleep(RETRY).await;
-                    continue;
-                }
-            }
-        }
-        let (node, deployed) = (view.node(), extensions.borrow_and_update().clone());
-        if let Some((model, _)) = model_to_serve(&agreed).filter(|_| is_loaded && agreed.members.contains_key(&node))
-            && let Some(stages) = stage_correction(deployed.deployment(model), node, stages)
-                .or_else(|| lost_trunk(&view, &agreed, deployed.deployment(model)).then(BTreeMap::new))
-        {
-            let report = view.update(Update::Running { model, node, stages });
-            let Some(reported) = unless_outdated(&view, &mut running, report).await else { continue };
+        let Replicated { state, extensions, .. } = log.borrow_and_update().clone();
+        let holding = Holding {
+            node: view.node(),
+            stages,
+            experts: &held.borrow_and_update().clone(),
+            serving: model.borrow_and_update().as_ref().map(|model| model.meta.id),
+            is_whole: loaded.whole().is_some(),
+            is_too_small: view.offer().stage_offer().is_some() && view.offer().trunk().is_none(),
+        };
+        for report in holding.reports(&state, &extensions) {
+            // A node that restarts during an election must not withdraw what it has loaded again by the end of it.
+            let reported = tokio::select! {
+                reported = view.update(report) => reported,
+                Ok(()) = held.changed(), if view.leader().is_none() => continue 'reports,
+                Ok(()) = running.changed(), if view.leader().is_none() => continue 'reports,
+            };
             if let Err(error) = reported {
-                debug!(%error, "the log cannot be told which stages run; trying again");
-                sleep(RETRY).await;
-                continue;
+                debug!(%error, "the log has not taken a report; trying again");
+                // With a leader, the report was most likely made for an earlier placement.
+                sleep(if view.leader().is_some() { GATHER } else { RETRY }).await;
+                continue 'reports;
             }
         }
         let changed = tokio::select! {
-            changed = extensions.changed() => changed,
+            changed = offer.changed() => changed,
             changed = running.changed() => changed,
-            changed = state.changed() => changed,
+            changed = log.changed() => changed,
             changed = held.changed() => changed,
             changed = model.changed() => changed,
         };
         if changed.is_err() {
             return;
         }
-        // Until nothing more comes for a moment. Requests wait for a model that is loaded on demand, so it reports as soon as it can.
-        let (until, hurries) = (Instant::now() + GATHER_MAX, !is_refused && !is_sole_model(&view, &loaded));
-        while Instant::now() < until && !(hurries && is_complete(&view, &loaded)) {
+        // Until nothing more comes for a moment. Requests may be waiting, so a complete set is reported at once.
+        let until = Instant::now() + GATHER_MAX;
+        while Instant::now() < until && !is_complete(&view, &loaded) {
             let more = async {
                 tokio::select! {
                     changed = held.changed() => changed,
-                    changed = model.changed(), if hurries => changed,
+                    changed = model.changed() => changed,
                 }
             };
             if !matches!(timeout(GATHER, more).await, Ok(Ok(()))) {
                 break;
             }
         }
-    }
-}
-
-/// Abandons a report that has to wait for a leader once its `source` changes. A node that restarts during an election would
-/// otherwise withdraw what it has loaded again by then, and its peers would refuse requests until its next report.
-async fn unless_outdated<S, T>(
-    view: &MeshView,
-    source: &mut watch::Receiver<S>,
-    report: impl Future<Output = T>,
-) -> Option<T> {
-    tokio::select! {
-        reported = report => Some(reported),
-        Ok(()) = source.changed(), if view.leader().is_none() => None,
     }
 }
 
@@ -117,65 +90,15 @@ pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Opti
     correction_with(state, node, held, serving, true)
 }
 
-/// Whether the log lists this node's whole trunk although the node has restarted too small for it. An empty list of stages takes
-/// that back.
-fn lost_trunk(view: &MeshView, state: &State, deployment: &Deployment) -> bool {
-    let node = view.node();
-    !deployment.is_staged()
-        && state.placement.as_ref().is_some_and(|placement| placement.trunk_ready.contains(&node))
-        && view.offer_of(node, None).is_some_and(|offer| offer.trunk.is_none())
-        && view.context().stage_offers.contains_key(&node)
-}
-
-/// The stages to report, if the log lists others for `node` than those of `running` that it is still assigned.
-fn stage_correction(
-    deployment: &Deployment,
-    node: NodeId,
-    mut running: BTreeMap<u8, RunningStage>,
-) -> Option<BTreeMap<u8, RunningStage>> {
-    running.retain(|device, running| {
-        deployment.stages_of(node).any(|(own, stage)| own == *device && stage.layers == running.stage.layers)
-    });
-    let listed = deployment.running.iter().filter(|(slot, _)| slot.node == node);
-    let is_told = listed.map(|(slot, stage)| (&slot.device, stage)).eq(&running);
-    (!is_told).then_some(running)
-}
-
-/// Like [`correction`], for a node that may lack the whole `trunk`.
-fn correction_with(
-    state: &State,
-    node: NodeId,
-    held: &HeldExperts,
-    serving: Option<ModelId>,
-    trunk: bool,
-) -> Option<Command> {
-    // One that has left speaks for itself no more. Each word would be refused, and be one entry more in the log, which is news again.
-    let placement = state.placement.as_ref().filter(|_| state.members.contains_key(&node))?;
-    let serves = serving == Some(placement.model);
-    let holds = |expert: &ExpertId| if serves { held.get(expert).copied() } else { None };
-    let lost = placement.of(node).filter(|(expert, replica)| replica.ready.is_some() && holds(expert).is_none());
-    let experts: Vec<_> = lost.map(|(expert, _)| expert).collect();
-    if !experts.is_empty() {
-        return Some(Command::NotReady { node, experts });
-    }
-    if !serves {
-        return None;
-    }
-    let news = placement.of(node).filter_map(|(expert, replica)| {
-        let now = holds(&expert)?;
-        (replica.ready != Some(now)).then_some((expert, now))
-    });
-    let experts: BTreeMap<_, _> = news.collect();
-    let is_told = experts.is_empty() && (!trunk || placement.trunk_ready.contains(&node));
-    (!is_told).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk })
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
-    use coel_store::{Epoch, Member, Peer, Placement, Precision, Replica, Slot, Stage};
+    use coel_store::{
+        Deployment, Epoch, ExpertId, Member, Peer, Placement, Precision, Replica, RunningStage, Slot, Stage,
+    };
 
+    use super::super::machine::reports::stage_correction;
     use super::*;
 
     const NODE: NodeId = NodeId(2);

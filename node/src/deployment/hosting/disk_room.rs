@@ -8,6 +8,7 @@ use tracing::{info, warn};
 use super::HostingHandles;
 use super::adapters::AdapterBlobs;
 use super::discard::{DiskView, to_discard};
+use super::machine::short_members;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
@@ -46,13 +47,6 @@ impl HostingHandles {
         Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
     }
 
-    /// Offers the model the disk budget that other models leave, and returns it.
-    pub(super) async fn disk_to_offer(&self, meta: &ModelMeta) -> Option<u64> {
-        let bytes = self.disk().offered_bytes(meta.id).await;
-        self.offer.set_disk(bytes);
-        bytes
-    }
-
     /// Like [`Self::make_disk_room`] without touching adapters, and if `spares_last_copies`, without losing weights that no other
     /// node has. Other models never lose theirs.
     pub(super) async fn discard_weights(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
@@ -75,7 +69,7 @@ impl HostingHandles {
         let (held, sizes) = (self.loaded.held(), meta.sizes.clone());
         // A node that has not made its offer yet may still load the whole trunk.
         let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
-        let under_pressure = spares_last_copies || !self.short_members(meta).is_empty();
+        let under_pressure = spares_last_copies || !short_members(&self.view.facts(), &self.view.context()).is_empty();
         let (adapters, shared) = (self.loaded.adapters().clone(), self.disk());
         let freed = run_blocking(move || {
             // In this order: when an import ends, the log lists its model.

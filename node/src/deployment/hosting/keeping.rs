@@ -8,8 +8,7 @@ use coel_store::ModelId;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::HostingHandles;
-use crate::base::system::run_blocking;
+use super::{HostingError, HostingHandles};
 use crate::catalog::registry::{ModelMeta, RegistryError};
 
 /// How often the disk is checked for changes.
@@ -35,24 +34,17 @@ impl HostingHandles {
             (source, log.extensions.details.get(&model).map(|details| details.files.clone()))
         };
         loop {
-            let (seen, state) = (described(&log.borrow_and_update()), self.view.state());
-            let Some(registered) = state.models.get(&model) else { return };
-            let obtained = self.registry.obtain(model, registered, &self.view.sources(&state, model, None)).await;
-            let is_usable = obtained.is_ok();
-            match obtained {
-                Ok(meta) => {
-                    if let Some(location) = registered.source.as_ref().and_then(|source| source.parse().ok()) {
-                        self.cloud.serve_from(location, &meta.manifest);
-                    }
-                }
-                Err(RegistryError::Unusable(why)) => debug!(%model, why, "this node cannot run the model"),
-                Err(RegistryError::Fetch(error)) => {
+            let seen = described(&log.borrow_and_update());
+            let is_usable = match self.obtain().await {
+                Ok(None) => return,
+                Err(HostingError::Registry(RegistryError::Fetch(error))) => {
                     debug!(%model, %error, "the model's files have not arrived yet");
                     sleep(pause).await;
                     pause = PERIOD.min(2 * pause);
                     continue;
                 }
-            }
+                obtained => obtained.inspect_err(|why| debug!(%model, %why, "this node cannot run the model")).is_ok(),
+            };
             // The purge of an earlier registration may overlap with this one.
             let mut known = self.registry.subscribe();
             let forgotten = async { known.wait_for(|known| !known.contains_key(&model)).await.is_ok() };
@@ -68,18 +60,15 @@ impl HostingHandles {
         self.registry.subscribe().wait_for(|known| known.contains_key(&model)).await.ok()?.get(&model).cloned()
     }
 
-    /// Hosting takes the inventory of a loaded model, but does not notice when another model evicts its blobs.
+    /// Hosting takes the inventory after each pass. Downloads, handovers and evictions change it in between.
     async fn keep_inventory(&self, model: ModelId) {
-        let (disk, mut taken) = (self.disk(), None);
+        let mut taken = None;
         while let Some(meta) = self.known(model).await {
-            let log = self.view.log().replicated().borrow().clone();
-            let is_loaded = log.extensions.resident(&log.state, model).is_some();
-            let seen = (self.blobs.deletions(), (!is_loaded).then(|| self.blobs.usage().used_bytes));
-            let is_due = taken.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK);
-            if is_due && (!is_loaded || disk.has_others(Some(model))) {
-                let fetcher = self.fetcher.clone();
-                let (complete, holds) = run_blocking(move || fetcher.inventory(model, &meta.manifest)).await;
-                self.offer.set_inventory(model, complete, holds);
+            let progress = self.loaded.progress();
+            let is_loading = progress.bytes_held < progress.bytes_assigned && progress.problem.is_none();
+            let seen = (self.blobs.deletions(), (!is_loading).then(|| self.blobs.usage().used_bytes));
+            if taken.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK) {
+                self.take_inventory(&meta).await;
                 taken = Some((seen, Instant::now()));
             }
             sleep(PERIOD).await;

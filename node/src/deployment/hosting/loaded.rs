@@ -9,12 +9,13 @@ use std::sync::{Arc, Weak};
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
-use coel_store::{ExpertId, Precision, RunningStage, Shares};
+use coel_store::{ExpertId, Precision, RunningStage};
 use tokio::sync::watch;
 
 use super::adapters::Adapters;
 use super::budget::{self, Budget};
 use super::kv_holds::{KvHold, KvHolds};
+use super::machine::LastTrunk;
 use super::reservations::Reservations;
 use super::roles::Role;
 use crate::budget::{DeviceOffer, ModelSizes};
@@ -141,10 +142,7 @@ struct Inner {
 pub(super) struct Remembered {
     /// What was measured of each device, by its position in `--device`.
     pub speeds: BTreeMap<u8, (Device, DeviceOffer)>,
-    /// The last precision of the whole trunk, and the shares that it was chosen for.
-    pub trunk: Option<(Option<Shares>, Precision)>,
-    /// The model has shared the node with others.
-    pub had_share: bool,
+    pub trunk: Option<LastTrunk>,
 }
 
 impl WeakLoaded {
@@ -188,7 +186,7 @@ impl Loaded {
     }
 
     /// The model's share of the node; `None` before it was first hosted.
-    pub(super) fn share_bytes(&self) -> Option<u64> {
+    pub(crate) fn share_bytes(&self) -> Option<u64> {
         *self.0.share_bytes.borrow()
     }
 
@@ -226,21 +224,12 @@ impl Loaded {
         self.0.remembered.send_modify(note);
     }
 
-    /// The most that the device's ledger has been. A GPU keeps the memory of what was dropped.
+    /// The most that the device's ledger has been at any call of this. A GPU keeps the memory of what was dropped.
     pub(super) fn peak_bytes(&self, device: u8) -> u64 {
-        self.note_peaks();
-        self.0.peaks.borrow().get(&device).copied().unwrap_or(0)
-    }
-
-    /// Call it before freeing memory in an engine.
-    pub(super) fn note_peaks(&self) {
-        for model in self.hosted() {
-            let bytes = model.engine.memory().total();
-            self.0.peaks.send_modify(|peaks| {
-                let peak = peaks.entry(model.device).or_default();
-                *peak = bytes.max(*peak);
-            });
-        }
+        let now = self.0.engines.borrow().get(&device).map_or(0, |model| model.engine.memory().total());
+        let peak = now.max(self.0.peaks.borrow().get(&device).copied().unwrap_or(0));
+        self.0.peaks.send_modify(|peaks| _ = peaks.insert(device, peak));
+        peak
     }
 
     /// The devices that hold weights, which are the first and those with layers. Each has the limits of its ledger, and its engine
@@ -250,10 +239,6 @@ impl Loaded {
         let used =
             budgets.iter().filter(|(device, _)| **device == 0 || engines.get(device).is_some_and(Hosted::has_layers));
         used.map(|(device, budget)| (budget.net(), engines.get(device).map(|model| model.engine.clone()))).collect()
-    }
-
-    pub(super) fn set_budget(&self, device: u8, budget: Budget) {
-        self.0.budgets.send_modify(|budgets| _ = budgets.insert(device, budget));
     }
 
     /// Replaces the budgets of all devices.

@@ -11,9 +11,9 @@ use futures::{StreamExt, stream};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use super::blobs::WantedPart;
+use super::blobs::{WantedPart, trunk_parts};
 use super::roles::Role;
-use super::{HostingError, HostingHandles, RETRY, trunk};
+use super::{HostingError, HostingHandles, RETRY};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::placement::model_to_serve;
@@ -85,7 +85,7 @@ impl HostingHandles {
         let stages = layout.stages.iter().filter(|(slot, _)| slot.node == own);
         let stages = stages.map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
         let whole = self.offer.trunk().filter(|_| layout.stages.is_empty()).map(|trunk| (Role::Whole, trunk));
-        let trunk = stages.chain(whole).flat_map(|(role, precision)| trunk::parts(meta, &role, precision));
+        let trunk = stages.chain(whole).flat_map(|(role, precision)| trunk_parts(meta, &role, precision));
         let experts = layout.replicas.iter().filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&own)?)));
         trunk.map(Ok).chain(experts.map(|(expert, precision)| WantedPart::expert(meta, expert, precision))).collect()
     }

@@ -3,7 +3,7 @@
 //! Invariant: what goes, and what becomes smaller, comes before anything that takes more room, so that budgets hold at every moment.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{ExpertId, ModelId, NodeId, Precision, State};
 
@@ -34,6 +34,14 @@ pub fn to_load(
         |(expert, precision): &(ExpertId, Precision)| held.get(expert).is_some_and(|now| now > precision);
     let (smaller, other) = to_load.map(|(&expert, &precision)| (expert, precision)).partition(becomes_smaller);
     [smaller, other]
+}
+
+/// Whether a live node other than `node` serves the expert and keeps it. Two nodes that exchange it must not both drop it.
+pub(super) fn stays_elsewhere(state: &State, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
+    let replicas = state.placement.iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
+    let mut others =
+        replicas.filter(|(host, replica)| **host != node && !down.contains(host) && replica.ready.is_some());
+    others.any(|(host, replica)| *host < node || replica.is_settled())
 }
 
 /// Brings those to the front that tokens are likely to need: by what this home's latest ones needed (`uses`), then by how popular an expert is

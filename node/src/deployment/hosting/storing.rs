@@ -11,18 +11,16 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::blobs::WantedPart;
-use super::{COUNT_PERIOD, Hosting, HostingError};
+use super::{COUNT_PERIOD, HostingError, HostingHandles};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
-use crate::placement::model_to_serve;
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::{Likelihood, Priority};
 
-impl Hosting {
+impl HostingHandles {
     /// One pass towards a copy of everything.
-    pub(super) async fn store(&self, state: &State) -> Result<(), HostingError> {
-        let Some((id, registered)) = model_to_serve(state) else { return Ok(()) };
-        let meta = self.obtain(state, id, registered).await?;
+    pub(super) async fn store(&self) -> Result<(), HostingError> {
+        let (Some(meta), state) = (self.obtain().await?, &self.view.state()) else { return Ok(()) };
         self.take_inventory(&meta).await;
         let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, Precision::Exact)));
         let experts = meta.manifest.experts.keys().map(|&expert| WantedPart::expert(&meta, expert, Precision::Exact));
@@ -33,17 +31,17 @@ impl Hosting {
             let exact = part.blobs()?.into_iter().map(|(_, entry)| entry).next();
             let Some(exact) = exact else { continue };
             all += exact.bytes;
-            if self.node.parts.has(exact).await {
+            if self.parts.has(exact).await {
                 here += exact.bytes;
             } else {
                 missing.push((self.others_with(state, &meta, &part), part, exact));
             }
         }
-        self.node.loaded.set_bytes(all, here);
+        self.loaded.set_bytes(all, here);
         missing.sort_by_key(|(others, _, exact)| (*others, Reverse(exact.bytes)));
-        let is_bounded = self.node.blobs.usage().budget_bytes.is_some() && !missing.is_empty();
-        let _turn = if is_bounded { Some(self.node.parts.storing_turn().await) } else { None };
-        let mut room = self.node.blobs.usage().room_bytes().unwrap_or(u64::MAX);
+        let is_bounded = self.blobs.usage().budget_bytes.is_some() && !missing.is_empty();
+        let _turn = if is_bounded { Some(self.parts.storing_turn().await) } else { None };
+        let mut room = self.blobs.usage().room_bytes().unwrap_or(u64::MAX);
         missing.retain(|(_, _, exact)| {
             let fits = exact.bytes <= room;
             room -= if fits { exact.bytes } else { 0 };
@@ -60,12 +58,12 @@ impl Hosting {
         let count = async {
             loop {
                 sleep(COUNT_PERIOD).await;
-                self.node.loaded.set_bytes(all, here + coming.iter().map(|blob| self.arrived(blob)).sum::<u64>());
+                self.loaded.set_bytes(all, here + coming.iter().map(|blob| self.arrived(blob)).sum::<u64>());
             }
         };
         // A part that nobody has any more keeps no other one waiting.
         let copied: Vec<_> = tokio::select! {
-            copied = stream::iter(fetches).buffer_unordered(self.node.fetches_max()).collect() => copied,
+            copied = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => copied,
             () = count => unreachable!("it counts until the rest is done"),
         };
         self.take_inventory(&meta).await;
@@ -74,7 +72,7 @@ impl Hosting {
 
     /// How many other members are known to have the part exactly.
     fn others_with(&self, state: &State, meta: &ModelMeta, part: &WantedPart<'_>) -> usize {
-        let sources = self.node.view.sources(state, meta.id, part.expert.map(|expert| (expert, Slice::Exact)));
+        let sources = self.view.sources(state, meta.id, part.expert.map(|expert| (expert, Slice::Exact)));
         sources.iter().filter(|source| source.likelihood <= Likelihood::Complete).count()
     }
 
@@ -86,12 +84,12 @@ impl Hosting {
         part: WantedPart<'_>,
         exact: &BlobEntry,
     ) -> Result<(), HostingError> {
-        let sources = |slice| self.node.view.sources(state, meta.id, part.expert.map(|expert| (expert, slice)));
-        match self.node.parts.bring(&part, &[(Slice::Exact, exact)], &sources, Priority::Finer).await {
+        let sources = |slice| self.view.sources(state, meta.id, part.expert.map(|expert| (expert, slice)));
+        match self.parts.bring(&part, &[(Slice::Exact, exact)], &sources, Priority::Finer).await {
             Err(error @ (FetchError::NoSource { .. } | FetchError::Lost { .. })) => {
                 let sliced = part.at(Precision::Q8);
                 let Ok(slices) = sliced.blobs() else { return Err(error.into()) };
-                Ok(self.node.parts.bring(&sliced, &slices, &sources, Priority::Finer).await?)
+                Ok(self.parts.bring(&sliced, &slices, &sources, Priority::Finer).await?)
             }
             copied => Ok(copied?),
         }

@@ -1,12 +1,11 @@
 //! Lets requests use a model, or has them wait for its load: one model's [`Admission`], shared by its requests and its supervisor.
-//!
-//! A mesh's only model, loaded with whole budgets, has no waiting: a request is served or refused at once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_api::service::ServiceError;
-use coel_store::{ModelId, Replicated, Resident, Wish};
+use coel_placement::internal::{is_starved, requeue};
+use coel_store::{ModelId, NodeId, Replicated, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
@@ -14,22 +13,20 @@ use super::waiting::{Observed, Patience};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
 use crate::deployment::readiness::ReadinessView;
-use crate::mesh::MeshView;
+use crate::mesh::{MeshView, ModelMember};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 
 /// How often a waiting request checks for what nothing tells it of.
 const POLL: Duration = Duration::from_millis(250);
 /// How long the planner's verdict on whether the model fits is reused. It can take 100 ms.
 const VERDICT_AGE_MAX: Duration = Duration::from_secs(1);
-/// How long requests still wait after the other models have gone: nodes restart their engines to use the whole budget.
-const SETTLING: Duration = Duration::from_secs(60);
 
 /// Admits the requests for one model. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Admitter(Arc<Inner>);
 
 struct Inner {
-    /// `None` if nothing supervises the deployment, and so every request is admitted.
+    /// `None` if nothing supervises the deployment, and so no request waits.
     model: Option<ModelId>,
     readiness: ReadinessView,
     whole_mesh: MeshView,
@@ -48,12 +45,6 @@ pub(super) struct State {
     pub is_removing: bool,
     /// The load that was ready when last checked.
     ready: Option<u64>,
-    /// Whether the model has been ready or unloaded since the node started.
-    has_started: bool,
-    /// Whether requests wait for the model instead of being refused.
-    waits: bool,
-    /// Since when it has been the mesh's only model, and ready.
-    sole_since: Option<Instant>,
 }
 
 impl State {
@@ -70,7 +61,7 @@ impl State {
     /// Starts a new request if the model serves now.
     fn enter(&mut self) -> Option<Ticket> {
         let ticket = self.admission.arrive();
-        if (!self.waits || self.is_ready()) && !self.is_removing && self.admission.start(ticket) {
+        if self.is_ready() && !self.is_removing && self.admission.start(ticket) {
             return Some(ticket);
         }
         self.admission.leave(ticket);
@@ -135,16 +126,6 @@ impl Admitter {
         state.is_removing = state.is_retired
             || !agreed.models.contains_key(&model)
             || extensions.wishes.get(&model) == Some(&Wish::Remove);
-        state.has_started |= resident.is_none();
-        // The whole log is published after the model's projection, so it may not have the first model yet.
-        let is_sole = !state.is_removing
-            && self.0.whole_mesh.state().models.len() <= 1
-            && resident.is_some_and(|resident| resident.shares.is_none() && resident.drain.is_none());
-        if !is_sole {
-            (state.waits, state.sole_since) = (true, None);
-        } else if state.waits && state.is_ready() {
-            state.waits = state.sole_since.get_or_insert_with(Instant::now).elapsed() < SETTLING;
-        }
     }
 
     pub(super) fn changes(&self) -> watch::Receiver<State> {
@@ -175,39 +156,26 @@ impl Admitter {
         });
         self.with(|state| {
             state.ready = ready;
-            state.has_started |= state.is_ready();
             state.is_ready()
         })
-    }
-
-    /// Whether a request waits for the model if it does not serve now. Otherwise it is refused.
-    pub fn waits(&self) -> bool {
-        self.with(|state| state.waits) && !self.is_store_only()
-    }
-
-    /// Whether the model is between two loads or being loaded again, and nothing is known to be in the way.
-    pub fn is_switching(&self) -> bool {
-        self.waits()
-            && self
-                .with(|state| state.has_started && !state.is_removing && state.admission.residence().load().is_some())
-            && !self.observe(Turn::Admitted).is_troubled
     }
 
     /// Holds the model, unless a request would have to wait for it.
     pub fn try_hold(&self) -> Option<Hold> {
         if self.0.model.is_none() {
-            return Some(Hold { admitter: self.clone(), ticket: None });
+            return self.0.readiness.of_loaded().ready.then(|| Hold { admitter: self.clone(), ticket: None });
         }
-        if self.with(|state| state.waits) && !self.check_ready() {
+        if self.is_store_only() || !self.check_ready() {
             return None;
         }
         self.with(State::enter).map(|ticket| Hold { admitter: self.clone(), ticket: Some(ticket) })
     }
 
-    /// Holds the model, and waits for it only if requests do.
+    /// Holds the model for a request on this node, after waiting for it if necessary.
     pub async fn hold(&self) -> Result<Hold, ServiceError> {
         match self.try_hold() {
             Some(hold) => Ok(hold),
+            None if self.is_store_only() => Err(ServiceError::NotReady(self.0.readiness.now().to_string())),
             None => self.wait().await,
         }
     }
@@ -237,10 +205,13 @@ impl Admitter {
                 _ if is_removing => return Err(unknown),
                 _ => {}
             }
-            let mut observed = self.observe(turn);
-            if turn == Turn::Queued {
-                observed.unloadable = self.why_not_loadable(model).await;
+            if turn == Turn::Admitted && self.view().resident().is_some_and(|resident| resident.drain.is_some()) {
+                let facts = self.view().model_inputs();
+                if run_blocking(move || is_starved(&facts, model)).await {
+                    self.with(|state| requeue(&mut state.admission));
+                }
             }
+            let observed = Observed { unloadable: self.why_not_loadable(model).await, ..self.observe(turn) };
             patience.check(observed, Instant::now())?;
             tokio::select! {
                 _ = changes.changed() => {}
@@ -276,20 +247,30 @@ impl Admitter {
                 status: "the leader has not loaded it".into(),
                 progress: extensions.revision,
                 is_behind_requests: extensions.residency(&state).iter().any(has_requests),
-                no_quorum,
-                is_member_down,
+                blocked: no_quorum.map(|why| format!("the model cannot be loaded now: {why}")),
+                is_refusal_final: !is_member_down,
                 ..Observed::default()
             };
         }
         let labels = view.state().labels();
-        let of_peer =
-            members.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
+        let problem_of =
+            |(&node, it): (&NodeId, &ModelMember)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?));
+        let of_peer = members.iter().find_map(problem_of);
+        // The leader plans around a source that is down. Nothing else fixes a load that keeps failing.
+        let incomplete = members.iter().filter(|(_, it)| it.bytes_held < it.bytes_assigned && !is_member_down);
+        let failing = incomplete.map(problem_of).collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
+        // Without a quorum, only what this node is loading can still change.
+        let is_starting = self.0.readiness.loaded.model().is_none() && view.offer().trunk().is_some();
+        let is_loading =
+            is_starting || view.offer().basis().is_none() || readiness.bytes_held < readiness.bytes_assigned;
+        let is_stuck = no_quorum.is_some() && (!is_loading || readiness.problem.is_some());
         // The leader plans without a node that has long waited for its memory, and may find the others too small.
         let waits_for_memory = self.0.readiness.waits_for_memory();
         let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
+            blocked: is_stuck.then(|| readiness.to_string()).or(failing),
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
             status: problem.unwrap_or_else(|| readiness.to_string()),
             progress: members.values().fold(readiness.bytes_held, |sum, it| sum.wrapping_add(it.bytes_held)),
@@ -299,8 +280,8 @@ impl Admitter {
 
     async fn why_not_loadable(&self, model: ModelId) -> Option<String> {
         let mut verdict = self.0.verdict.lock().await;
-        // A refusal is always checked again: a pin may just have been lifted.
-        if verdict.as_ref().is_none_or(|(at, why)| why.is_some() || at.elapsed() > VERDICT_AGE_MAX) {
+        // A refusal is checked again sooner: a pin may just have been lifted.
+        if verdict.as_ref().is_none_or(|(at, why)| at.elapsed() > if why.is_some() { POLL } else { VERDICT_AGE_MAX }) {
             let view = self.view().clone();
             *verdict = Some((Instant::now(), run_blocking(move || view.why_not_loadable(model)).await));
         }

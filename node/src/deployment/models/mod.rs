@@ -22,6 +22,7 @@ use coel_store::{ModelId, Replicated};
 use tokio::sync::{mpsc, watch};
 
 use super::{Deployment, DeploymentHandles};
+use crate::config::Limits;
 use crate::mesh::MeshView;
 pub(crate) use admitter::{Admitter, Hold};
 pub use summary::{ModelShare, ModelState, ModelSummary};
@@ -108,6 +109,12 @@ impl Deployments {
     pub fn ledger_bytes(&self) -> u64 {
         let retired = self.0.retired.borrow().clone();
         self.all().iter().chain(&retired).map(|deployment| deployment.loaded.ledger_bytes()).sum()
+    }
+
+    /// The budgets that hosting has settled on for the devices, while a model has all of them.
+    pub fn granted(&self) -> Option<Limits> {
+        let whole = Some(self.0.node.broker.limits().memory_bytes);
+        self.all().iter().find(|deployment| deployment.loaded.share_bytes() == whole)?.loaded.granted()
     }
 
     /// Resolves once no task of a removed model runs any more.

@@ -96,12 +96,20 @@ pub struct ModelSummary {
     pub bytes_assigned: u64,
     /// Bytes of them that are there.
     pub bytes_held: u64,
-    /// Requests that use it. In a mesh with one model, only this node's are counted.
+    /// Requests that use it.
     pub requests_running: u32,
     /// Requests that wait for it to be loaded.
     pub requests_waiting: u32,
     /// How often this node has loaded it since it started.
     pub loads: u64,
+}
+
+impl ModelSummary {
+    /// The state for people. A load that has a problem is not under way.
+    pub(crate) fn state_in_words(&self) -> &'static str {
+        let is_stuck = self.state == ModelState::Loading && self.problem.is_some();
+        if is_stuck { "unavailable" } else { self.state.name() }
+    }
 }
 
 impl Deployments {
@@ -162,6 +170,9 @@ impl Deployment {
             || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
         let problem = match state {
             ModelState::Unloaded => view.why_not_loadable(id),
+            ModelState::Loading => {
+                view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(|| view.quorum_lost())
+            }
             _ => progress.problem.or_else(of_peer),
         };
         ModelSummary {

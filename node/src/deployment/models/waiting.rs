@@ -8,8 +8,6 @@ use coel_api::service::{LOAD_SILENCE, ServiceError};
 
 /// The time without progress while something is wrong. At each load the leader waits 30 s before it plans around an absent host.
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
-/// How long a member that is down is waited for, if the model does not fit without it.
-const UNLOADABLE_MAX: Duration = Duration::from_secs(30);
 /// How long a reason to refuse must last. This node hears late that a pin or a training run has ended, or that a voter is back.
 /// It ends well before a stream begins, so that the refusal keeps its status.
 const REFUSAL_GRACE: Duration = Duration::from_secs(LOAD_SILENCE.as_secs() / 2);
@@ -27,11 +25,12 @@ pub(super) struct Observed {
     pub is_behind_requests: bool,
     /// The load has a problem, or a member is down.
     pub is_troubled: bool,
-    /// Why the load that it needs cannot be agreed on.
-    pub no_quorum: Option<String>,
-    /// Why the live members cannot hold the model.
+    /// Why the load cannot advance: there is no quorum, or all that is left of it keeps failing.
+    pub blocked: Option<String>,
+    /// Why the live members cannot hold or obtain the model.
     pub unloadable: Option<String>,
-    pub is_member_down: bool,
+    /// The model is not loaded and no member is down, so a retry would meet the same `unloadable`.
+    pub is_refusal_final: bool,
 }
 
 /// One request's wait.
@@ -46,11 +45,15 @@ pub(super) struct Patience {
 impl Patience {
     /// Fails if the request is not to wait any longer.
     pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
-        let Observed { status, progress, is_behind_requests, is_troubled, no_quorum, unloadable, is_member_down } =
+        let Observed { status, progress, is_behind_requests, is_troubled, blocked, unloadable, is_refusal_final } =
             observed;
-        let refusal = match (no_quorum, unloadable.clone().filter(|_| !is_member_down)) {
-            (Some(why), _) => Some(ServiceError::NotReady(format!("the model cannot be loaded now: {why}"))),
-            (None, shortage) => shortage.map(|message| ServiceError::Invalid { param: Some("model"), message }),
+        let refusal = match unloadable {
+            Some(message) if is_refusal_final => Some(ServiceError::Invalid { param: Some("model"), message }),
+            why => why
+                .into_iter()
+                .chain(blocked)
+                .reduce(|why, more| format!("{why}. Also: {more}"))
+                .map(ServiceError::NotReady),
         };
         self.refused_since = refusal.is_some().then(|| self.refused_since.unwrap_or(now));
         if let Some((refusal, since)) = refusal.zip(self.refused_since) {
@@ -61,14 +64,12 @@ impl Patience {
             _ => now,
         };
         self.progress = Some((progress, advanced));
-        self.troubled_since = (is_troubled || unloadable.is_some()).then(|| self.troubled_since.unwrap_or(now));
+        self.troubled_since = is_troubled.then(|| self.troubled_since.unwrap_or(now));
         let is_over = match self.troubled_since {
-            // Other models' loads and drains do not help one that does not fit.
-            Some(since) if unloadable.is_some() => now - since >= UNLOADABLE_MAX,
             Some(since) => now - since.max(advanced) >= TROUBLED_MAX,
             None => now - advanced >= STALLED_MAX,
         };
-        if is_over { Err(ServiceError::NotReady(unloadable.unwrap_or(status))) } else { Ok(()) }
+        if is_over { Err(ServiceError::NotReady(status)) } else { Ok(()) }
     }
 }
 
@@ -102,14 +103,14 @@ mod tests {
     }
 
     #[test]
-    fn a_model_that_does_not_fit_is_refused_soon_unless_a_member_may_return() {
-        let too_large = |is_member_down| {
-            fails_at(|s| Observed { unloadable: Some("too large".into()), is_member_down, progress: s, ..seen() })
+    fn a_model_that_does_not_fit_is_refused_without_waiting_for_a_member() {
+        let too_large = |is_refusal_final| {
+            fails_at(|s| Observed { unloadable: Some("too large".into()), is_refusal_final, progress: s, ..seen() })
         };
         let message = String::from("too large");
-        assert_eq!(too_large(true), Some((30, ServiceError::NotReady(message.clone()))));
-        assert_eq!(too_large(false), Some((2, ServiceError::Invalid { param: Some("model"), message })));
-        let no_quorum = fails_at(|s| Observed { no_quorum: (s > 3).then(|| "no quorum".into()), ..seen() });
+        assert_eq!(too_large(false), Some((2, ServiceError::NotReady(message.clone()))));
+        assert_eq!(too_large(true), Some((2, ServiceError::Invalid { param: Some("model"), message })));
+        let no_quorum = fails_at(|s| Observed { blocked: (s > 3).then(|| "no quorum".into()), ..seen() });
         assert!(matches!(no_quorum, Some((6, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
     }
 
@@ -117,6 +118,6 @@ mod tests {
     fn outdated_news_of_a_pin_or_of_the_quorum_fails_no_request() {
         let at_times = |s: u64| (s % 10 < 2).then(|| "outdated".to_owned());
         assert_eq!(fails_at(|s| Observed { unloadable: at_times(s), progress: s, ..seen() }), None);
-        assert_eq!(fails_at(|s| Observed { no_quorum: at_times(s), progress: s, ..seen() }), None);
+        assert_eq!(fails_at(|s| Observed { blocked: at_times(s), progress: s, ..seen() }), None);
     }
 }

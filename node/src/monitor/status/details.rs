@@ -71,9 +71,11 @@ impl NodeAllowance {
     pub(crate) fn describe(&self) -> Option<String> {
         let limit = format!("{} of {}", Size(self.memory_bytes), Size(self.memory_budget_bytes));
         let memory = match (self.critical, self.memory_bytes < self.memory_budget_bytes) {
-            (true, true) => Some(format!("almost out of memory: using at most {limit}")),
+            (true, true) => Some(format!("almost out of memory: other programs leave it {limit}")),
             (true, false) => Some("almost out of memory".to_owned()),
-            (false, true) if self.memory_pressure => Some(format!("under memory pressure: using at most {limit}")),
+            (false, true) if self.memory_pressure => {
+                Some(format!("under memory pressure: other programs leave it {limit}"))
+            }
             (false, true) => Some(format!("limited to {limit} by other programs")),
             (false, false) => None,
         };
@@ -152,10 +154,13 @@ mod tests {
         assert_eq!(describe(2 * GIB, false, false, false), None);
         assert_eq!(describe(2 * GIB, false, true, false).unwrap(), "busy");
         assert_eq!(describe(GIB, false, false, false).unwrap(), format!("limited to {limit} by other programs"));
-        assert_eq!(describe(GIB, true, false, false).unwrap(), format!("under memory pressure: using at most {limit}"));
+        assert_eq!(
+            describe(GIB, true, false, false).unwrap(),
+            format!("under memory pressure: other programs leave it {limit}")
+        );
         assert_eq!(
             describe(GIB, true, true, true).unwrap(),
-            format!("busy and almost out of memory: using at most {limit}")
+            format!("busy and almost out of memory: other programs leave it {limit}")
         );
     }
 

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use super::PlacementDetails;
-use super::models::has_never_shared;
 use crate::base::metrics::{LoadMetrics, Metrics, ModelFigures};
 use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
@@ -15,9 +14,7 @@ use crate::placement::model_to_serve;
 pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, budget_bytes: u64) {
     let (default, all) = (deployments.default(), deployments.all());
     let (view, state) = (&default.view, default.view.state());
-    let has_whole_budget = has_never_shared(&deployments.view().extensions());
-    let granted = default.loaded.granted().filter(|_| has_whole_budget);
-    let budget_bytes = granted.map_or(budget_bytes, |limits| limits.memory_bytes);
+    let budget_bytes = deployments.granted().map_or(budget_bytes, |limits| limits.memory_bytes);
     metrics.epoch.set(state.epoch().0 as i64);
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
     metrics.coverage.set(default.readiness.now().coverage);
@@ -29,7 +26,7 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, 
     metrics.note_offload(&meter::offload(&engines));
     metrics.sessions_waiting.set(all.iter().map(|one| one.requests.waiting() as i64).sum());
     update_placement(view, metrics);
-    if !has_whole_budget {
+    if default.loaded.granted().is_none_or(|limits| limits.memory_bytes != budget_bytes) {
         let allowed = deployments.view().offer().allowance().borrow().memory_bytes;
         metrics.load.allowance_bytes.set(allowed.map_or(budget_bytes, |bytes| bytes.min(budget_bytes)) as i64);
     }

@@ -1,7 +1,8 @@
 //! The status document of a node with several models: one model's document, with the figures of the whole node and a list of all.
 
 use coel_api::service::ModelInfo;
-use coel_store::{Extensions, ModelId, Replicated};
+use coel_model::serve::ledger::Ledger;
+use coel_store::{ModelId, Replicated};
 use serde::{Deserialize, Serialize};
 
 use super::devices::{sum_ledgers, total_ledger};
@@ -19,12 +20,6 @@ pub struct RemovalStatus {
     pub name: String,
     /// The labels of the members that have not yet deleted its weights.
     pub waiting_for: Vec<String>,
-}
-
-/// Whether the mesh's one model has always had the nodes' whole budgets. The present residency does not tell: nodes keep a former
-/// share for a moment after the log has given the model all of their memory.
-pub(super) fn has_never_shared(unscoped: &Extensions) -> bool {
-    unscoped.revision == 0
 }
 
 impl StatusView {
@@ -50,17 +45,21 @@ impl StatusView {
             let waiting_for = awaited.map(|node| labels.of(*node)).collect();
             extra.removals.push(RemovalStatus { id: id.to_string(), name: removed.name.clone(), waiting_for });
         }
-        if has_never_shared(&extensions) {
-            return status;
-        }
         // The model may have only a share of these, or nothing.
-        let all = deployments.all();
+        let (all, limits) = (deployments.all(), deployments.granted().unwrap_or(self.limits));
+        let offering_all = selected.view.offering_all();
         base.own.memory_bytes = deployments.ledger_bytes();
-        base.own.ledger = sum_ledgers(all.iter().filter_map(|one| total_ledger(&one.loaded)));
+        base.own.ledger = sum_ledgers(all.iter().filter_map(|one| {
+            total_ledger(&one.loaded).or(one
+                .loaded
+                .share_bytes()
+                .filter(|bytes| *bytes == 0)
+                .map(|_| Ledger::default()))
+        }));
         extra.own.adapter_bytes = all.iter().map(|one| one.loaded.adapters().loaded_bytes()).sum();
-        base.own.memory_budget_bytes = self.limits.memory_bytes;
-        base.own.host_budget_bytes = self.limits.host_bytes();
-        for node in &mut base.nodes {
+        base.own.memory_budget_bytes = limits.memory_bytes;
+        base.own.host_budget_bytes = limits.host_bytes();
+        for node in base.nodes.iter_mut().filter(|node| !offering_all.contains(&node.node_id)) {
             node.memory_budget_bytes = selected.view.budget_of(node.node_id);
         }
         status

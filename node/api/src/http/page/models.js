@@ -44,7 +44,7 @@ function stateCell({ name, state, nodes, problem, bytes_held: held, bytes_assign
   return element(
     "td",
     {},
-    element("span", { class: "state" }, state),
+    element("span", { class: "state" }, state === "loading" && problem ? "unavailable" : state),
     isPresent && nodes.length ? ` on ${list(nodes)}` : "",
     isDownloading ? progress(name, held, assigned) : "",
     element("small", {}, notes.filter(Boolean).join(", ")),

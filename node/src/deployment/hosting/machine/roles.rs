@@ -1,25 +1,19 @@
 //! Decides from the log which layers each device of this node runs. Pure.
 //!
 //! A deployment without stages says that every node runs all layers, but it says so too before the leader has seen a joiner's
-//! offer. A joiner therefore waits for a sign that the leader plans with it, so that it downloads only its own part.
+//! offer. A joiner therefore waits for a plan that has considered that offer, so that it downloads only its own part.
 
 use std::fmt;
 use std::ops::Range;
-use std::time::Duration;
 
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::PartKind;
 use coel_store::{Deployment, ModelId, NodeId, Split, Stage, State};
 
-/// How long after its offer a joiner waits for stages. A plan that gives it no experts leaves no trace in the log.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The same with `--split layers`, where stages are all but certain.
-const PATIENCE_FOR_LAYERS: Duration = Duration::from_secs(20);
-
 /// The layers that one device runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Role {
+pub enum Role {
     /// All of them, in a deployment without stages. The node chooses the trunk's precision.
     Whole,
     /// A stage. The leader chooses the trunk's precision.
@@ -75,16 +69,14 @@ pub(super) struct Situation<'a> {
     pub devices: usize,
     /// The first device and the disk hold the whole trunk.
     pub fits_whole: bool,
-    /// The first device holds at least one layer of it.
-    pub fits_a_layer: bool,
     /// The first device has the whole role now.
     pub is_whole: bool,
     /// No other node has a share of the model.
     pub is_only_host: bool,
-    /// The model was loaded beside or after others, and its trunk is on this disk. Waiting for the leader would save no download.
+    /// The whole trunk is on this disk. Waiting for the leader would save no download.
     pub has_kept_trunk: bool,
-    /// The time since the node published its offer; `None` before that.
-    pub offered_for: Option<Duration>,
+    /// The memory that the node offers.
+    pub offered_bytes: u64,
 }
 
 impl Situation<'_> {
@@ -104,37 +96,28 @@ impl Situation<'_> {
         roles
     }
 
-    /// Whether the node has to end, because it must run all layers and cannot, or is alone and can run none. Only a starting
-    /// node does: a change of the split must not end running nodes, whose votes may be needed to change it back.
-    pub fn is_hopeless(&self) -> bool {
+    /// Whether the node must run all layers and cannot, or is alone and can run none.
+    pub fn is_hopeless(&self, fits_a_layer: bool) -> bool {
         let must_run_all = self.split == Split::Experts && !self.deployment.is_staged();
-        self.offered_for.is_none() && !self.fits_whole && (must_run_all || (self.is_alone() && !self.fits_a_layer))
-    }
-
-    fn is_alone(&self) -> bool {
-        self.state.members.keys().eq([&self.node])
+        !self.fits_whole && (must_run_all || (self.state.members.keys().eq([&self.node]) && !fits_a_layer))
     }
 
     fn is_meant_to_run_all(&self) -> bool {
-        if self.is_whole
-            || self.split == Split::Experts
-            || ((self.is_alone() || self.is_only_host) && self.devices == 1)
-        {
+        if self.is_whole || self.split == Split::Experts || (self.is_only_host && self.devices == 1) {
             return true;
         }
         let Some(placement) = self.state.placement.as_ref().filter(|placement| placement.model == self.model) else {
             return false;
         };
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
-        let patience = if self.split == Split::Layers { PATIENCE_FOR_LAYERS } else { PATIENCE };
-        let is_planned =
-            placement.of(self.node).next().is_some() || self.has_kept_trunk || self.offered_for >= Some(patience);
+        let is_considered = self.deployment.considered.get(&self.node) == Some(&self.offered_bytes);
+        let is_planned = is_considered || self.has_kept_trunk || placement.of(self.node).next().is_some();
         placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
     }
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     use coel_store::{Epoch, ExpertId, Layout, Member, Pending, Placement, Precision, Replica, Slot, Stages};
@@ -183,11 +166,10 @@ pub(super) mod tests {
             split: Split::Auto,
             devices: 1,
             fits_whole: true,
-            fits_a_layer: true,
             is_whole: false,
-            is_only_host: false,
+            is_only_host: state.members.keys().eq([&OWN]),
             has_kept_trunk: false,
-            offered_for: None,
+            offered_bytes: 100,
         })
     }
 
@@ -205,7 +187,7 @@ pub(super) mod tests {
         assert!(!runs_all(&alone, &none, |it| it.devices = 2));
         assert!(!runs_all(&alone, &none, |it| it.fits_whole = false));
         assert!(!runs_all(&mesh(&[1], None), &none, |_| ()), "its log has not reached its own admission");
-        assert!(!runs_all(&two, &none, |it| it.offered_for = Some(Duration::MAX)));
+        assert!(!runs_all(&two, &none, |_| ()));
         assert!(runs_all(&two, &none, |it| it.split = Split::Experts));
         assert!(runs_all(&two, &none, |it| it.is_whole = true), "it was alone before");
     }
@@ -215,11 +197,12 @@ pub(super) mod tests {
         let (others, own, mut deployment) = (mesh(&[1, 2], Some(1)), mesh(&[1, 2], Some(2)), Deployment::default());
         assert!(!runs_all(&others, &deployment, |_| ()));
         assert!(runs_all(&own, &deployment, |_| ()));
-        assert!(runs_all(&others, &deployment, |it| it.offered_for = Some(PATIENCE)));
-        assert!(!runs_all(&others, &deployment, |it| (it.offered_for, it.split) = (Some(PATIENCE), Split::Layers)));
+        deployment.considered.insert(OWN, 100);
+        assert!(runs_all(&others, &deployment, |_| ()));
+        assert!(!runs_all(&others, &deployment, |it| it.offered_bytes = 50), "the plan was made for another offer");
 
         deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
-        assert!(!runs_all(&own, &deployment, |it| it.offered_for = Some(Duration::MAX)));
+        assert!(!runs_all(&own, &deployment, |_| ()));
         assert!(runs_all(&own, &deployment, |it| it.node = NodeId(1)), "a restarted node serves the old layout");
     }
 
@@ -248,7 +231,7 @@ pub(super) mod tests {
     #[test]
     fn a_node_without_memory_for_one_layer_ends_only_if_it_is_alone() {
         let ends = |members: &[u64]| {
-            let tiny = |it: Situation<'_>| Situation { fits_whole: false, fits_a_layer: false, ..it }.is_hopeless();
+            let tiny = |it: Situation<'_>| Situation { fits_whole: false, ..it }.is_hopeless(false);
             with(&mesh(members, None), &Deployment::default(), tiny)
         };
         assert!(ends(&[2]) && !ends(&[1, 2]));
@@ -258,14 +241,10 @@ pub(super) mod tests {
     fn a_small_node_ends_only_if_it_starts_under_an_expert_split() {
         let (state, mut deployment) = (mesh(&[2], None), Deployment::default());
         let ends = |deployment: &Deployment, split, fits_whole| {
-            with(&state, deployment, |it| Situation { split, fits_whole, ..it }.is_hopeless())
+            with(&state, deployment, |it| Situation { split, fits_whole, ..it }.is_hopeless(true))
         };
         assert!(ends(&deployment, Split::Experts, false));
         assert!(!ends(&deployment, Split::Experts, true) && !ends(&deployment, Split::Auto, false));
-        let running = |it: Situation<'_>| {
-            Situation { split: Split::Experts, fits_whole: false, offered_for: Some(PATIENCE), ..it }.is_hopeless()
-        };
-        assert!(!with(&state, &deployment, running));
         deployment.stages = stages(&[(2, 0, 0..1, Precision::Q4)]);
         assert!(!ends(&deployment, Split::Experts, false), "its stage serves until the leader replaces it");
     }

@@ -1,18 +1,21 @@
 //! The memory limit that hosting follows while other programs need the machine.
 //!
 //! The leader sees the same [`Allowance`] and usually moves experts to peers within seconds. A lower limit therefore stops
-//! growth at once, but is enforced by paging only after a grace period. [`Tracker`] is pure, and [`follow`] drives it.
+//! growth at once, but is enforced by paging only after a grace period.
 
-use std::convert::Infallible;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
-use tokio::time::timeout_at;
+use coel_store::{NodeId, Precision};
 
-use crate::placement::Allowance;
+use super::Role;
+use crate::budget::Offer;
+use crate::placement::{Allowance, Liveness, MeshContext, MeshFacts, ModelFacts};
 
 /// How long the leader has to bring the node within a lower limit before the node pages the excess.
 const GRACE: Duration = Duration::from_secs(4);
+/// A node counts as full if fewer experts than this would still fit its allowance.
+const SLACK_EXPERTS: u64 = 4;
 
 /// What memory pressure demands of hosting. The default is no pressure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,13 +38,13 @@ impl Limit {
 
 /// Derives the [`Limit`] from successive allowances.
 #[derive(Debug, Default)]
-struct Tracker {
+pub(super) struct Tracker {
     memory_bytes: Option<u64>,
     grace_ends: Option<Instant>,
 }
 
 impl Tracker {
-    fn observe(&mut self, allowance: Allowance, now: Instant) -> Limit {
+    pub fn observe(&mut self, allowance: Allowance, now: Instant) -> Limit {
         let Allowance { memory_bytes, critical, .. } = allowance;
         if memory_bytes.unwrap_or(u64::MAX) < self.memory_bytes.unwrap_or(u64::MAX) {
             // A limit that keeps falling does not extend a running grace period.
@@ -53,28 +56,28 @@ impl Tracker {
     }
 }
 
-/// Keeps `limit` up to date.
-pub(super) async fn follow(
-    mut allowances: watch::Receiver<Allowance>,
-    mut adapter_bytes: watch::Receiver<u64>,
-    limit: watch::Sender<Limit>,
-) -> Infallible {
-    let mut tracker = Tracker::default();
-    loop {
-        let now = tracker.observe(*allowances.borrow_and_update(), Instant::now());
-        let now = Limit { adapter_bytes: *adapter_bytes.borrow_and_update(), ..now };
-        limit.send_if_modified(|limit| std::mem::replace(limit, now) != now);
-        let either = async {
-            tokio::select! { changed = allowances.changed() => changed, changed = adapter_bytes.changed() => changed }
+/// The members whose experts fill or exceed their allowance. Many machines have an allowance that constrains nothing.
+pub fn short_members(facts: &MeshFacts, context: &MeshContext) -> BTreeSet<NodeId> {
+    let Some(ModelFacts { id, sizes, .. }) = &facts.model else { return BTreeSet::new() };
+    let deployment = context.extensions.deployment(*id);
+    let slack = SLACK_EXPERTS * sizes.largest_expert_bytes(Precision::Exact);
+    let short = context.allowances.iter().filter_map(|(&node, allowance)| {
+        let member = facts.members.get(&node).filter(|member| member.liveness != Liveness::Down)?;
+        let (offer, memory_bytes) = (member.offer.as_deref()?, allowance.memory_bytes?);
+        let room = if deployment.is_staged() || offer.trunk.is_none() {
+            let fixed = deployment.stages_of(node).map(|(_, stage)| {
+                let range = sizes.of_range(Role::of(stage, sizes.spec()).layers(sizes.spec()));
+                range.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), stage.trunk)
+            });
+            fixed.fold(memory_bytes, u64::saturating_sub)
+        } else {
+            sizes.offered_memory(&Offer { memory_bytes, ..offer.clone() })?
         };
-        let changed = match tracker.grace_ends {
-            Some(ends) => timeout_at(ends.into(), either).await.unwrap_or(Ok(())),
-            None => either.await,
-        };
-        if changed.is_err() {
-            return std::future::pending().await;
-        }
-    }
+        let assigned = facts.state.placement.as_ref()?.of(node);
+        let bytes: u64 = assigned.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
+        (bytes + slack > room).then_some(node)
+    });
+    short.collect()
 }
 
 #[cfg(test)]

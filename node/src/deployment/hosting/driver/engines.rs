@@ -1,0 +1,271 @@
+//! Starts, reads and stops engines, and changes their trunks and KV pools.
+
+use std::time::Duration;
+
+use coel_model::kernels::fault::DeviceFault;
+use coel_model::serve::device::{self, Device, DeviceError};
+use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
+use coel_model::serve::scratch::gpu_memory;
+use coel_model::serve::setup::EngineSetup;
+use coel_store::{Precision, RunningStage, Stage};
+use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::super::blobs::trunk_parts;
+use super::super::is_gpu;
+use super::super::machine::{EngineStart, EngineState, Role};
+use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
+use crate::base::system::{run_blocking, trim_heap};
+use crate::budget::DeviceOffer;
+use crate::config::Size;
+
+/// Batches after which an engine that started with a remembered speed measures its own.
+const BATCHES_UNMEASURED_MAX: u64 = 4096;
+/// Requests are not waited for once the engines have been idle for so long: their clients do not read.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+const STALL_PERIOD: Duration = Duration::from_millis(100);
+
+/// Tells a GPU's own faults, which another try would meet again, from the others.
+fn engine_fault(device: Device, error: EngineError) -> Stop {
+    use EngineError::{Failed, Panicked, Start, Stopped};
+    match error {
+        EngineError::Fault(DeviceFault::Full { .. }) => Stop::Device(Fault::DeviceFull, error.to_string()),
+        EngineError::Device(error) if is_gpu(device) => Stop::Device(Fault::Device, error.to_string()),
+        EngineError::Fault(_) | Start(_) | Panicked(_) | Failed(_) | Stopped if is_gpu(device) => {
+            Stop::Device(Fault::Device, format!("{device} cannot be used: {error}"))
+        }
+        error => HostingError::load("the trunk", error).into(),
+    }
+}
+
+async fn resize_kv(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
+    engine.resize_kv(tokens).await?;
+    let max_model_len = tokens.min(engine.config().max_position_embeddings);
+    info!(tokens, size = %Size(engine.memory().kv_bytes_reserved), max_model_len, "KV cache");
+    Ok(())
+}
+
+impl Driver {
+    pub(super) fn engines(&self) -> Vec<Hosted> {
+        [self.node.loaded.hosted(), self.waiting.borrow().clone()].concat()
+    }
+
+    pub(super) fn engine(&self, index: u8) -> Hosted {
+        self.engines().into_iter().find(|model| model.device == index).expect("the machine names only started engines")
+    }
+
+    fn is_serving(&self, index: u8) -> bool {
+        self.waiting.borrow().iter().all(|model| model.device != index)
+    }
+
+    pub(super) fn engine_states(&self) -> Vec<EngineState> {
+        let each = self.engines().into_iter().map(|Hosted { device: index, role, sizes, engine, trunk, .. }| {
+            let ((held, paged), offload) = (self.node.loaded.held_on(index), engine.offload_stats());
+            EngineState {
+                index,
+                role,
+                sizes,
+                trunk,
+                is_serving: self.is_serving(index),
+                ledger: engine.memory(),
+                peak_bytes: self.node.loaded.peak_bytes(index),
+                kv_tokens: engine.kv_tokens(),
+                pool: engine.activity(),
+                cache_bytes: offload.budget_bytes,
+                gpu_expert_bytes: offload.device.budget_bytes,
+                held,
+                paged,
+            }
+        });
+        each.collect()
+    }
+
+    pub(super) async fn probe(&self, devices: Vec<Device>) -> Result<Event, Stop> {
+        let (meta, executor) = (self.meta()?, self.settings.request.executor);
+        self.node.offer.set_disk(self.node.disk().offered_bytes(meta.id).await);
+        let probe = move |wanted| {
+            let device = device::select(wanted, executor)?.device;
+            Ok((device, gpu_memory(device, executor, Some(meta.sizes.spec()))))
+        };
+        let probed = run_blocking(move || devices.into_iter().map(probe).collect::<Result<_, DeviceError>>()).await;
+        probed.map(Event::Probed).map_err(|error| Stop::Device(Fault::Device, error.to_string()))
+    }
+
+    pub(super) async fn start_engine(&self, start: EngineStart) -> Result<Event, Stop> {
+        let EngineStart { index, device, role, sizes, trunk, limits, kv_tokens, gpu_expert_bytes, reuses_speed } =
+            start;
+        let (node, meta, failed) = (&self.node, self.meta()?, |error| engine_fault(device, error));
+        let (spec, setup) =
+            (sizes.spec().clone(), EngineSetup::default().with_executor(self.settings.request.executor));
+        let setup = match &role {
+            Role::Whole => setup,
+            Role::Stage(layers) => setup.with_layers(layers.clone()),
+            Role::NoLayers => setup.without_layers(),
+        };
+        let options = EngineOptions {
+            kv_tokens: sizes.kv_tokens(limits.kv_tokens),
+            kv: limits.kv,
+            rows_max: (node.rows_max)(meta.config.hidden_size, meta.config.num_experts_per_tok),
+            low_priority: node.low_priority,
+            device_expert_bytes: gpu_expert_bytes,
+            ..EngineOptions::default()
+        };
+        let mut started = self.started.clone().lock_owned().await;
+        let start = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
+        let engine = run_blocking(start).await.map_err(failed)?;
+        engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
+        let model = Hosted { device: index, role, meta, sizes, engine, trunk };
+        self.waiting.send_modify(|waiting| waiting.push(model.clone()));
+        if kv_tokens > 0 {
+            resize_kv(&model.engine, kv_tokens).await.map_err(failed)?;
+        }
+        match node.loaded.remembered().speeds.remove(&index).filter(|(known, _)| *known == device && reuses_speed) {
+            Some((_, speed)) => Ok(Event::Started(speed)),
+            None => self.measure(&model).await.map(Event::Started).map_err(failed),
+        }
+    }
+
+    async fn measure(&self, Hosted { device, engine, .. }: &Hosted) -> Result<DeviceOffer, EngineError> {
+        let mut measured = DeviceOffer::default();
+        measured.speed = Some(engine.measure_speed().await?.into());
+        measured.set_prefill_speedup(engine.prefill_speedup());
+        self.node.loaded.remember(|known| _ = known.speeds.insert(*device, (engine.device(), measured.clone())));
+        Ok(measured)
+    }
+
+    /// An engine tracks its speed at work only once it has measured it. One that is much used catches up on that while it is idle.
+    pub(super) async fn measure_when_idle(&self) {
+        for model in self.node.loaded.hosted() {
+            let (engine, activity) = (&model.engine, model.engine.activity());
+            let is_idle = activity.pages_used == 0 && !engine.is_busy();
+            if engine.speed().is_none() && activity.batches > BATCHES_UNMEASURED_MAX && is_idle {
+                // The machine is told of a stopped engine.
+                let _ = self.measure(&model).await;
+            }
+        }
+    }
+
+    /// Waits until the engines' memory is free.
+    pub(super) async fn stop_engines(&self) {
+        if let Some(engine) = self.node.loaded.stopped() {
+            warn!(fault = engine.fault(), "a compute thread has stopped; restarting the model's engines");
+        }
+        self.node.loaded.clear();
+        self.waiting.send_replace(Vec::new());
+        let mut started = self.started.lock().await;
+        if !started.is_empty() {
+            join_all(started.iter().map(Engine::shut_down)).await;
+            started.clear();
+            run_blocking(trim_heap).await;
+        }
+    }
+
+    pub(super) async fn await_requests(
+        &self,
+        index: u8,
+        tokens: usize,
+        ended: impl Future<Output = ()>,
+    ) -> Result<(), Stop> {
+        self.node.loaded.kv_holds().set_ceiling(index, Some(tokens));
+        let stalled = async {
+            let mut busy_at = Instant::now();
+            while busy_at.elapsed() < STALLED_AFTER {
+                sleep(STALL_PERIOD).await;
+                if self.engines().iter().any(|model| model.engine.is_busy()) {
+                    busy_at = Instant::now();
+                }
+            }
+        };
+        self.interruptible(async {
+            tokio::select! { () = ended => {} () = stalled => {} }
+        })
+        .await
+    }
+
+    pub(super) async fn set_kv_pool(&self, index: u8, tokens: Option<usize>) -> Result<(), HostingError> {
+        let resized = match tokens {
+            Some(tokens) => resize_kv(&self.engine(index).engine, tokens).await,
+            None => Ok(()),
+        };
+        self.node.loaded.kv_holds().set_ceiling(index, None);
+        if self.node.loaded.running().borrow().contains_key(&index) {
+            self.announce(index);
+        }
+        resized.map_err(|error| HostingError::load("the KV cache", error))
+    }
+
+    pub(super) async fn flush_prefix_cache(&self, index: u8) {
+        let engine = self.engine(index).engine;
+        let pool = engine.activity();
+        let bytes = engine.memory().kv_bytes_reserved / pool.pages as u64 * pool.pages_cached as u64;
+        match engine.resize_kv(engine.kv_tokens()).await {
+            Ok(()) => {
+                self.node.loaded.note_prefix_cache_flushed(bytes);
+                info!(size = %Size(bytes), "memory pressure: flushed the prefix cache");
+            }
+            Err(error) => warn!(%error, "cannot flush the prefix cache"),
+        }
+        run_blocking(trim_heap).await;
+    }
+
+    pub(super) fn announce(&self, index: u8) {
+        if let Hosted { role: Role::Stage(layers), engine, trunk, .. } = self.engine(index) {
+            let stage = Stage::new(layers.start as u16..layers.end as u16, trunk);
+            let kv_tokens = self.node.loaded.kv_tokens_offered(&engine);
+            self.node.loaded.set_running(index, RunningStage::new(stage, kv_tokens as u64));
+        }
+    }
+
+    pub(super) async fn fetch_trunk(&self, Hosted { meta, role, trunk, .. }: &Hosted) -> Result<(), Stop> {
+        let (parts, state) = (trunk_parts(meta, role, *trunk), self.node.view.state());
+        let each: Vec<_> = parts.iter().map(|part| self.node.hold(part, &state, meta)).collect();
+        Ok(self
+            .interruptible(stream::iter(each).buffer_unordered(self.node.fetches_max()).try_collect::<()>())
+            .await??)
+    }
+
+    /// The old trunk is freed before the new one is read, so the budget holds throughout.
+    pub(super) async fn load_trunk(&self, index: u8, trunk: Precision) -> Result<(), Stop> {
+        let (before, loaded) = (self.engine(index), &self.node.loaded);
+        let model = Hosted { trunk, ..before.clone() };
+        if self.is_serving(index) {
+            model.engine.unload_trunk().await.map_err(|error| HostingError::load("the trunk", error))?;
+            loaded.set_model(model.clone());
+            return self.read_trunk(&model).await.inspect_err(|_| loaded.set_model(before));
+        }
+        self.waiting.send_modify(|all| all.iter_mut().filter(|it| it.device == index).for_each(|it| it.trunk = trunk));
+        if model.role != Role::NoLayers {
+            self.counting(self.read_trunk(&model)).await?;
+        }
+        self.waiting.send_modify(|waiting| waiting.retain(|other| other.device != index));
+        loaded.set_model(model);
+        Ok(())
+    }
+
+    async fn read_trunk(&self, model: &Hosted) -> Result<(), Stop> {
+        let (node, Hosted { meta, engine, role, trunk: precision, .. }) = (&self.node, model);
+        let (bytes, state) = (model.sizes.trunk_bytes(*precision), node.view.state());
+        let mut reserved = node.loaded.reservations().take_anyway(bytes);
+        // Parts arrive while others are read. On a nearly full disk, each has to make room for the next.
+        let ahead = async { if node.disk_is_tight(bytes) { Ok(()) } else { self.fetch_trunk(model).await } };
+        let read = async {
+            let mut trunk = Vec::new();
+            for part in trunk_parts(meta, role, *precision) {
+                trunk.push(self.interruptible(node.get(&part, &state, meta)).await??);
+            }
+            Ok(trunk)
+        };
+        let ((), trunk) = tokio::try_join!(ahead, read)?;
+        // An engine that loads its first trunk is not in the ledger yet.
+        if self.is_serving(model.device) {
+            reserved.hand_over();
+        }
+        engine.load_trunk(trunk).await.map_err(|error| engine_fault(engine.device(), error))?;
+        run_blocking(trim_heap).await;
+        let name = state.models.get(&meta.id).map(|model| model.name.as_str());
+        info!(model = name, device = engine.class(), trunk = %Size(bytes), %precision, "trunk loaded");
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! Moves experts into and out of memory, within the budget that the machine gives. A paged expert was verified just before.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coel_model::kernels::fault::DeviceFault;
+use coel_model::serve::engine::EngineError;
+use coel_model::weights::tensors::Tensors;
+use coel_store::{Blobs, ExpertId, Precision, State};
+use coel_transfer::exact::mapped_tensors;
+use futures::future::{join_all, try_join_all};
+use futures::{StreamExt, stream};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::super::machine::{ExpertBudget, ExpertLoad};
+use super::super::{ENGINE_JOBS, WantedPart, steps};
+use super::{Driver, Fault, Hosted, HostingError, Stop};
+use crate::base::ids;
+use crate::base::system::{run_blocking, trim_heap};
+use crate::placement::Popularity;
+
+/// How long the cache may take to return memory. The batches that need it now are computed long before.
+const SHRINK_DEADLINE: Duration = Duration::from_secs(10);
+
+pub(super) async fn set_cache(model: &Hosted, bytes: u64) -> Result<(), HostingError> {
+    let resized = model.engine.set_disk_cache_bytes(bytes).await;
+    resized.map_err(|error| HostingError::load("the cache of experts on disk", error))
+}
+
+async fn engine_drop(model: &Hosted, expert: ExpertId) -> Result<(), HostingError> {
+    let dropped = model.engine.drop_expert(ids::to_model(expert)).await;
+    dropped.map(drop).map_err(|error| HostingError::load(format!("expert {expert}"), error))
+}
+
+impl Driver {
+    /// An expert that fails does not hold up the others.
+    pub(super) async fn load_experts(
+        &self,
+        model: &Hosted,
+        loads: Vec<ExpertLoad>,
+        budget: &ExpertBudget,
+    ) -> Result<(), Stop> {
+        let state = self.node.view.state();
+        let paged: BTreeSet<_> = loads.iter().filter(|load| load.is_paged).map(|load| load.expert).collect();
+        let mut order: Vec<_> = loads.iter().map(|load| (load.expert, load.precision)).collect();
+        let counts = state.models.get(&model.meta.id).map(|registered| registered.popularity.clone());
+        steps::likeliest_first(&mut order, &self.node.traffic.uses(), &Popularity::new(counts.unwrap_or_default()));
+        let each = order.into_iter().map(|(expert, precision)| {
+            self.load_expert(&state, model, ExpertLoad { expert, precision, is_paged: paged.contains(&expert) }, budget)
+        });
+        let loaded: Vec<_> = stream::iter(each).buffer_unordered(self.node.fetches_max()).collect().await;
+        run_blocking(trim_heap).await;
+        // Of several errors always the same one, so that it is logged once.
+        let first = loaded.into_iter().filter_map(Result::err).min_by_key(|stop| match stop {
+            Stop::Device(..) => (0, String::new()),
+            Stop::Interrupted => (1, String::new()),
+            Stop::Failed(error) => (2, error.to_string()),
+        });
+        first.map_or(Ok(()), Err)
+    }
+
+    async fn load_expert(
+        &self,
+        state: &State,
+        model: &Hosted,
+        load: ExpertLoad,
+        budget: &ExpertBudget,
+    ) -> Result<(), Stop> {
+        let (node, Hosted { meta, engine, .. }, ExpertLoad { expert, precision, is_paged }) = (&self.node, model, load);
+        let (wanted, reservations) = (WantedPart::expert(meta, expert, precision)?, node.loaded.reservations());
+        let size = |precision| meta.sizes.expert_bytes(expert, precision);
+        let largest = Precision::ALL.into_iter().map(size).max().unwrap_or(0);
+        let _tight = if node.disk_is_tight(largest) { Some(self.disk.lock().await) } else { None };
+        // A download takes no memory, so it needs no slot.
+        self.interruptible(node.hold(&wanted, state, meta)).await??;
+        let _slot = self.interruptible(self.loads.acquire()).await?;
+        if is_paged {
+            node.checked(&wanted, state, meta, Blobs::verify).await?;
+            let (tensors, _resizing) = (self.map_verified(&wanted)?, self.exchange.lock().await);
+            self.page(model, expert, precision, tensors).await?;
+            return Ok(set_cache(model, budget.cache_bytes(&engine.memory(), reservations.bytes())).await?);
+        }
+        let (before, bytes) = (node.loaded.held().get(&expert).copied(), size(precision));
+        let (pages, most) = (engine.offload_stats().budget_bytes > 0, budget.ledger_bytes_max);
+        let total = || engine.memory().total() + bytes;
+        let exchanging = if before.is_some() || pages { Some(self.exchange.lock().await) } else { None };
+        let is_spare = || steps::stays_elsewhere(&node.view.state(), expert, node.view.node(), &node.view.down());
+        if pages {
+            let rest = budget.cache_bytes(&engine.memory(), bytes);
+            let why = || format!("the experts on disk need more than {rest} bytes of memory all the time");
+            let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
+            shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
+        } else if before.is_some() && total() > most && is_spare() {
+            // An only replica stays, and exceeds the budget for as long as the exchange takes.
+            self.drop_experts(model, &[expert]).await?;
+        }
+        let mut reserved = match reservations.take(bytes, |others| total() + others <= most).await {
+            Some(reserved) => reserved,
+            None if exchanging.is_some() => reservations.take_anyway(bytes),
+            None => return Err(HostingError::Room { what: wanted.what, total: total(), budget: most }.into()),
+        };
+        let blobs = node.get(&wanted, state, meta).await?;
+        reserved.hand_over();
+        engine.load_expert(ids::to_model(expert), blobs).await.map_err(|error| match error {
+            EngineError::Fault(DeviceFault::Full { .. }) => {
+                self.interrupt.send_replace(true);
+                Stop::Device(Fault::DeviceFull, HostingError::load(&wanted.what, error).to_string())
+            }
+            error => HostingError::load(&wanted.what, error).into(),
+        })?;
+        drop(reserved);
+        node.loaded.add(expert, precision);
+        if let Some(before) = before {
+            debug!(%expert, from = %before, to = %precision, "exchanged");
+        }
+        Ok(())
+    }
+
+    /// An expert is no longer listed by the time the engine forgets it.
+    pub(super) async fn drop_experts(&self, model: &Hosted, experts: &[ExpertId]) -> Result<(), HostingError> {
+        for batch in experts.chunks(ENGINE_JOBS) {
+            batch.iter().for_each(|expert| self.node.loaded.remove(*expert));
+            let dropped = join_all(batch.iter().map(|&expert| engine_drop(model, expert))).await;
+            dropped.into_iter().collect::<Result<(), _>>()?;
+        }
+        if experts.len() > 1 {
+            run_blocking(trim_heap).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn drop_missing(&self, model: &Hosted) -> Result<(), HostingError> {
+        let (held, paged) = self.node.loaded.held_on(model.device);
+        let (blobs, manifest) = (self.node.blobs.clone(), model.meta.manifest.clone());
+        let is_gone = move |expert: &ExpertId| {
+            let slices = manifest.experts.get(expert).zip(held.get(expert));
+            let mut needed = slices.and_then(|(slices, precision)| slices.at(*precision)).into_iter().flatten();
+            needed.any(|(_, blob)| !blobs.has(&blob.id))
+        };
+        let gone: Vec<_> = run_blocking(move || paged.iter().copied().filter(is_gone).collect()).await;
+        self.drop_experts(model, &gone).await
+    }
+
+    pub(super) async fn begin_paging(
+        &self,
+        model: &Hosted,
+        experts: &[(ExpertId, Precision)],
+        budget: &ExpertBudget,
+    ) -> Result<(), HostingError> {
+        let (mut mapped, state) = (Vec::new(), self.node.view.state());
+        for &(expert, precision) in experts {
+            let wanted = WantedPart::expert(&model.meta, expert, precision)?;
+            self.node.checked(&wanted, &state, &model.meta, Blobs::verify).await?;
+            mapped.push(self.map_verified(&wanted)?);
+        }
+        for &(expert, _) in experts {
+            engine_drop(model, expert).await?;
+        }
+        set_cache(model, budget.cache_bytes(&model.engine.memory(), 0)).await?;
+        for (&(expert, precision), tensors) in experts.iter().zip(mapped) {
+            self.page(model, expert, precision, tensors).await?;
+        }
+        Ok(())
+    }
+
+    /// Downloads nothing, so an expert without intact files stays in memory.
+    pub(super) async fn page_out(&self, model: &Hosted, experts: &[(ExpertId, Precision)]) -> Result<(), HostingError> {
+        let page = |(expert, precision)| async move {
+            let wanted = WantedPart::expert(&model.meta, expert, precision)?;
+            let blobs = wanted.blobs()?;
+            let checks = blobs.iter().map(|(_, entry)| self.node.fetcher.held(&wanted.what, entry, Blobs::verify));
+            let is_intact = join_all(checks).await.iter().all(|checked| matches!(checked, Ok(Some(()))));
+            let Some(Ok(tensors)) = is_intact.then(|| self.map_verified(&wanted)) else { return Ok(()) };
+            self.page(model, expert, precision, tensors).await
+        };
+        for batch in experts.chunks(ENGINE_JOBS) {
+            try_join_all(batch.iter().copied().map(page)).await?;
+        }
+        run_blocking(trim_heap).await;
+        Ok(())
+    }
+
+    async fn page(
+        &self,
+        model: &Hosted,
+        expert: ExpertId,
+        at: Precision,
+        tensors: Tensors,
+    ) -> Result<(), HostingError> {
+        let paged = model.engine.load_expert_tensors_on_disk(ids::to_model(expert), tensors).await;
+        paged.map_err(|error| HostingError::load(format!("expert {expert}"), error))?;
+        self.node.loaded.add_paged(expert, at);
+        Ok(())
+    }
+
+    /// The tensors of an expert whose files were just verified.
+    fn map_verified(&self, wanted: &WantedPart<'_>) -> Result<Tensors, HostingError> {
+        let failed = |why: String| HostingError::load(&wanted.what, why);
+        let mut mapped =
+            wanted.blobs()?.into_iter().map(|(_, entry)| mapped_tensors(&self.node.blobs, entry, &wanted.what));
+        let main = mapped.next().unwrap_or_else(|| Err("it has no blobs".into())).map_err(failed)?;
+        let Some(refine) = mapped.next() else { return Ok(main) };
+        main.with_refine(refine.map_err(failed)?).map_err(|error| failed(error.to_string()))
+    }
+}

@@ -1,0 +1,256 @@
+//! Carries out the actions of the hosting [`Machine`], and tells it what happens. No decision is made here.
+
+mod engines;
+mod experts;
+mod progress;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_model::serve::engine::Engine;
+use coel_store::{Command, Replicated};
+use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, info_span};
+
+use super::broker::Lease;
+use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
+use super::{Hosted, HostingError, HostingHandles, Settings};
+use crate::budget::LOADS_MAX;
+use crate::catalog::registry::ModelMeta;
+use crate::placement::model_to_serve;
+
+/// How often the machine is told of time, liveness, adverts and stopped compute threads.
+const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
+
+/// The resources of one model's hosting.
+struct Driver {
+    node: HostingHandles,
+    settings: Settings,
+    lease: Lease,
+    /// Whether the machine wants the running action abandoned.
+    interrupt: watch::Sender<bool>,
+    /// The engines that are not in [`Loaded`](super::Loaded) yet, because they wait for their trunks.
+    waiting: watch::Sender<Vec<Hosted>>,
+    /// Every engine that holds memory. The lock is held while one starts, so a stop that interrupts the start still finds it.
+    started: Arc<Mutex<Vec<Engine>>>,
+    /// Slots for experts that are being loaded.
+    loads: Semaphore,
+    /// Held while both forms of an expert are in memory, and while the cache is resized.
+    exchange: Mutex<()>,
+    /// Held while an expert is fetched to a nearly full disk, so that what it replaces goes before the next one comes.
+    disk: Mutex<()>,
+}
+
+/// Why an action did not complete.
+enum Stop {
+    Interrupted,
+    Failed(HostingError),
+    Device(Fault, String),
+}
+
+impl From<HostingError> for Stop {
+    fn from(error: HostingError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Hosts the view's model within its share of the node. After `stop` it frees all that it holds, and may then be called again.
+pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: CancellationToken) {
+    let devices = settings.devices.iter().copied().zip(settings.broker.devices()).collect();
+    let is_store_only = node.offer.get().store_only;
+    let setup = Setup { request: settings.request, devices, split: settings.split, is_store_only };
+    let (interrupt, waiting, started, exchange, disk) = Default::default();
+    let (lease, loads) = (settings.broker.lease(), Semaphore::new(LOADS_MAX));
+    let driver = Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk };
+    let HostingHandles { loaded, offer, .. } = &driver.node;
+    let mut machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        () = driver.drive(&mut machine) => {}
+        never = driver.node.prefetch(), if !is_store_only => match never {},
+    }
+    loaded.remember(|known| known.trunk = machine.last_trunk());
+    offer.withdraw();
+    driver.stop_engines().await;
+    loaded.adapters().evict_unused(0);
+    loaded.set_budgets(Vec::new());
+    loaded.set_share_bytes(0);
+    loaded.set_bytes(0, 0);
+    loaded.set_problem(None);
+}
+
+impl Driver {
+    fn surroundings(&self, log_changes: u64) -> Surroundings {
+        let (view, adapters) = (&self.node.view, self.node.loaded.adapters());
+        let (mut facts, mut context) = (view.facts(), view.context());
+        Replicated { state: facts.state, extensions: context.extensions, .. } =
+            view.log().replicated().borrow().clone();
+        let stopped = self.engines().into_iter().find(|model| model.engine.is_stopped());
+        Surroundings {
+            facts,
+            context,
+            log_changes,
+            leased_bytes: self.lease.bytes(),
+            unleased_bytes: self.lease.unleased_bytes(),
+            adapter_bytes: *adapters.reserved().borrow(),
+            adapter_bytes_loaded: adapters.loaded_bytes(),
+            lost_engine: stopped
+                .map(|model| model.engine.fault().unwrap_or_else(|| "it has stopped, see the log".into())),
+        }
+    }
+
+    /// Runs until the log stops.
+    async fn drive(&self, machine: &mut Machine) {
+        let HostingHandles { view, offer, loaded, .. } = &self.node;
+        let (mut log, mut allowance, mut adapters) =
+            (view.log().replicated(), offer.allowance(), loaded.adapters().reserved());
+        let (mut leases, mut event, mut log_changes) = (self.lease.changes(), Event::Done, 0);
+        loop {
+            let action = machine.next(event, self.surroundings(log_changes), &self.engine_states(), Instant::now());
+            self.interrupt.send_replace(false);
+            let mut running =
+                Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.state().epoch())));
+            let ended = loop {
+                tokio::select! {
+                    biased;
+                    ended = &mut running => break ended,
+                    changed = log.changed() => if changed.is_ok() { log_changes += 1 } else { return },
+                    Ok(()) = allowance.changed() => {}
+                    Ok(()) = adapters.changed() => {}
+                    Ok(()) = leases.changed() => {}
+                    () = sleep(OBSERVE_PERIOD) => {}
+                }
+                if machine.observe(self.surroundings(log_changes), Instant::now()) {
+                    self.interrupt.send_replace(true);
+                }
+            };
+            event = ended.unwrap_or_else(|stop| match stop {
+                Stop::Interrupted => Event::Interrupted,
+                Stop::Device(fault, why) => Event::Failed(fault, why),
+                Stop::Failed(error) => Event::Failed(error.fault(), error.to_string()),
+            });
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Runs `work` unless the machine abandons the action first. What a download has received stays on the disk.
+    async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
+        let mut interrupt = self.interrupt.subscribe();
+        tokio::select! {
+            biased;
+            _ = async { interrupt.wait_for(|is_set| *is_set).await.map(drop) } => Err(Stop::Interrupted),
+            done = work => Ok(done),
+        }
+    }
+
+    fn meta(&self) -> Result<Arc<ModelMeta>, HostingError> {
+        let known = model_to_serve(&self.node.view.state()).and_then(|(id, _)| self.node.registry.get(id));
+        known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
+    }
+
+    async fn carry_out(&self, action: Action) -> Result<Event, Stop> {
+        let (node, loaded, holds) = (&self.node, &self.node.loaded, self.node.loaded.kv_holds());
+        match action {
+            Action::Wait(time) => {
+                self.interruptible(sleep(time)).await?;
+                self.measure_when_idle().await;
+            }
+            Action::Pause(time) => sleep(time).await,
+            Action::Obtain => drop(self.interruptible(node.obtain()).await??),
+            Action::Store => node.store().await?,
+            Action::TakeInventory => {
+                node.take_inventory(&self.meta()?).await;
+                self.count();
+            }
+            Action::TrimDisk => node.make_disk_room(&*self.meta()?, 0).await,
+            Action::Probe(devices) => return self.probe(devices).await,
+            Action::GrowLease(bytes) => _ = self.lease.grow(bytes),
+            Action::SettleLease(bytes) => {
+                self.lease.shrink(bytes);
+                loaded.set_share_bytes(bytes);
+            }
+            Action::SetBudgets(budgets) if loaded.model().is_some() => loaded.change_budgets(budgets),
+            Action::SetBudgets(budgets) => loaded.set_budgets(budgets),
+            Action::Offer(offering) => self.offer(*offering),
+            Action::Withdraw => node.offer.withdraw(),
+            Action::Start(start) => return self.start_engine(*start).await,
+            Action::StopEngines => self.stop_engines().await,
+            Action::AwaitRequests(tokens) => self.await_requests(0, tokens, holds.until_present_ended()).await?,
+            Action::AwaitLongRequests(index, tokens) => {
+                self.await_requests(index, tokens, holds.until_within(tokens)).await?
+            }
+            Action::SetKvPool(index, tokens) => self.set_kv_pool(index, tokens).await?,
+            Action::FlushPrefixCache(index) => self.flush_prefix_cache(index).await,
+            Action::FetchTrunk(index, trunk) => self.fetch_trunk(&Hosted { trunk, ..self.engine(index) }).await?,
+            Action::LoadTrunk(index, trunk) => self.load_trunk(index, trunk).await?,
+            Action::Drop(index, experts) => self.drop_experts(&self.engine(index), &experts).await?,
+            Action::DropMissing(index) => self.drop_missing(&self.engine(index)).await?,
+            Action::PageOut(index, experts) => self.page_out(&self.engine(index), &experts).await?,
+            Action::CountReleased(mut experts) => {
+                let (meta, paged) = (self.meta()?, loaded.paged());
+                experts.retain(|(expert, _)| paged.contains(expert));
+                loaded.note_paged_out(
+                    experts.len() as u64,
+                    experts.iter().map(|(it, at)| meta.sizes.expert_bytes(*it, *at)).sum(),
+                );
+            }
+            Action::BeginPaging(index, experts, budget) => {
+                self.begin_paging(&self.engine(index), &experts, &budget).await?
+            }
+            Action::SetCache(index, bytes) => experts::set_cache(&self.engine(index), bytes).await?,
+            Action::Load(index, loads, budget) => {
+                self.counting(self.load_experts(&self.engine(index), loads, &budget)).await?
+            }
+            Action::RestoreFiles(index) => self.interruptible(node.restore_files(&self.engine(index))).await??,
+            Action::Announce(index) => self.announce(index),
+            Action::EvictAdapters(bytes) => loaded.adapters().evict_unused(bytes),
+            Action::SetProblem(problem) => loaded.set_problem(problem),
+            Action::GiveUp { why, is_device_fault } => self.give_up(why, is_device_fault).await?,
+        }
+        Ok(Event::Done)
+    }
+
+    fn offer(&self, Offering { load, share, granted, memory_bytes, trunk, is_trunk_fixed, stages }: Offering) {
+        let offer = &self.node.offer;
+        offer.set_limits(&granted, memory_bytes);
+        if let Some(speed) = stages.devices[0].speed {
+            offer.set_speed(speed);
+        }
+        match trunk {
+            Some(trunk) if is_trunk_fixed => offer.fix_trunk(trunk),
+            Some(trunk) => offer.set_trunk(trunk),
+            None => offer.clear_trunk(),
+        }
+        offer.set_stage_offer(stages);
+        offer.set_basis(load, share);
+        if let Ok(meta) = self.meta() {
+            self.settings.broker.note_offer(meta.id, memory_bytes);
+        }
+    }
+
+    /// Ends the node if it is of no use for any model.
+    async fn give_up(&self, why: String, is_device_fault: bool) -> Result<(), HostingError> {
+        let HostingHandles { view, lifecycle, newcomer, .. } = &self.node;
+        let registered = view.unscoped().state().models.keys().copied().collect();
+        if !self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered) {
+            return Ok(());
+        }
+        // A joiner does not stay on as a member that never becomes ready, unless the quorum may need its vote.
+        if *newcomer && !view.log().voters().borrow().contains(&view.node()) {
+            lifecycle.set_leaving(true);
+            while let Err(error) = view.propose(Command::Leave { node: view.node() }).await {
+                self.node.loaded.set_problem(Some(HostingError::Leave(error).to_string()));
+                sleep(super::RETRY).await;
+                if !view.is_caught_up(&view.state()) {
+                    break;
+                }
+            }
+            lifecycle.set_left();
+        }
+        lifecycle.fail(why);
+        std::future::pending().await
+    }
+}

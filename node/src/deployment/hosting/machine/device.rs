@@ -1,0 +1,149 @@
+//! One engine's part of a pass: the order of its steps, and the memory that it may use.
+
+use std::cmp::Ordering;
+
+use super::super::{HeldExperts, is_gpu, steps};
+use super::{Action, EngineState, Machine, Role};
+use crate::config::Limits;
+use crate::placement::ModelFacts;
+
+/// One decision about one engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeviceStep {
+    FirstTrunk,
+    DropUnassigned,
+    FitKvPool,
+    FlushPrefixCache,
+    /// Pages the next batch of experts that exceed the budget or the limit. It has the number left before the last batch.
+    PageExcess(usize),
+    GrowCache,
+    /// Offers the trunk that suits the mesh, if it compares so to the offered one.
+    ReconsiderTrunk(Ordering),
+    SwapTrunk,
+    BeginPaging,
+    LoadExperts,
+    EndPaging,
+    Announce,
+}
+
+use DeviceStep as S;
+
+impl DeviceStep {
+    /// The phases of a pass. Every device frees memory before any downloads. A larger trunk and KV pool are optional, so they come last.
+    pub const PASS: [&[Self]; 4] = [
+        &[S::FirstTrunk],
+        &[S::DropUnassigned, S::FitKvPool, S::FlushPrefixCache, S::PageExcess(usize::MAX)],
+        &[S::ReconsiderTrunk(Ordering::Less), S::FitKvPool, S::SwapTrunk, S::BeginPaging, S::LoadExperts, S::EndPaging],
+        &[S::ReconsiderTrunk(Ordering::Greater), S::FitKvPool, S::SwapTrunk, S::Announce],
+    ];
+    /// What frees memory for another model.
+    pub const SHRINK: &[Self] =
+        &[S::DropUnassigned, S::FitKvPool, S::SwapTrunk, S::PageExcess(usize::MAX), S::GrowCache];
+}
+
+impl EngineState {
+    pub(super) fn bytes_of(&self, experts: &HeldExperts) -> u64 {
+        experts.iter().map(|(expert, precision)| self.sizes.expert_bytes(*expert, *precision)).sum()
+    }
+
+    /// Whether the device holds weights, which the first does even without layers.
+    fn is_in_use(&self) -> bool {
+        self.index == 0 || self.role != Role::NoLayers
+    }
+}
+
+/// An engine beside what the log assigns to it.
+pub(super) struct DeviceView<'a> {
+    pub machine: &'a Machine,
+    pub model: &'a ModelFacts,
+    pub engines: &'a [EngineState],
+    pub engine: &'a EngineState,
+    pub index: u8,
+    pub is_gpu: bool,
+    /// The limits of its ledger, without memory pressure.
+    pub limits: Limits,
+    pub is_placed: bool,
+    pub assigned: HeldExperts,
+}
+
+impl<'a> DeviceView<'a> {
+    pub fn new(machine: &'a Machine, model: &'a ModelFacts, engines: &'a [EngineState], index: u8) -> Option<Self> {
+        let (engine, facts) = (engines.iter().find(|engine| engine.index == index)?, &machine.around.facts);
+        let assigned = steps::assigned(&facts.state, model.id, facts.node);
+        let (is_placed, mut assigned) = (assigned.is_some(), assigned.unwrap_or_default());
+        // An expert is on the device that runs its layer, or else on the first.
+        assigned.retain(|expert, _| {
+            let runs = |role: &Role| matches!(role, Role::Stage(layers) if layers.contains(&expert.layer.into()));
+            machine.roles.iter().position(runs).unwrap_or(0) == usize::from(index)
+        });
+        let (is_gpu, limits) =
+            (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
+        Some(Self { machine, model, engines, engine, index, is_gpu, limits, is_placed, assigned })
+    }
+
+    /// The actions of `step`, and a step to take right after them.
+    pub fn decide(&self, step: DeviceStep) -> (Vec<Action>, Option<DeviceStep>) {
+        let actions = match step {
+            S::FirstTrunk => self.first_trunk(),
+            _ if !self.engine.is_serving || !self.engine.is_in_use() => Vec::new(),
+            S::DropUnassigned => {
+                let going = steps::to_drop(&self.assigned, &self.engine.held);
+                Vec::from_iter((!going.is_empty()).then_some(Action::Drop(self.index, going)))
+            }
+            S::FitKvPool => self.fit_kv_pool(),
+            S::FlushPrefixCache => {
+                Vec::from_iter(self.flushes_prefix_cache().then_some(Action::FlushPrefixCache(self.index)))
+            }
+            S::PageExcess(before) => return self.page_excess(before),
+            S::GrowCache => Vec::from_iter((self.engine.cache_bytes > 0).then(|| self.grow_cache())),
+            S::ReconsiderTrunk(direction) => self.reconsider_trunk(direction).unwrap_or_default(),
+            S::SwapTrunk => self.swap_trunk(),
+            S::BeginPaging => self.begin_paging(),
+            S::LoadExperts => self.load_experts(),
+            S::EndPaging => self.end_paging(),
+            S::Announce => vec![Action::Announce(self.index)],
+        };
+        (actions, None)
+    }
+
+    /// The device's part of `bytes`, in proportion to its budget.
+    fn part_of(&self, bytes: u64) -> u64 {
+        let in_use = self.engines.iter().filter(|engine| engine.is_in_use());
+        let all: u128 = in_use.map(|engine| u128::from(self.machine.budget(engine.index).net().memory_bytes)).sum();
+        (u128::from(bytes) * u128::from(self.limits.memory_bytes)).div_ceil(all.max(1)) as u64
+    }
+
+    /// `limits` without the device's part of the memory for adapters.
+    pub fn beside_adapters(&self, limits: Limits) -> Limits {
+        // What offload memory needs besides experts is subtracted from the result, and must stay.
+        let most = self.engine.sizes.memory_bytes(&limits, self.engine.trunk);
+        Limits {
+            memory_bytes: limits.memory_bytes - self.part_of(self.machine.limit().adapter_bytes).min(most),
+            ..limits
+        }
+    }
+
+    /// The device's limits with the memory that other programs and adapters leave it.
+    pub fn allowed(&self) -> Limits {
+        let (EngineState { sizes, trunk, held, .. }, limit) = (self.engine, self.machine.limit());
+        let withheld = match limit.memory_bytes {
+            Some(allowed) => sizes.memory_bytes(&self.limits, *trunk).saturating_sub(self.part_of(allowed)),
+            // The size of the shortage is not known yet, so a quarter of the experts' memory is freed.
+            None if limit.critical => self.expert_room().saturating_sub(self.engine.bytes_of(held) / 4 * 3),
+            None => 0,
+        };
+        self.beside_adapters(Limits { memory_bytes: self.limits.memory_bytes - withheld, ..self.limits })
+    }
+
+    /// The memory for experts, without memory pressure.
+    pub fn expert_room(&self) -> u64 {
+        self.engine.sizes.expert_room(&self.limits, self.engine.trunk)
+    }
+
+    /// The most that experts take on the way from those held to those assigned, once the others are dropped.
+    pub fn peak_expert_bytes(&self) -> u64 {
+        let EngineState { sizes, held, .. } = self.engine;
+        let now = self.assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
+        now.sum::<u64>().max(self.engine.bytes_of(&self.assigned))
+    }
+}

@@ -1,0 +1,232 @@
+//! Starts one engine for each device in its [role](super::roles), replaces them all when a role changes, and handles their faults.
+//!
+//! The old engines have freed their memory before new ones start. A GPU that runs out of memory is tried again with less, so the
+//! attempts end. One that cannot run the model is replaced by the CPU if the user left the choice to the node.
+
+use std::sync::Arc;
+
+use coel_store::{Precision, Stage};
+use tracing::{info, warn};
+
+use super::super::{HostingError, is_gpu};
+use super::roles::Situation;
+use super::{Action, DeviceStep, EngineStart, EngineState, Fault, Machine, Role, Step, Surroundings, Survey};
+use crate::budget::ModelSizes;
+use crate::config::Size;
+use crate::placement::ModelFacts;
+
+impl Machine {
+    fn situation<'a>(&'a self, model: &'a ModelFacts, survey: &Survey) -> Situation<'a> {
+        let Surroundings { facts, context, .. } = &self.around;
+        let own = self.own_offer().filter(|offer| offer.holds.is_some() || offer.has_all_of(model.id));
+        let kept = own.and_then(|own| self.trunk_among(&Role::Whole, &[Some(own)]));
+        Situation {
+            node: facts.node,
+            model: model.id,
+            spec: model.sizes.spec(),
+            state: &facts.state,
+            deployment: context.extensions.deployment(model.id),
+            split: self.split(),
+            devices: survey.devices.len(),
+            fits_whole: survey.whole.is_ok(),
+            is_whole: self.roles.first() == Some(&Role::Whole),
+            is_only_host: self.hosts().eq([facts.node]),
+            has_kept_trunk: survey.whole.as_ref().is_ok_and(|trunk| kept >= Some(*trunk)),
+            offered_bytes: self
+                .offered
+                .as_ref()
+                .filter(|_| survey.is_offered)
+                .map_or_else(|| survey.memory_bytes(model), |it| it.memory_bytes),
+        }
+    }
+
+    fn wanted_roles(&self, model: &ModelFacts, survey: &Survey) -> Vec<Role> {
+        self.situation(model, survey).roles(|index, stage: &Stage| {
+            let role = Role::of(stage, model.sizes.spec());
+            self.roles.get(usize::from(index)) == Some(&role)
+                || self.fits(index, &model.sizes.of_range(role.layers(model.sizes.spec())), stage.trunk)
+        })
+    }
+
+    /// Whether the device holds the trunk, the KV cache and the buffers of `sizes`.
+    fn fits(&self, index: u8, sizes: &ModelSizes, trunk: Precision) -> bool {
+        let limits = self.budget(index).net();
+        sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
+    }
+
+    /// Whether the engines run other layers than the log asks for, or one of them is lost.
+    pub(super) fn is_restart_due(&self) -> bool {
+        let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
+        started.is_some_and(|(model, survey)| {
+            self.around.lost_engine.is_some() || self.wanted_roles(model, survey) != self.roles
+        })
+    }
+
+    /// Engines start before the offer is made, so a device that does not start gets no work, and a plan knows its speed.
+    pub(super) fn start_engines(&mut self, model: &ModelFacts, engines: &[EngineState]) {
+        self.goal.is_restart_due = false;
+        let Some(survey) = self.survey.as_ref() else { return };
+        // A running node stays, since its vote may be needed to change the split back.
+        if let (Err(why), false) = (&survey.whole, survey.is_offered)
+            && self.situation(model, survey).is_hopeless(model.sizes.fits_a_layer(&self.budget(0).net()))
+        {
+            return self.give_up(why.clone(), false);
+        }
+        if self.latest.is_restart_due {
+            if let Some(fault) = self.around.lost_engine.clone() {
+                // A GPU's driver rarely recovers within a process.
+                let is_final = is_gpu(survey.devices[0]) && engines.iter().all(|engine| engine.is_serving);
+                self.fail(Fault::Passing, format!("the compute thread: {fault}"));
+                let why = format!("the compute thread: {fault}; restart the node");
+                self.actions.extend(is_final.then_some(Action::GiveUp { why, is_device_fault: true }));
+            } else {
+                self.do_first([Step::StartEngines]);
+            }
+            self.actions.push_back(Action::StopEngines);
+        } else if self.roles.is_empty() {
+            let roles = self.wanted_roles(model, survey);
+            match roles[..] {
+                [Role::Whole] => {}
+                [Role::Whole, ..] => info!("the model is not split by layers, so only {} is used", survey.devices[0]),
+                _ => survey.devices.iter().zip(&roles).for_each(|(device, layers)| info!(%device, %layers, "role")),
+            }
+            self.actions =
+                (0..).zip(&roles).filter_map(|(index, role)| self.start(model, survey, index, role)).collect();
+            self.roles = roles;
+        }
+    }
+
+    /// `None` if the budget does not even hold the engine's buffers. The node can still take requests.
+    fn start(&self, model: &ModelFacts, survey: &Survey, index: u8, role: &Role) -> Option<Action> {
+        let (layers, limits) = (role.layers(model.sizes.spec()), self.budget(index).net());
+        let (device, own) = (survey.devices[usize::from(index)], model.sizes.of_range(layers.clone()));
+        let trunk = self.planned_trunk(model, index, role).unwrap_or(Precision::Exact);
+        // The pool starts with what the layers' experts cannot need. A GPU grows it only now, and only within a budget of its own.
+        let is_bounded = !is_gpu(device) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
+        let kv_tokens = match role {
+            Role::NoLayers => 0,
+            _ if self.grows_kv() && is_bounded => {
+                own.grown_kv_tokens(&limits, trunk, own.experts_bytes(limits.experts.highest()))
+            }
+            _ => own.kv_tokens(limits.kv_tokens),
+        };
+        // The first device also holds the node's experts of other layers.
+        let sizes = Arc::new(if index == 0 { model.sizes.of_host(layers) } else { own });
+        if *role == Role::NoLayers && !self.fits(index, &sizes, trunk) {
+            return None;
+        }
+        // This is allocated at once. With the unused ends of slabs, experts take less than twice their size.
+        let gpu_expert_bytes = limits.offload_bytes.filter(|_| !sizes.experts().is_empty()).map(|_| {
+            let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk);
+            limits.fixed_budget().1.saturating_sub(fixed_bytes).min(2 * sizes.experts_bytes(Precision::Exact))
+        });
+        let (role, reuses_speed) = (role.clone(), !survey.is_offered);
+        let start =
+            EngineStart { index, device, role, sizes, trunk, limits, kv_tokens, gpu_expert_bytes, reuses_speed };
+        Some(Action::Start(Box::new(start)))
+    }
+
+    /// Decides how to go on after `action` has failed.
+    pub(super) fn failed(&mut self, action: &Action, (fault, why): (Fault, String), engines: &[EngineState]) {
+        let rest = std::mem::take(&mut self.actions);
+        if self.is_shrinking() || matches!(action, Action::Probe(_) if self.survey.is_some()) {
+            info!(error = why, "cannot change the share in place; restarting the engines");
+            return self.continue_with([Step::Retire]);
+        }
+        let engine = match action {
+            Action::LoadTrunk(index, _) | Action::Load(index, ..) => engines.iter().find(|it| it.index == *index),
+            _ => None,
+        };
+        match (action, engine, fault) {
+            (Action::FetchTrunk(_, precision), ..) => {
+                warn!(error = why, %precision, "the trunk cannot be fetched at this precision; keeping the present one");
+            }
+            (Action::Load(..) | Action::RestoreFiles(_), ..) => {
+                match engine.filter(|_| fault == Fault::DeviceFull) {
+                    Some(engine) => self.lower_budget(engine),
+                    None => self.actions = rest,
+                }
+                self.fault.get_or_insert((fault, why));
+            }
+            (Action::LoadTrunk(index, wanted), Some(engine), _) if engine.is_serving => {
+                if *wanted == engine.trunk {
+                    return self.fail(Fault::Lasting, why);
+                }
+                warn!(error = why, "reverting to the previous trunk");
+                self.actions.extend(self.offer_trunk(engine.trunk).filter(|_| engine.role == Role::Whole));
+                self.actions.push_back(Action::LoadTrunk(*index, engine.trunk));
+            }
+            (Action::LoadTrunk(index, trunk), Some(engine), Fault::DeviceFull) => {
+                let budget = self.budget(*index);
+                let fixed = engine.sizes.fixed_bytes_with(engine.kv_tokens, budget.granted.kv, *trunk);
+                self.retry_with_less(*index, fixed + engine.gpu_expert_bytes + budget.scratch_bytes, why);
+            }
+            (Action::Start(start), _, Fault::DeviceFull) => {
+                self.retry_with_less(start.index, self.budget(start.index).granted.fixed_budget().1, why);
+            }
+            (.., Fault::Device) => self.abandon_device(why),
+            (Action::Start(_), ..) => {
+                self.fail(fault, why);
+                self.actions.push_back(Action::StopEngines);
+            }
+            (Action::LoadTrunk(..), ..) => self.fail(fault, why),
+            _ => {
+                // Routes use a stage whose pass has failed, since peers may serve the rest of its experts.
+                self.steps.retain(|step| match step {
+                    Step::Device(index, step) => *index != self.device || *step == DeviceStep::Announce,
+                    step => *step == Step::Finish,
+                });
+                self.fault.get_or_insert((fault, why));
+            }
+        }
+    }
+
+    /// The GPU is full before its budget is. Lowers the budget to what it holds, less one expert, so that the leader plans anew.
+    fn lower_budget(&mut self, engine: &EngineState) {
+        let Some((survey, model)) = self.survey.as_mut().zip(self.around.facts.model.clone()) else { return };
+        let budget = &mut survey.budgets[usize::from(engine.index)];
+        let spare = engine.sizes.largest_expert_bytes(Precision::Exact).min(engine.ledger.expert_bytes);
+        // Only the whole role keeps a pool that has grown.
+        let kv_tokens = if engine.role == Role::Whole { engine.kv_tokens } else { budget.granted.kv_tokens };
+        let lowered = budget.lowered_to(engine.ledger.total() - spare, kv_tokens);
+        if budget.granted.offload_bytes.is_none() && lowered != *budget {
+            warn!(vram = %Size(lowered.granted.memory_bytes), "the GPU ran out of memory; lowering its budget");
+            (*budget, survey.is_offered) = (lowered, false);
+            self.gpu_bytes_max.insert(engine.index, lowered.granted.memory_bytes);
+            self.actions.push_back(Action::SetBudgets(survey.budgets.clone()));
+            self.offer(&model);
+        }
+    }
+
+    /// The next pass comes after a pause, in which the thread of an engine that did not start frees its memory.
+    fn retry_with_less(&mut self, index: u8, bytes: u64, why: String) {
+        let Some(device) = self.survey.take().map(|survey| survey.devices[usize::from(index)]) else { return };
+        warn!(error = why, "{device} ran out of memory while loading {}; trying again with less", Size(bytes));
+        let most = self.gpu_bytes_max.entry(index).or_insert(bytes);
+        *most = bytes.min(*most) / 4 * 3;
+        self.continue_with([]);
+        self.actions.extend([Action::StopEngines, Action::Pause(super::RETRY)]);
+    }
+
+    pub(super) fn abandon_device(&mut self, why: String) {
+        if self.is_on_cpu || !self.setup.request.may_use_cpu() {
+            return self.give_up(why, true);
+        }
+        warn!(reason = why, "computing on the CPU instead of the GPU");
+        (self.survey, self.is_on_cpu) = (None, true);
+        self.continue_with([]);
+        self.actions.push_back(Action::StopEngines);
+    }
+
+    /// Leaves the model to the peers, and tries again later.
+    pub(super) fn give_up(&mut self, why: String, is_device_fault: bool) {
+        let problem = HostingError::load("the model", &why).to_string();
+        (self.given_up, self.offered) = (Some((problem.clone(), self.allotment.clone(), self.now)), None);
+        self.fail(Fault::Lasting, problem);
+        self.actions.extend(self.allotment.share.is_none().then_some(Action::GiveUp { why, is_device_fault }));
+        self.actions.extend([Action::StopEngines, Action::Withdraw]);
+        if let Some(model) = self.around.facts.model.clone() {
+            self.offer_nothing(&model);
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! One node's hosting of one loaded model, as a pure state machine.
+//!
+//! The driver calls [`Machine::next`] with the [`Event`] that ended the last [`Action`], and carries out the next one. Meanwhile
+//! it reports changes to [`Machine::observe`], which says when to abandon a download or a wait.
+//!
+//! The machine works in passes. A pass is a list of [`Step`]s, each of which compares the engines with the log when its turn comes.
+//! Passes are idempotent, so after a failure or a new placement the next one starts from what is there.
+//!
+//! Invariants: memory is freed before anything is downloaded or loaded; returning memory waits for neither the leader nor another
+//! model; an expert is served at its old precision until the new one is loaded.
+
+mod device;
+mod engines;
+mod kv_pool;
+mod limit;
+mod paging;
+mod protocol;
+pub(super) mod reports;
+mod resize;
+pub(super) mod roles;
+mod survey;
+mod trunk;
+mod victims;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use coel_placement::internal::unavailable;
+use coel_store::{Epoch, NodeId, Precision};
+use tracing::{info, warn};
+
+use self::device::{DeviceStep, DeviceView};
+pub(super) use self::limit::short_members;
+use self::limit::{Limit, Tracker};
+pub use self::protocol::*;
+pub use self::reports::Holding;
+use self::resize::Allotment;
+pub use self::roles::Role;
+use self::survey::Survey;
+use crate::placement::{ModelFacts, Since};
+
+/// The pause after a pass that failed.
+pub(super) const RETRY: Duration = Duration::from_secs(1);
+/// The pause after a pass that succeeded. Blobs may be damaged or deleted meanwhile.
+const RECHECK: Duration = Duration::from_secs(30);
+/// Passes in a row that may end in a passing fault before it is shown as a problem.
+const FAILURES_MAX: u32 = 5;
+/// How long after outside load the memory of shed experts is kept free for their return.
+const RETURN_WITHIN: Duration = Duration::from_secs(180);
+
+/// One decision of a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    FollowShare,
+    Shrink,
+    CheckShrunk,
+    Retire,
+    SettleLease,
+    Survey,
+    StartEngines,
+    Offer,
+    FollowPlacement,
+    Device(u8, DeviceStep),
+    Finish,
+    Rest,
+}
+
+/// What a pass works towards. Each field interrupts fewer actions than the one before it.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Goal {
+    allotment: Option<Allotment>,
+    /// Whether the engines have to restart.
+    is_restart_due: bool,
+    /// The best trunk that each engine can obtain.
+    trunks: Vec<Option<Precision>>,
+    placement: (Epoch, Limit),
+    /// The log's changes, the members that the mesh plans without, and each member's memory.
+    mesh: (u64, BTreeSet<NodeId>, Vec<Option<u64>>),
+}
+
+/// The state of hosting.
+#[derive(Debug)]
+pub struct Machine {
+    setup: Setup,
+    around: Surroundings,
+    now: Instant,
+    down_since: Since,
+    tracker: Tracker,
+    /// The goal as last observed, and that of the present pass.
+    latest: Goal,
+    goal: Goal,
+    steps: VecDeque<Step>,
+    actions: VecDeque<Action>,
+    running: Option<Action>,
+    /// The device of the latest step that concerned one, and whether its engine was serving then.
+    device: u8,
+    is_device_serving: bool,
+    /// The latest allotment that the lease has covered.
+    allotment: Allotment,
+    survey: Option<Survey>,
+    offered: Option<Offering>,
+    last_trunk: Option<LastTrunk>,
+    /// The role of each device; empty while there are no engines.
+    roles: Vec<Role>,
+    /// The GPUs that ran out of memory, and the most that each is taken to have.
+    gpu_bytes_max: BTreeMap<u8, u64>,
+    /// The GPU was given up for the CPU.
+    is_on_cpu: bool,
+    /// Why the model cannot run here, within which allotment, and since when.
+    given_up: Option<(String, Allotment, Instant)>,
+    /// When the node was last seen shedding load.
+    shed_at: Option<Instant>,
+    /// The first fault of the present pass.
+    fault: Option<(Fault, String)>,
+    /// Failed passes in a row, and the message that was logged last.
+    failures: (u32, Option<String>),
+    next_pass: Instant,
+}
+
+impl Machine {
+    /// Nothing is loaded yet. `last_trunk` comes from the model's previous load.
+    pub fn new(setup: Setup, last_trunk: Option<LastTrunk>, around: Surroundings, now: Instant) -> Self {
+        Self {
+            setup,
+            around,
+            now,
+            down_since: Since::default(),
+            tracker: Tracker::default(),
+            latest: Goal::default(),
+            goal: Goal::default(),
+            steps: VecDeque::new(),
+            actions: VecDeque::new(),
+            running: None,
+            device: 0,
+            is_device_serving: false,
+            allotment: Allotment::default(),
+            survey: None,
+            offered: None,
+            last_trunk,
+            roles: Vec::new(),
+            gpu_bytes_max: BTreeMap::new(),
+            is_on_cpu: false,
+            given_up: None,
+            shed_at: None,
+            fault: None,
+            failures: (0, None),
+            next_pass: now,
+        }
+    }
+
+    /// What to give the machine of the model's next load.
+    pub fn last_trunk(&self) -> Option<LastTrunk> {
+        self.last_trunk.clone()
+    }
+
+    /// Takes note of the surroundings. Returns whether the running action is to be abandoned.
+    pub fn observe(&mut self, around: Surroundings, now: Instant) -> bool {
+        (self.around, self.now) = (around, now);
+        let Surroundings { facts, context, adapter_bytes, .. } = &self.around;
+        self.down_since.update(&(&facts.down() - &context.incompatible), now);
+        let gone = unavailable(facts, context, &self.down_since, now).gone;
+        let allowance = context.allowances.get(&facts.node).copied().unwrap_or_default();
+        let limit = Limit { adapter_bytes: *adapter_bytes, ..self.tracker.observe(allowance, now) };
+        let memories = facts.members.values().map(|member| member.offer.as_ref().map(|offer| offer.memory_bytes));
+        // A trunk that cannot be swapped later is not lowered for a brief outage.
+        let absent =
+            if self.offered.as_ref().is_some_and(|it| it.is_trunk_fixed) { gone.clone() } else { facts.down() };
+        self.latest = Goal {
+            allotment: self.leasable_allotment(),
+            is_restart_due: self.is_restart_due(),
+            trunks: self.roles.iter().map(|role| self.obtainable_trunk(role, &absent)).collect(),
+            placement: (facts.state.epoch(), limit),
+            mesh: (self.around.log_changes, gone, memories.collect()),
+        };
+        let (latest, goal) = (&self.latest, &self.goal);
+        match self.running {
+            Some(Action::Wait(_)) => latest != goal,
+            Some(Action::Obtain | Action::AwaitRequests(_)) => latest.allotment != goal.allotment,
+            // Requests wait during a swap, whose files are on the disk.
+            Some(Action::LoadTrunk(..)) if !self.is_device_serving => {
+                self.needs_other_engines() || latest.trunks != goal.trunks
+            }
+            Some(
+                Action::Load(..) | Action::FetchTrunk(..) | Action::RestoreFiles(_) | Action::AwaitLongRequests(..),
+            ) => self.is_outdated(),
+            _ => false,
+        }
+    }
+
+    fn needs_other_engines(&self) -> bool {
+        self.latest.allotment != self.goal.allotment || (self.latest.is_restart_due && !self.goal.is_restart_due)
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.needs_other_engines() || self.latest.placement != self.goal.placement
+    }
+
+    /// Takes the `event` that ended the last action, or [`Event::Done`] at the start, and returns the next action.
+    pub fn next(&mut self, event: Event, around: Surroundings, engines: &[EngineState], now: Instant) -> Action {
+        self.observe(around, now);
+        match (self.running.take(), event) {
+            (_, Event::Interrupted) => self.continue_with([]),
+            (_, Event::Probed(devices)) => self.probed(&devices, engines),
+            (Some(Action::Start(start)), Event::Started(speed)) => {
+                self.survey.iter_mut().for_each(|survey| _ = survey.speeds.entry(start.index).or_insert(speed.clone()));
+            }
+            (Some(action), Event::Failed(fault, why)) => self.failed(&action, (fault, why), engines),
+            _ => {}
+        }
+        loop {
+            if let Some(action) = self.actions.pop_front() {
+                self.note(&action);
+                return self.running.insert(action).clone();
+            }
+            match self.steps.pop_front() {
+                Some(step) if !self.is_outdated() => self.decide(step, engines),
+                _ => self.begin_pass(),
+            }
+        }
+    }
+
+    /// Records the effect of an action that cannot fail.
+    fn note(&mut self, action: &Action) {
+        match action {
+            Action::Offer(offer) => {
+                // One that was lowered for want of a source is chosen again at the next load.
+                let best = self.obtainable_trunk(&Role::Whole, &self.around.facts.down());
+                self.last_trunk = offer
+                    .trunk
+                    .filter(|_| best == Some(Precision::Exact))
+                    .map(|trunk| (self.allotment.shares.clone(), trunk));
+                self.offered = Some(Offering::clone(offer));
+                if let Some((survey, trunk)) = self.survey.as_mut().zip(offer.trunk) {
+                    survey.whole = Ok(trunk);
+                }
+            }
+            Action::Withdraw => (self.offered, self.survey) = (None, None),
+            Action::StopEngines => self.roles.clear(),
+            _ => {}
+        }
+    }
+
+    /// Replaces the rest of the pass.
+    fn continue_with(&mut self, steps: impl IntoIterator<Item = Step>) {
+        self.actions.clear();
+        self.steps = steps.into_iter().collect();
+    }
+
+    fn do_first(&mut self, steps: impl IntoIterator<Item = Step>) {
+        self.steps = steps.into_iter().chain(std::mem::take(&mut self.steps)).collect();
+    }
+
+    fn begin_pass(&mut self) {
+        use Step::{Finish, FollowPlacement, FollowShare, Offer, SettleLease, StartEngines};
+        (self.goal, self.fault) = (self.latest.clone(), None);
+        self.continue_with([]);
+        match self.goal.allotment.clone() {
+            _ if self.setup.is_store_only => {
+                self.actions.push_back(Action::Store);
+                self.steps.push_back(Finish);
+            }
+            None => self.actions.push_back(Action::Wait(RECHECK)),
+            Some(next) if next.bytes > self.around.leased_bytes => {
+                self.actions.push_back(Action::GrowLease(next.bytes))
+            }
+            Some(next) => {
+                self.allotment = next;
+                self.steps.extend([
+                    FollowShare,
+                    SettleLease,
+                    Step::Survey,
+                    StartEngines,
+                    Offer,
+                    FollowPlacement,
+                    Finish,
+                ]);
+            }
+        }
+        let (Surroundings { facts, context, .. }, limit) = (&self.around, self.limit());
+        let is_busy = context.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
+        if is_busy || limit.critical || (limit.is_set() && short_members(facts, context).contains(&facts.node)) {
+            self.shed_at = Some(self.now);
+        }
+    }
+
+    fn decide(&mut self, step: Step, engines: &[EngineState]) {
+        match (step, self.around.facts.model.clone()) {
+            (Step::FollowShare, _) => self.follow_share(engines),
+            (Step::Shrink, _) => self.shrink(engines),
+            (Step::CheckShrunk, _) => self.check_shrunk(engines),
+            (Step::Retire, _) => self.retire(engines),
+            (Step::SettleLease, _) => self.settle_lease(engines),
+            (Step::Finish, _) => self.finish(),
+            (Step::Rest, _) => self.rest(engines),
+            // The model has been removed.
+            (_, None) => {}
+            (Step::Survey, Some(model)) => self.begin_survey(&model),
+            (Step::StartEngines, Some(model)) => self.start_engines(&model, engines),
+            (Step::Offer, Some(model)) => self.offer(&model),
+            (Step::FollowPlacement, _) => {
+                self.goal.trunks.clone_from(&self.latest.trunks);
+                self.do_first(DeviceStep::PASS.iter().flat_map(|steps| on_each(engines, steps)));
+            }
+            (Step::Device(index, step), Some(model)) => self.decide_device(index, step, &model, engines),
+        }
+    }
+
+    fn decide_device(&mut self, index: u8, step: DeviceStep, model: &ModelFacts, engines: &[EngineState]) {
+        if let Some(device) = DeviceView::new(self, model, engines, index) {
+            let (actions, then) = device.decide(step);
+            (self.device, self.is_device_serving) = (index, device.engine.is_serving);
+            self.actions.extend(actions);
+            self.do_first(then.map(|step| Step::Device(index, step)));
+        }
+    }
+
+    /// Ends the pass with a fault.
+    fn fail(&mut self, fault: Fault, why: String) {
+        self.fault.get_or_insert((fault, why));
+        self.continue_with([Step::Finish]);
+    }
+
+    fn finish(&mut self) {
+        let (count, logged) = std::mem::take(&mut self.failures);
+        let has_arrived = matches!(self.fault, None | Some((Fault::FilesGone, _)));
+        self.next_pass = self.now + if has_arrived { RECHECK } else { RETRY };
+        self.steps.push_back(Step::Rest);
+        if self.roles.is_empty() {
+            self.goal.trunks.clear();
+        }
+        let Some((fault, why)) = self.fault.take() else {
+            if logged.is_some() {
+                info!("all weights assigned to this node are now loaded");
+            }
+            return self.actions.push_back(Action::SetProblem(None));
+        };
+        if logged.as_ref() != Some(&why) {
+            warn!(error = why, "retrying until it succeeds");
+        }
+        if fault != Fault::Passing || count + 1 >= FAILURES_MAX {
+            self.actions.push_back(Action::SetProblem(Some(why.clone())));
+        }
+        self.failures = (count + 1, Some(why));
+    }
+
+    /// Waits for the next pass. Under a memory limit, the prefix cache is kept within it meanwhile.
+    fn rest(&mut self, engines: &[EngineState]) {
+        let left = self.next_pass.saturating_duration_since(self.now);
+        if !left.is_zero() && self.latest == self.goal {
+            self.actions.push_back(Action::Wait(if self.limit().is_set() { left.min(RETRY) } else { left }));
+            self.steps.extend(on_each(engines, &[DeviceStep::FlushPrefixCache]).chain([Step::Rest]));
+        }
+    }
+
+    fn limit(&self) -> Limit {
+        self.goal.placement.1
+    }
+
+    /// Members that have been down for so long that the mesh plans without them.
+    fn gone(&self) -> &BTreeSet<NodeId> {
+        &self.latest.mesh.1
+    }
+
+    /// Whether the node is shedding load or did so lately. Its free memory is then not for a larger trunk or KV pool.
+    fn is_shedding(&self) -> bool {
+        self.shed_at.is_some_and(|at| self.now < at + RETURN_WITHIN)
+    }
+}
+
+/// `steps` on one engine after the other.
+fn on_each(engines: &[EngineState], steps: &[DeviceStep]) -> impl Iterator<Item = Step> {
+    engines.iter().flat_map(move |engine| steps.iter().map(|step| Step::Device(engine.index, *step)))
+}

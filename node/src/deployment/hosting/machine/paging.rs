@@ -1,0 +1,185 @@
+//! Decides which of the assigned experts are in memory, and which are paged from disk.
+//!
+//! A node with `--disk` that was given more than its memory holds pages all of them, through a cache that has all the memory for
+//! experts. Any node pages what exceeds its [limit](super::limit), or a budget that has shrunk, until the leader has planned for it.
+
+use std::collections::BTreeSet;
+
+use coel_store::{ExpertId, Precision};
+use tracing::info;
+
+use super::super::{ENGINE_JOBS, steps};
+use super::victims::{Assigned, to_page};
+use super::{Action, DeviceStep, DeviceView, EngineState, ExpertBudget, ExpertLoad};
+use crate::config::Size;
+use crate::placement::Popularity;
+
+impl DeviceView<'_> {
+    /// The smallest cache for the experts that the device holds or is assigned.
+    fn paging_bytes_min(&self) -> u64 {
+        let highest = self.assigned.values().chain(self.engine.held.values()).max();
+        self.engine.sizes.paging_bytes_min(highest.copied().unwrap_or(Precision::Exact))
+    }
+
+    /// The same, as far as the budget holds it.
+    fn least_cache(&self) -> u64 {
+        self.paging_bytes_min().min(self.expert_room())
+    }
+
+    fn expert_budget(&self) -> ExpertBudget {
+        let (sizes, trunk) = (self.engine.sizes.clone(), self.engine.trunk);
+        // The cache may exceed a limit, because paged experts must be served.
+        let cache_bytes_min = if self.machine.limit().is_set() { self.least_cache() } else { 0 };
+        let ledger_bytes_max = sizes.memory_bytes(&self.limits, trunk);
+        ExpertBudget { ledger_bytes_max, sizes, allowed: self.allowed(), trunk, cache_bytes_min }
+    }
+
+    /// Gives the cache the memory that is left.
+    pub fn grow_cache(&self) -> Action {
+        Action::SetCache(self.index, self.expert_budget().cache_bytes(&self.engine.ledger, 0))
+    }
+
+    fn popularity(&self) -> Popularity {
+        let registered = self.machine.around.facts.state.models.get(&self.model.id);
+        Popularity::new(registered.map(|model| model.popularity.clone()).unwrap_or_default())
+    }
+
+    /// Whether the placement counts on the device paging.
+    fn pages_all(&self) -> bool {
+        self.limits.disk_bytes.is_some() && self.engine.bytes_of(&self.assigned) > self.expert_room()
+    }
+
+    /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within it.
+    fn room_if_over_budget(&self) -> Option<u64> {
+        let EngineState { sizes, held, .. } = self.engine;
+        // Both forms of an expert are in memory during an exchange.
+        let exchanged = self.assigned.iter().filter_map(|(expert, to)| {
+            Some(sizes.expert_bytes(*expert, *held.get(expert).filter(|from| *from != to)?.min(to)))
+        });
+        let room = self.expert_room().saturating_sub(exchanged.max().unwrap_or(0));
+        // A GPU that has run out of memory has none for a cache either.
+        let can_page =
+            self.expert_room() >= self.paging_bytes_min() && !self.machine.gpu_bytes_max.contains_key(&self.index);
+        let is_planned = self.pages_all() && !self.machine.is_shrinking();
+        (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
+    }
+
+    /// The experts that exceed the budget or the limit. `None` while the leader still has time to move them, and the device loads
+    /// nothing that takes more memory.
+    fn excess(&self) -> Option<BTreeSet<ExpertId>> {
+        let (EngineState { sizes, trunk, held, paged, .. }, facts) = (self.engine, &self.machine.around.facts);
+        let (limit, in_budget) = (self.machine.limit(), self.room_if_over_budget());
+        let room = sizes.expert_room(&self.allowed(), *trunk).min(in_budget.unwrap_or(u64::MAX));
+        if (!limit.is_set() && in_budget.is_none()) || self.peak_expert_bytes() <= room {
+            return Some(BTreeSet::new());
+        }
+        if limit.in_grace && in_budget.is_none() && paged.is_empty() {
+            return None;
+        }
+        let (down, popularity) = (facts.down(), self.popularity());
+        let each = self.assigned.iter().map(|(&expert, &precision)| {
+            let mut holders = facts.state.placement.iter().filter_map(|placed| placed.replicas.get(&expert)).flatten();
+            Assigned {
+                expert,
+                bytes: sizes.expert_bytes(expert, held.get(&expert).map_or(precision, |now| precision.max(*now))),
+                is_resident: held.contains_key(&expert) && !paged.contains(&expert),
+                is_sole: holders.all(|(node, _)| *node == facts.node || down.contains(node)),
+                popularity: popularity.of(expert),
+            }
+        });
+        Some(to_page(each.collect(), room, self.least_cache()))
+    }
+
+    /// Moves the excess to disk at its present precision. It stops when a batch has freed nothing, because its files are damaged.
+    pub fn page_excess(&self, left_before: usize) -> (Vec<Action>, Option<DeviceStep>) {
+        let (EngineState { sizes, held, paged, ledger, .. }, machine) = (self.engine, self.machine);
+        let Some(excess) = self.excess().filter(|excess| !excess.is_empty()) else { return (Vec::new(), None) };
+        let mut experts: Vec<_> = excess.difference(paged).filter_map(|it| Some((*it, *held.get(it)?))).collect();
+        let (left, is_under_pressure) = (experts.len(), machine.limit().is_set());
+        if left == 0 || left >= left_before {
+            return (vec![self.grow_cache()], None);
+        }
+        if left_before == usize::MAX {
+            let size = Size(self.engine.bytes_of(&experts.iter().copied().collect()));
+            match is_under_pressure {
+                true => {
+                    info!(experts = left, %size, critical = machine.limit().critical, "memory pressure: moved experts to disk")
+                }
+                false => info!(experts = left, %size, "moved experts to disk until the placement fits the new share"),
+            }
+        }
+        // The cache starts with what the lease has free, and grows with each batch.
+        let two_experts = self.paging_bytes_min() / (sizes.experts_per_token() as u64).max(1);
+        let free = machine.around.leased_bytes.saturating_sub(machine.used_bytes(self.engines));
+        let mut cache_bytes = free + ledger.disk_cache_bytes_reserved;
+        let mut actions = if cache_bytes < two_experts {
+            // That serves no request, so the first experts give up their memory before they are paged.
+            experts.retain(|(expert, at)| {
+                let is_needed = cache_bytes < two_experts;
+                cache_bytes += if is_needed { sizes.expert_bytes(*expert, *at) } else { 0 };
+                is_needed
+            });
+            vec![Action::BeginPaging(
+                self.index,
+                experts,
+                ExpertBudget { cache_bytes_min: two_experts.min(cache_bytes), ..self.expert_budget() },
+            )]
+        } else {
+            experts.truncate(if cache_bytes < self.least_cache() { ENGINE_JOBS } else { left });
+            let page_out = Action::PageOut(self.index, experts);
+            vec![Action::SetCache(self.index, cache_bytes.min(self.least_cache())), page_out]
+        };
+        if let Some(Action::BeginPaging(_, moved, _) | Action::PageOut(_, moved)) =
+            actions.last().filter(|_| is_under_pressure)
+        {
+            actions.push(Action::CountReleased(moved.clone()));
+        }
+        (actions, Some(DeviceStep::PageExcess(left)))
+    }
+
+    /// Gives the cache its first memory. If too little is free, the least popular resident experts make room.
+    pub fn begin_paging(&self) -> Vec<Action> {
+        let EngineState { sizes, held, paged, ledger, .. } = self.engine;
+        let mut actions = Vec::from_iter(self.is_placed.then_some(Action::TrimDisk));
+        actions.extend((!paged.is_empty()).then_some(Action::DropMissing(self.index)));
+        if self.pages_all() && self.excess().is_some() {
+            let least = sizes.paging_bytes_min(self.assigned.values().copied().max().unwrap_or(Precision::Exact));
+            let mut ranked = self.popularity().ranked(held.keys().copied().filter(|expert| !paged.contains(expert)));
+            let (mut going, mut free) = (Vec::new(), self.expert_budget().cache_bytes(ledger, 0));
+            while let Some(expert) = ranked.pop().filter(|_| free < least) {
+                going.push((expert, held[&expert]));
+                free += sizes.expert_bytes(expert, held[&expert]);
+            }
+            if !going.is_empty() || paged.is_empty() {
+                let (assigned, memory) = (self.assigned.len(), Size(self.expert_room()));
+                info!(assigned, %memory, "experts are paged: not all fit in memory");
+            }
+            actions.push(Action::BeginPaging(self.index, going, self.expert_budget()));
+        }
+        actions
+    }
+
+    /// Loads what becomes smaller, and then the rest.
+    pub fn load_experts(&self) -> Vec<Action> {
+        let (EngineState { held, paged, .. }, excess, pages_all) = (self.engine, self.excess(), self.pages_all());
+        let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));
+        let [smaller, larger] = steps::to_load(&self.assigned, held, |it| paged.contains(it) == is_paged(it));
+        let batches = [smaller].into_iter().chain(excess.is_some().then_some(larger)).filter(|batch| !batch.is_empty());
+        let load = |(expert, precision)| ExpertLoad { expert, precision, is_paged: is_paged(&expert) };
+        batches
+            .map(|batch| Action::Load(self.index, batch.into_iter().map(load).collect(), self.expert_budget()))
+            .collect()
+    }
+
+    /// Frees the cache once no expert is paged, and brings the disk and its inventory up to date.
+    pub fn end_paging(&self) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if self.engine.cache_bytes > 0 && self.engine.paged.is_empty() {
+            info!("every expert is in memory again");
+            actions.push(Action::SetCache(self.index, 0));
+        }
+        actions.extend(self.machine.fault.is_none().then_some(Action::RestoreFiles(self.index)));
+        actions.push(Action::TakeInventory);
+        actions
+    }
+}

@@ -1,0 +1,225 @@
+//! What the [`Machine`](super::Machine) is told, and what it asks for.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_model::budget::gpu::GpuMemory;
+use coel_model::serve::device::Device;
+use coel_model::serve::engine::{Activity, Ledger};
+use coel_store::{ExpertId, Precision, Shares, Split};
+
+use super::super::HeldExperts;
+use super::super::budget::{Budget, Request};
+use super::Role;
+use crate::budget::{DeviceOffer, ModelSizes, StageOffer};
+use crate::config::Limits;
+use crate::placement::{MeshContext, MeshFacts};
+
+/// What does not change while the node runs.
+#[derive(Debug, Clone)]
+pub struct Setup {
+    pub request: Request,
+    /// As listed by `--device`, each with its limits before any model was loaded. Never empty.
+    pub devices: Vec<(Device, Limits)>,
+    /// The node's own `--split`, which may not have reached the log yet.
+    pub split: Option<Split>,
+    pub is_store_only: bool,
+}
+
+/// The last precision of the whole trunk, and the shares that it was chosen for.
+pub type LastTrunk = (Option<Shares>, Precision);
+
+/// Everything outside the engines that hosting depends on.
+#[derive(Debug, Clone)]
+pub struct Surroundings {
+    /// The log and the adverts, scoped to the model.
+    pub facts: MeshFacts,
+    pub context: MeshContext,
+    /// Grows with each log entry that concerns the model.
+    pub log_changes: u64,
+    /// The model's lease of the node's memory, and what no model has leased.
+    pub leased_bytes: u64,
+    pub unleased_bytes: u64,
+    /// The memory that adapters have asked for, and the memory that they use.
+    pub adapter_bytes: u64,
+    pub adapter_bytes_loaded: u64,
+    /// The fault by which a compute thread has ended.
+    pub lost_engine: Option<String>,
+}
+
+/// One device's engine.
+#[derive(Debug, Clone)]
+pub struct EngineState {
+    /// The position in `--device`.
+    pub index: u8,
+    pub role: Role,
+    /// The sizes of the role's layers, and of the experts that the device may be given.
+    pub sizes: Arc<ModelSizes>,
+    pub trunk: Precision,
+    /// Whether its first [`Action::LoadTrunk`] has succeeded.
+    pub is_serving: bool,
+    pub ledger: Ledger,
+    /// The most that the ledger has been. A GPU keeps the memory of what was dropped.
+    pub peak_bytes: u64,
+    pub kv_tokens: usize,
+    pub pool: Activity,
+    /// The budget of the cache for paged experts; 0 unless it pages.
+    pub cache_bytes: u64,
+    /// The GPU memory for experts under CPU offload.
+    pub gpu_expert_bytes: u64,
+    pub held: HeldExperts,
+    /// The held experts that are on disk.
+    pub paged: BTreeSet<ExpertId>,
+}
+
+/// What the node offers the planners for one load and share of the model.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Offering {
+    pub load: u64,
+    pub share: Option<u64>,
+    /// The limits of the first device, and what its ledger may reach.
+    pub granted: Limits,
+    pub memory_bytes: u64,
+    /// `None` if the whole trunk does not fit.
+    pub trunk: Option<Precision>,
+    /// Whether a loaded trunk keeps its precision.
+    pub is_trunk_fixed: bool,
+    pub stages: StageOffer,
+}
+
+/// The memory that an engine may use while its experts are loaded or paged.
+#[derive(Debug, Clone)]
+pub struct ExpertBudget {
+    pub ledger_bytes_max: u64,
+    pub(super) sizes: Arc<ModelSizes>,
+    pub(super) allowed: Limits,
+    pub(super) trunk: Precision,
+    pub(super) cache_bytes_min: u64,
+}
+
+impl ExpertBudget {
+    /// The size of the cache for paged experts, beside the resident ones of `ledger` and `more` bytes of them.
+    pub fn cache_bytes(&self, ledger: &Ledger, more: u64) -> u64 {
+        // The KV pool may be larger than the limits say.
+        let others = ledger.total() - ledger.disk_cache_bytes_reserved - ledger.disk_cache_bytes_promoted;
+        let free = self.ledger_bytes_max.saturating_sub(others + more);
+        self.sizes.paging_room(&self.allowed, self.trunk, ledger, more).min(free).max(self.cache_bytes_min)
+    }
+}
+
+/// One expert to fetch and hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExpertLoad {
+    pub expert: ExpertId,
+    pub precision: Precision,
+    pub is_paged: bool,
+}
+
+/// What the driver does next. A leading `u8` is the position of a device.
+#[derive(Debug, Clone)]
+pub enum Action {
+    /// Do nothing for at most this long.
+    Wait(Duration),
+    /// Do nothing for this long, whatever changes.
+    Pause(Duration),
+    /// Fetch the model's manifest and tokenizer.
+    Obtain,
+    /// Copy the model's weights to a store-only node.
+    Store,
+    /// Advertise which of the model's blobs are on the disk.
+    TakeInventory,
+    /// Discard blobs until the disk is within its quota.
+    TrimDisk,
+    /// Select these devices, measure their free memory and offer the disk: [`Event::Probed`].
+    Probe(Vec<Device>),
+    /// Raise the lease, if that many bytes are still free.
+    GrowLease(u64),
+    /// The model is within this many bytes. Return the rest of the lease.
+    SettleLease(u64),
+    SetBudgets(Vec<Budget>),
+    Offer(Box<Offering>),
+    Withdraw,
+    /// Start an engine without weights: [`Event::Started`].
+    Start(Box<EngineStart>),
+    /// Shut every engine down. Their requests continue on the next ones.
+    StopEngines,
+    /// Limit new requests to this many tokens, and wait for the running ones to end or stall.
+    AwaitRequests(usize),
+    /// Limit new requests to this many tokens, and wait for the running ones that were promised more.
+    AwaitLongRequests(u8, usize),
+    /// Resize the KV pool if a size is given, and lift the limit on new requests.
+    SetKvPool(u8, Option<usize>),
+    FlushPrefixCache(u8),
+    /// Get the trunk to the disk.
+    FetchTrunk(u8, Precision),
+    /// Free the engine's trunk if it has one, then fetch and load this one.
+    LoadTrunk(u8, Precision),
+    Drop(u8, Vec<ExpertId>),
+    /// Drop the paged experts whose files are gone.
+    DropMissing(u8),
+    /// Move resident experts to disk. Each is served throughout.
+    PageOut(u8, Vec<(ExpertId, Precision)>),
+    /// Count those of these experts that are paged now as freed for memory pressure.
+    CountReleased(Vec<(ExpertId, Precision)>),
+    /// Give the memory of these resident experts to the cache, and then page them.
+    BeginPaging(u8, Vec<(ExpertId, Precision)>, ExpertBudget),
+    SetCache(u8, u64),
+    Load(u8, Vec<ExpertLoad>, ExpertBudget),
+    /// Fetch again the files of loaded weights that are gone from the disk.
+    RestoreFiles(u8),
+    /// Offer the device's stage to routes.
+    Announce(u8),
+    /// Unload idle adapters down to this many bytes.
+    EvictAdapters(u64),
+    /// Show a fault that waiting does not fix, or that there is none.
+    SetProblem(Option<String>),
+    /// The model cannot run here even with the whole budget. Exit if no other model can.
+    GiveUp {
+        why: String,
+        is_device_fault: bool,
+    },
+}
+
+/// The engine to start.
+#[derive(Debug, Clone)]
+pub struct EngineStart {
+    pub index: u8,
+    pub device: Device,
+    pub role: Role,
+    pub sizes: Arc<ModelSizes>,
+    pub trunk: Precision,
+    pub limits: Limits,
+    pub kv_tokens: usize,
+    pub gpu_expert_bytes: Option<u64>,
+    /// Whether a speed from an earlier load will do. Measuring takes longer than loading a small model.
+    pub reuses_speed: bool,
+}
+
+/// How an action ended.
+#[derive(Debug, Clone)]
+pub enum Event {
+    Done,
+    /// It was abandoned at the machine's request.
+    Interrupted,
+    /// Each selected device, with its memory if it is a GPU.
+    Probed(Vec<(Device, Option<GpuMemory>)>),
+    /// The engine runs, at this speed.
+    Started(DeviceOffer),
+    Failed(Fault, String),
+}
+
+/// Why an action failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// A peer may return, or a new placement arrive.
+    Passing,
+    /// Waiting is unlikely to fix it.
+    Lasting,
+    /// Weights are served from memory, but their files cannot be restored.
+    FilesGone,
+    /// The GPU ran out of memory.
+    DeviceFull,
+    /// The device cannot be used.
+    Device,
+}

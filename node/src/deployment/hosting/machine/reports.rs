@@ -1,0 +1,82 @@
+//! What a node tells the log where that is wrong about its replicas, its stages or its trunk.
+
+use std::collections::BTreeMap;
+
+use coel_store::{Command, Deployment, ExpertId, Extensions, ModelId, NodeId, RunningStage, State, Update};
+
+use super::super::HeldExperts;
+use crate::placement::model_to_serve;
+
+/// What a node has loaded of a model.
+pub struct Holding<'a> {
+    pub node: NodeId,
+    /// The stages that routes may use, by device.
+    pub stages: BTreeMap<u8, RunningStage>,
+    pub experts: &'a HeldExperts,
+    /// The model of its first engine, once that serves.
+    pub serving: Option<ModelId>,
+    /// It runs all layers.
+    pub is_whole: bool,
+    /// It has made an offer without the whole trunk.
+    pub is_too_small: bool,
+}
+
+impl Holding<'_> {
+    /// The updates to propose, in order. The log refuses reports on an unloaded model, whose engines may be finishing requests.
+    pub fn reports(self, state: &State, extensions: &Extensions) -> Vec<Update> {
+        let Self { node, stages, experts, serving, is_whole, is_too_small } = self;
+        let is_open = |id: &ModelId| extensions.resident(state, *id).is_some() && state.members.contains_key(&node);
+        let Some(model) = model_to_serve(state).map(|(id, _)| id).filter(is_open) else { return Vec::new() };
+        let deployment = extensions.deployment(model);
+        // An empty list of stages also takes back the whole trunk.
+        let is_listed = state.placement.as_ref().is_some_and(|placement| placement.trunk_ready.contains(&node));
+        let lost_trunk = (is_listed && is_too_small && !deployment.is_staged()).then(BTreeMap::new);
+        let stages = stage_correction(deployment, node, stages).or(lost_trunk);
+        let replicas = correction_with(state, node, experts, serving, is_whole);
+        let replicas = replicas.map(|command| Update::Command { model, command });
+        replicas.into_iter().chain(stages.map(|stages| Update::Running { model, node, stages })).collect()
+    }
+}
+
+/// The stages to report, if the log lists others for `node` than those of `running` that it is still assigned.
+pub(crate) fn stage_correction(
+    deployment: &Deployment,
+    node: NodeId,
+    mut running: BTreeMap<u8, RunningStage>,
+) -> Option<BTreeMap<u8, RunningStage>> {
+    running.retain(|device, running| {
+        deployment.stages_of(node).any(|(own, stage)| own == *device && stage.layers == running.stage.layers)
+    });
+    let listed = deployment.running.iter().filter(|(slot, _)| slot.node == node);
+    let is_told = listed.map(|(slot, stage)| (&slot.device, stage)).eq(&running);
+    (!is_told).then_some(running)
+}
+
+/// The replicas to report. What is no longer held is taken back first, so that nobody asks in vain.
+pub(crate) fn correction_with(
+    state: &State,
+    node: NodeId,
+    held: &HeldExperts,
+    serving: Option<ModelId>,
+    trunk: bool,
+) -> Option<Command> {
+    // One that has left speaks for itself no more. Each word would be refused, and be one entry more in the log, which is news again.
+    let placement = state.placement.as_ref().filter(|_| state.members.contains_key(&node))?;
+    let serves = serving == Some(placement.model);
+    let holds = |expert: &ExpertId| if serves { held.get(expert).copied() } else { None };
+    let lost = placement.of(node).filter(|(expert, replica)| replica.ready.is_some() && holds(expert).is_none());
+    let experts: Vec<_> = lost.map(|(expert, _)| expert).collect();
+    if !experts.is_empty() {
+        return Some(Command::NotReady { node, experts });
+    }
+    if !serves {
+        return None;
+    }
+    let news = placement.of(node).filter_map(|(expert, replica)| {
+        let now = holds(&expert)?;
+        (replica.ready != Some(now)).then_some((expert, now))
+    });
+    let experts: BTreeMap<_, _> = news.collect();
+    let is_told = experts.is_empty() && (!trunk || placement.trunk_ready.contains(&node));
+    (!is_told).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk })
+}

@@ -1,0 +1,173 @@
+//! Follows the model's share of the node while it serves, and returns the memory that it no longer has.
+//!
+//! The engines stay if they can. On the CPU the KV pool shrinks, the trunk is swapped and the excess experts are paged from disk
+//! until the leader has planned with the new offer. A GPU and burn allocate once, so they stay only if what they have taken still
+//! fits. Otherwise the engines restart, and requests continue on the new ones.
+
+use coel_model::budget::gpu::KV_TOKENS_MIN;
+use coel_model::serve::setup::ExecutorKind;
+use coel_store::{NodeId, Precision, Shares};
+use tracing::info;
+
+use super::super::budget::Budget;
+use super::super::{HostingError, is_gpu};
+use super::{Action, DeviceStep, EngineState, Fault, Machine, Role, Step, Surroundings, Survey, on_each};
+use crate::config::{Limits, Size};
+use crate::placement::{ModelFacts, model_to_serve};
+
+/// The memory that the log gives a loaded model on this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Allotment {
+    /// Identifies this load of the model.
+    pub load: u64,
+    /// The shares of all nodes. `None` if the model has their whole budgets.
+    pub shares: Option<Shares>,
+    /// This node's, as in the log.
+    pub share: Option<u64>,
+    /// The same within the node's budget, which may be smaller since a restart.
+    pub bytes: u64,
+}
+
+impl Machine {
+    /// The budget of all devices together.
+    pub(super) fn node_bytes(&self) -> u64 {
+        self.setup.devices.iter().fold(0, |sum, (_, limits)| sum.saturating_add(limits.memory_bytes))
+    }
+
+    /// The members that have a share.
+    pub(super) fn hosts(&self) -> impl Iterator<Item = NodeId> {
+        let has_share = |node: &NodeId| self.allotment.shares.as_ref().is_none_or(|all| all.get(node) > Some(&0));
+        self.around.facts.state.members.keys().copied().filter(has_share)
+    }
+
+    /// The allotment in the log. The last one stays while the model is not loaded, and while other models hold the memory.
+    pub(super) fn leasable_allotment(&self) -> Option<Allotment> {
+        let Surroundings { facts, context, leased_bytes, unleased_bytes, .. } = &self.around;
+        let resident = model_to_serve(&facts.state).and_then(|(id, _)| context.extensions.resident(&facts.state, id));
+        let wanted = resident.map(|resident| {
+            let share = resident.share(facts.node);
+            let bytes = share.unwrap_or(u64::MAX).min(self.node_bytes());
+            Allotment { load: resident.load, shares: resident.shares, share, bytes }
+        });
+        let last = || Some(self.allotment.clone()).filter(|last| *last != Allotment::default());
+        wanted.filter(|wanted| wanted.bytes <= leased_bytes + unleased_bytes).or_else(last)
+    }
+
+    /// The ledgers and the scratch memory of the engines.
+    fn engine_bytes(&self, engines: &[EngineState]) -> u64 {
+        engines.iter().map(|engine| engine.ledger.total() + self.budget(engine.index).scratch_bytes).sum()
+    }
+
+    pub(super) fn used_bytes(&self, engines: &[EngineState]) -> u64 {
+        self.engine_bytes(engines) + self.around.adapter_bytes_loaded
+    }
+
+    /// Whether memory that has to be returned is still in use.
+    fn exceeds_allotment(&self, engines: &[EngineState]) -> bool {
+        self.around.leased_bytes.min(self.used_bytes(engines)) > self.allotment.bytes
+    }
+
+    pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
+        let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
+        match &self.survey {
+            Some(survey) if survey.allotment == self.allotment => self.do_first([Step::Shrink]),
+            Some(_) if all_serve && self.allotment.share != Some(0) => self.actions.push_back(self.probe()),
+            _ => self.retire(engines),
+        }
+    }
+
+    /// Gives the running engines the budgets of a new survey and offers those. Returns `None` if the engines cannot stay.
+    pub(super) fn rebudget(&mut self, mut survey: Survey, model: &ModelFacts, engines: &[EngineState]) -> Option<()> {
+        let old = self.survey.as_ref().filter(|old| old.devices == survey.devices)?;
+        for engine in engines {
+            let (budget, trunk) = self.keep_engine(engine, &survey)?;
+            survey.budgets[usize::from(engine.index)] = budget;
+            if engine.role == Role::Whole {
+                survey.whole = Ok(trunk);
+            }
+        }
+        if survey.allotment.bytes != old.allotment.bytes {
+            info!(model = self.name(), share = %Size(survey.allotment.bytes), "its share of this node has changed");
+        }
+        self.actions.push_back(Action::SetBudgets(survey.budgets.clone()));
+        self.survey = Some(Survey { speeds: old.speeds.clone(), ..survey });
+        self.offer(model);
+        self.do_first([Step::Shrink]);
+        Some(())
+    }
+
+    /// The budget and the trunk with which the engine goes on, if it can do so within the survey's budget.
+    fn keep_engine(&self, engine: &EngineState, survey: &Survey) -> Option<(Budget, Precision)> {
+        let EngineState { index, sizes, trunk, kv_tokens: pool, .. } = engine;
+        let (now, next) = (self.budget(*index), survey.budgets[usize::from(*index)]);
+        let best = if engine.role == Role::Whole { survey.whole.clone().ok()? } else { *trunk };
+        if best != *trunk && self.offered.as_ref()?.is_trunk_fixed {
+            return None;
+        }
+        if is_gpu(survey.devices[usize::from(*index)]) || self.setup.request.executor != ExecutorKind::Tuned {
+            let (mut bytes, fixed) = (engine.peak_bytes, sizes.fixed_bytes_with(*pool, now.granted.kv, *trunk));
+            if *pool > sizes.kv_tokens(now.granted.kv_tokens) {
+                // The leader does not count a grown pool, so it must leave room for whatever may be assigned.
+                bytes = bytes.max(fixed + sizes.experts_bytes(now.granted.experts.highest()));
+            }
+            let (mut host_bytes, experts) = (None, sizes.experts_bytes(Precision::Exact));
+            if now.granted.offload_bytes.is_some() {
+                bytes = fixed + engine.gpu_expert_bytes;
+                // The GPU has room for every expert, so another division of it would gain nothing.
+                host_bytes = (engine.gpu_expert_bytes >= experts).then(|| sizes.offload_fixed_bytes(*trunk) + experts);
+            }
+            return Some((now.moved_into(next, bytes, host_bytes)?, *trunk));
+        }
+        let Limits { kv_tokens, kv, memory_bytes, .. } = next.net();
+        let paged = engine.held.values().max().map_or(0, |highest| sizes.paging_bytes_min(*highest));
+        let least = paged.min(engine.bytes_of(&engine.held));
+        // A trunk that still fits stays for now. A smaller one is made from the files of the present one.
+        let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + least <= memory_bytes;
+        Some((next, [*trunk, best].into_iter().find(fits)?))
+    }
+
+    /// Frees memory down to the budgets, without a download.
+    pub(super) fn shrink(&mut self, engines: &[EngineState]) {
+        if self.exceeds_allotment(engines) {
+            self.do_first(on_each(engines, DeviceStep::SHRINK).chain([Step::CheckShrunk]));
+        }
+    }
+
+    /// Whether the present steps are those of [`Self::shrink`].
+    pub(super) fn is_shrinking(&self) -> bool {
+        self.steps.contains(&Step::CheckShrunk)
+    }
+
+    pub(super) fn check_shrunk(&mut self, engines: &[EngineState]) {
+        if self.exceeds_allotment(engines) {
+            self.actions
+                .push_back(Action::EvictAdapters(self.allotment.bytes.saturating_sub(self.engine_bytes(engines))));
+        }
+    }
+
+    /// Stops the engines once the present requests have ended. Later ones are limited to the smallest KV pool, so that they can
+    /// continue on any engine.
+    pub(super) fn retire(&mut self, engines: &[EngineState]) {
+        if engines.iter().any(|engine| engine.is_serving && engine.role != Role::NoLayers) {
+            let (Limits { kv_tokens, vram_bytes, .. }, request) = (self.budget(0).granted, &self.setup.request);
+            let may_shorten = vram_bytes.is_some() && request.kv_tokens_is_default;
+            let least = if may_shorten { KV_TOKENS_MIN } else { request.limits.kv_tokens };
+            self.actions.push_back(Action::AwaitRequests(least.min(kv_tokens)));
+        }
+        if self.survey.is_some() {
+            self.actions.extend([Action::Withdraw, Action::StopEngines, Action::SetBudgets(Vec::new())]);
+        }
+        self.actions.push_back(Action::EvictAdapters(self.allotment.bytes));
+    }
+
+    pub(super) fn settle_lease(&mut self, engines: &[EngineState]) {
+        let (total, budget) = (self.used_bytes(engines), self.allotment.bytes);
+        if !self.exceeds_allotment(engines) {
+            self.actions.extend([Action::SettleLease(budget), Action::Obtain]);
+        } else if self.survey.is_some() {
+            self.do_first([Step::Retire, Step::SettleLease]);
+        } else {
+            self.fail(Fault::Passing, HostingError::Room { what: "the model".into(), total, budget }.to_string());
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Settles the budget of each device and offers it to the mesh, before any weights are fetched.
+//!
+//! Budgets and offers are the same in every role. Otherwise each deployment would change the inputs of the next plan.
+
+use std::collections::BTreeMap;
+
+use coel_model::budget::gpu::GpuMemory;
+use coel_model::serve::device::{Device, DeviceError};
+use coel_store::{Precision, Split};
+use tracing::{info, warn};
+
+use super::super::budget::{Budget, Portion, Request};
+use super::super::is_gpu;
+use super::{Action, Allotment, EngineState, Fault, Machine, Offering, RECHECK, Role, Step, Surroundings};
+use crate::budget::{DeviceOffer, Offer, StageOffer};
+use crate::config::{Limits, Size};
+use crate::placement::{ModelFacts, model_to_serve};
+
+/// What the node has found out about its devices.
+#[derive(Debug, Clone)]
+pub(super) struct Survey {
+    /// What the budgets were settled for.
+    pub allotment: Allotment,
+    /// As selected, so never [`Device::Auto`].
+    pub devices: Vec<Device>,
+    pub budgets: Vec<Budget>,
+    /// The precision at which the first device would hold the whole trunk, or why it cannot.
+    pub whole: Result<Precision, String>,
+    /// What was first measured of each device.
+    pub speeds: BTreeMap<u8, DeviceOffer>,
+    pub is_offered: bool,
+}
+
+impl Machine {
+    /// `--split` of this node, or else of the mesh.
+    pub(super) fn split(&self) -> Split {
+        self.setup.split.unwrap_or(self.around.context.extensions.split)
+    }
+
+    pub(super) fn name(&self) -> &str {
+        model_to_serve(&self.around.facts.state).map_or("", |(_, registered)| &registered.name)
+    }
+
+    /// What the model may take on a device.
+    pub(super) fn budget(&self, index: u8) -> Budget {
+        let index = usize::from(index);
+        self.survey.as_ref().map_or(self.setup.devices[index].1.into(), |survey| survey.budgets[index])
+    }
+
+    /// What this node advertises, including its disk and the blobs on it.
+    pub(super) fn own_offer(&self) -> Option<&Offer> {
+        self.around.facts.members.get(&self.around.facts.node)?.offer.as_deref()
+    }
+
+    /// The disk budget, unless the disk holds the whole model already.
+    fn disk_bytes(&self, model: &ModelFacts) -> Option<u64> {
+        self.own_offer().filter(|offer| !offer.has_all_of(model.id))?.disk_bytes
+    }
+
+    pub(super) fn probe(&self) -> Action {
+        Action::Probe(self.setup.devices.iter().map(|(it, _)| if self.is_on_cpu { Device::Cpu } else { *it }).collect())
+    }
+
+    pub(super) fn begin_survey(&mut self, model: &ModelFacts) {
+        if self.given_up.take_if(|(_, with, at)| *with != self.allotment || self.now >= *at + RECHECK).is_some() {
+            (self.gpu_bytes_max, self.is_on_cpu) = Default::default();
+        }
+        if let Some((why, ..)) = &self.given_up {
+            self.fail(Fault::Lasting, why.clone());
+        } else if self.allotment.share == Some(0) {
+            self.continue_with([Step::Finish]);
+            self.offer_nothing(model);
+            self.actions.push_back(Action::TakeInventory);
+        } else if self.survey.is_none() {
+            if let Err(unmet) = model.sizes.check_precisions(&self.setup.request.limits) {
+                warn!("ignoring {unmet}");
+            }
+            // The inventory comes first: a node that has everything needs no disk space to receive it.
+            self.actions.extend([Action::TakeInventory, self.probe()]);
+        }
+    }
+
+    pub(super) fn probed(&mut self, devices: &[(Device, Option<GpuMemory>)], engines: &[EngineState]) {
+        let Some(model) = self.around.facts.model.clone() else {
+            return self.continue_with([Step::Retire, Step::Finish]);
+        };
+        match self.survey(&model, devices, engines) {
+            surveyed if self.survey.is_some() => {
+                if surveyed.ok().and_then(|survey| self.rebudget(survey, &model, engines)).is_none() {
+                    self.retire(engines);
+                }
+            }
+            Ok(survey) => {
+                self.actions.push_back(Action::SetBudgets(survey.budgets.clone()));
+                self.survey = Some(survey);
+            }
+            Err((Fault::Device, why)) => self.abandon_device(why),
+            Err((_, why)) => self.give_up(why, false),
+        }
+    }
+
+    /// The memory of a GPU, with what the model has taken there counted as free.
+    fn usable(&self, index: u8, mut gpu: GpuMemory, engines: &[EngineState]) -> GpuMemory {
+        let taken = engines.iter().find(|engine| engine.index == index).map_or(0, |engine| match self.budget(index) {
+            Budget { granted: Limits { vram_bytes: Some(vram), offload_bytes: Some(_), .. }, .. } => vram,
+            budget => engine.peak_bytes + budget.scratch_bytes,
+        });
+        gpu.free = gpu.free.saturating_add(taken);
+        if let Some(&most) = self.gpu_bytes_max.get(&index).filter(|most| **most < gpu.free) {
+            // This is a budget already, and a total of 0 takes no more headroom off it.
+            (gpu.free, gpu.total) = (most, 0);
+        }
+        gpu
+    }
+
+    fn survey(
+        &self,
+        model: &ModelFacts,
+        devices: &[(Device, Option<GpuMemory>)],
+        engines: &[EngineState],
+    ) -> Result<Survey, (Fault, String)> {
+        let (sizes, allotment) = (&model.sizes, self.allotment.clone());
+        let (mut budgets, mut whole) = (Vec::<Budget>::new(), Err(String::new()));
+        // What running engines have taken is only estimated, so their budgets must not grow beyond the first measurement.
+        let is_bounded = allotment.share.is_some() || !engines.is_empty();
+        for ((index, &(device, gpu)), &(asked, limits)) in (0..).zip(devices).zip(&self.setup.devices) {
+            let (mut request, gpu) = (self.setup.request.on(asked), gpu.map(|gpu| self.usable(index, gpu, engines)));
+            if let Some(first) = budgets.first() {
+                // The offer has one minimum for the KV pools of all devices.
+                request.limits.kv_tokens = first.granted.kv_tokens;
+            }
+            let portion = Portion { device: limits, share_bytes: allotment.bytes, node_bytes: self.node_bytes() };
+            let portion = is_bounded.then_some(portion);
+            let mut budget = request.budget_within(sizes, gpu, portion);
+            if index == 0 {
+                let shortage = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu));
+                whole = match shortage.map(|missing| DeviceError::Missing { device, missing }.to_string()) {
+                    Some(why) if request.gives_up_gpu(sizes, self.split()) => return Err((Fault::Device, why)),
+                    Some(why) => Err(why),
+                    None => self.whole_trunk(model, &budget),
+                };
+            }
+            if whole.is_err() {
+                // A shorter context did not make the whole trunk fit, and a stage needs less.
+                budget = Request { kv_tokens_is_default: false, ..request }.budget_within(sizes, gpu, portion);
+            }
+            let offload = sizes.check_offload(&budget.net(), whole.clone().unwrap_or(Precision::Q4));
+            offload.map_err(|short| (Fault::Lasting, short.to_string()))?;
+            log(device, gpu, &request.limits, &budget, !is_bounded);
+            budgets.push(budget);
+        }
+        if let (Err(why), Some(share)) = (&mut whole, allotment.share) {
+            *why = format!("beside other models it has {} of this node: {why}", Size(share));
+        }
+        let devices = devices.iter().map(|(device, _)| *device).collect();
+        Ok(Survey { allotment, devices, budgets, whole, speeds: BTreeMap::new(), is_offered: false })
+    }
+
+    /// The precision of the whole trunk within `budget`, or why it does not fit.
+    fn whole_trunk(&self, model: &ModelFacts, budget: &Budget) -> Result<Precision, String> {
+        let (Surroundings { facts, context, .. }, sizes, limits) = (&self.around, &model.sizes, budget.net());
+        let explain = |short| if self.split() == Split::Experts { sizes.explain(&short) } else { short.to_string() };
+        let ((flag, fixed_bytes_max), disk_bytes) = (limits.fixed_budget(), self.disk_bytes(model));
+        sizes.check_memory(self.name(), &limits).map_err(|short| match budget.scratch_bytes {
+            0 => explain(short),
+            bytes => format!("{}. Another {} of {flag} is set aside for scratch memory", explain(short), Size(bytes)),
+        })?;
+        // The kept placement was planned beside the last trunk. Other models may have taken the disk space for it since.
+        let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
+            *shares == self.allotment.shares
+                && sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= fixed_bytes_max
+                && (disk_bytes.is_none() || disk_bytes == limits.disk_bytes || self.offered.is_some())
+        });
+        let limits = Limits { disk_bytes: disk_bytes.or(limits.disk_bytes), ..limits };
+        let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.trunk_precision_in(context, &limits, self.gone()));
+        let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
+        let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
+        disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
+        Ok(trunk)
+    }
+
+    /// Publishes the survey, unless that has been done.
+    pub(super) fn offer(&mut self, model: &ModelFacts) {
+        let Some(survey) = self.survey.as_mut().filter(|survey| !survey.is_offered) else { return };
+        if let Err(why) = &survey.whole {
+            warn!(reason = why, "this node cannot run all layers; it takes requests, and runs a stage if one fits");
+        }
+        survey.is_offered = true;
+        let survey = survey.clone();
+        self.actions.push_back(self.offering(model, &survey));
+    }
+
+    /// Offers no memory. The node still takes the model's requests, and sends them to its hosts.
+    pub(super) fn offer_nothing(&mut self, model: &ModelFacts) {
+        let nothing = Limits { memory_bytes: 0, vram_bytes: None, offload_bytes: None, ..self.setup.request.limits };
+        let (devices, budgets) = self.setup.devices.iter().map(|(device, _)| (*device, Budget::from(nothing))).unzip();
+        let (allotment, whole, speeds) = (self.allotment.clone(), Err(String::new()), BTreeMap::new());
+        let offer = self.offering(model, &Survey { allotment, devices, budgets, whole, speeds, is_offered: true });
+        if !matches!(&offer, Action::Offer(offer) if self.offered.as_ref() == Some(offer)) {
+            self.actions.extend([Action::SetBudgets(vec![nothing.into()]), offer]);
+        }
+    }
+
+    fn offering(&self, model: &ModelFacts, survey: &Survey) -> Action {
+        let devices = (0..).zip(&survey.devices).zip(&survey.budgets).map(|((index, device), budget)| {
+            let mut offer = survey.speeds.get(&index).cloned().unwrap_or_default();
+            offer.name = device.to_string();
+            offer.memory_bytes = model.sizes.memory_bytes(&budget.net(), Precision::Exact);
+            offer.fixed_bytes_max = budget.net().fixed_budget().1.min(offer.memory_bytes);
+            offer
+        });
+        let mut stages = StageOffer::default();
+        (stages.devices, stages.trunk) = (devices.collect(), model.sizes.trunk_bounds(&self.setup.request.limits));
+        Action::Offer(Box::new(Offering {
+            load: survey.allotment.load,
+            share: survey.allotment.share,
+            granted: survey.budgets[0].granted,
+            memory_bytes: survey.memory_bytes(model),
+            trunk: survey.whole.clone().ok(),
+            // A disk budget has no room for a second trunk, and a GPU's memory is divided once.
+            is_trunk_fixed: is_gpu(survey.devices[0]) || self.disk_bytes(model).is_some(),
+            stages,
+        }))
+    }
+}
+
+impl Survey {
+    /// What the first device's ledger may reach.
+    pub fn memory_bytes(&self, model: &ModelFacts) -> u64 {
+        model.sizes.memory_bytes(&self.budgets[0].net(), self.whole.clone().unwrap_or(Precision::Exact))
+    }
+}
+
+fn log(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget, is_whole: bool) {
+    let Limits { vram_bytes: Some(vram), offload_bytes, kv_tokens, .. } = budget.granted else { return };
+    let (scratch, offload) = (Size(budget.scratch_bytes), Size(offload_bytes.unwrap_or(0)));
+    info!(%device, vram = %Size(vram), %scratch, %offload, "GPU budget");
+    if let Some(asked) = asked.vram_bytes.filter(|bytes| is_whole && gpu.is_some_and(|gpu| *bytes > gpu.free)) {
+        warn!("--vram {} is more than the GPU has free; using {}", Size(asked), Size(vram));
+    }
+    if kv_tokens < asked.kv_tokens {
+        warn!("the KV cache is shortened from {} to {kv_tokens} tokens to fit the memory of {device}", asked.kv_tokens);
+    }
+}

@@ -1,0 +1,111 @@
+//! Chooses the trunk's precision: the one that the mesh's memory calls for, as far as it can be obtained.
+//!
+//! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap once the
+//! assigned experts fit beside it. A stage takes its precision from the log instead of offering one.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use coel_placement::internal::best_trunk;
+use coel_store::{NodeId, Precision, Slot};
+
+use super::{Action, DeviceView, EngineState, Machine, Offering, Role, Surroundings};
+use crate::budget::Offer;
+use crate::placement::ModelFacts;
+
+impl Machine {
+    /// The precision at which the mesh plans with the trunk of `role` on a device.
+    pub(super) fn planned_trunk(&self, model: &ModelFacts, index: u8, role: &Role) -> Option<Precision> {
+        if *role == Role::Whole {
+            return self.survey.as_ref()?.whole.clone().ok();
+        }
+        let Surroundings { facts, context, .. } = &self.around;
+        let stage = context.extensions.deployment(model.id).stages.get(&Slot::new(facts.node, index))?;
+        (Role::of(stage, model.sizes.spec()) == *role).then_some(stage.trunk)
+    }
+
+    /// The best trunk for `role` on the disks of `holders`, if this node accepts it.
+    pub(super) fn trunk_among(&self, role: &Role, holders: &[Option<&Offer>]) -> Option<Precision> {
+        let ModelFacts { id, manifest, sizes } = self.around.facts.model.as_ref()?;
+        let best = best_trunk((*id, manifest, sizes.spec()), &role.layers(sizes.spec()), holders);
+        best.filter(|best| *best >= sizes.trunk_bounds(&self.setup.request.limits).lowest())
+    }
+
+    /// The best trunk for `role` that the cloud or the members other than `absent` have.
+    pub(super) fn obtainable_trunk(&self, role: &Role, absent: &BTreeSet<NodeId>) -> Option<Precision> {
+        let facts = &self.around.facts;
+        if facts.state.models.get(&facts.model.as_ref()?.id)?.source.is_some() && !self.is_cloud_failing() {
+            return Some(Precision::Exact);
+        }
+        let present = facts.members.iter().filter(|(node, _)| !absent.contains(node));
+        self.trunk_among(role, &present.map(|(_, member)| member.offer.as_deref()).collect::<Vec<_>>())
+    }
+
+    /// Whether passes keep failing, as they do when the machine is offline. What the members have is then better than waiting.
+    fn is_cloud_failing(&self) -> bool {
+        self.failures.0 >= super::FAILURES_MAX
+    }
+
+    /// Changes the trunk of the offer, if it differs.
+    pub(super) fn offer_trunk(&self, trunk: Precision) -> Option<Action> {
+        let offered = self.offered.clone().filter(|offered| offered.trunk != Some(trunk))?;
+        Some(Action::Offer(Box::new(Offering { trunk: Some(trunk), ..offered })))
+    }
+}
+
+impl DeviceView<'_> {
+    pub fn wanted_trunk(&self) -> Precision {
+        self.machine.planned_trunk(self.model, self.index, &self.engine.role).unwrap_or(self.engine.trunk)
+    }
+
+    /// The best trunk that can be fetched now, up to `most`.
+    fn fetchable(&self, most: Precision) -> Precision {
+        self.machine.latest.trunks.get(usize::from(self.index)).copied().flatten().map_or(most, |best| best.min(most))
+    }
+
+    pub fn first_trunk(&self) -> Vec<Action> {
+        if self.engine.is_serving {
+            return Vec::new();
+        }
+        let trunk = self.fetchable(self.wanted_trunk().min(self.engine.trunk));
+        let offer = self.machine.offer_trunk(trunk).filter(|_| self.engine.role == Role::Whole);
+        offer.into_iter().chain([Action::LoadTrunk(self.index, trunk)]).collect()
+    }
+
+    /// In other roles than the whole one the trunk is only offered, so that the leader can compare both ways to split the model.
+    pub fn reconsider_trunk(&self, direction: Ordering) -> Option<Vec<Action>> {
+        let (machine, Surroundings { facts, context, .. }) = (self.machine, &self.machine.around);
+        let Offering { trunk, is_trunk_fixed, .. } = *machine.offered.as_ref()?;
+        let (offered, is_whole) = (trunk?, self.engine.role == Role::Whole);
+        let may_grow = self.is_placed && !machine.is_shedding() && machine.fault.is_none();
+        if self.index > 0 || !facts.knows_offers(machine.gone()) || (direction.is_gt() && !may_grow) {
+            return None;
+        }
+        let suited =
+            if is_trunk_fixed { offered } else { facts.trunk_precision_in(context, &self.limits, machine.gone())? };
+        let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
+        let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
+        Some(is_whole.then_some(Action::FetchTrunk(0, wanted)).into_iter().chain(machine.offer_trunk(wanted)).collect())
+    }
+
+    /// Swaps in the trunk that the mesh plans with, if it differs and fits. Reloads one that a failed swap has freed.
+    pub fn swap_trunk(&self) -> Vec<Action> {
+        let (engine, index, planned) = (self.engine, self.index, self.wanted_trunk());
+        let wanted = self.fetchable(planned).max(planned.min(engine.trunk));
+        match wanted.cmp(&engine.trunk) {
+            _ if engine.role == Role::NoLayers => Vec::new(),
+            _ if engine.ledger.trunk_bytes == 0 => vec![Action::LoadTrunk(index, wanted.min(engine.trunk))],
+            Ordering::Equal => Vec::new(),
+            Ordering::Greater if self.machine.is_shrinking() || !self.has_room_for(wanted) => Vec::new(),
+            _ => vec![Action::FetchTrunk(index, wanted), Action::LoadTrunk(index, wanted)],
+        }
+    }
+
+    /// Whether a larger trunk fits beside the experts, now and as assigned. If not, a later placement makes room.
+    fn has_room_for(&self, trunk: Precision) -> bool {
+        let (EngineState { sizes, ledger, cache_bytes, .. }, limits) = (self.engine, &self.allowed());
+        *cache_bytes == 0
+            && self.peak_expert_bytes() <= sizes.expert_room(limits, trunk)
+            && ledger.total() - ledger.trunk_bytes + sizes.trunk_bytes(trunk) <= sizes.memory_bytes(limits, trunk)
+    }
+}
