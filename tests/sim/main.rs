@@ -13,11 +13,11 @@
 //! | [`load`] | other programs that use a machine's CPU and memory |
 //! | [`slow`] | slow links, slow disks and large entries |
 //! | [`model`], [`answers`] | a model without tensors, and answers made with it |
-//! | [`models`] | several models that take turns in one mesh |
+//! | [`models`] | the lifecycle of models, with all planners and the real hosting |
 //! | [`stages`] | the stage protocol, in a world of its own |
 //!
 //! `COEL_HISTORIES` sets how many histories run, `COEL_SEED` the first one; `COEL_SLOW_HISTORIES` how many run under each slow condition.
-//! `COEL_STAGE_HISTORIES` sets how many run for the stage protocol, and `COEL_MODEL_HISTORIES` how many with several models.
+//! `COEL_STAGE_HISTORIES` sets how many run for the stage protocol, and `COEL_LIFECYCLE_HISTORIES` how many for [`models`].
 
 mod answers;
 mod checker;
@@ -34,7 +34,7 @@ mod stages;
 mod world;
 
 use std::collections::BTreeMap;
-use std::panic::catch_unwind;
+use std::panic::{RefUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::time::Instant;
 
@@ -56,15 +56,15 @@ fn number(variable: &str, default: u64) -> u64 {
 }
 
 /// Runs so many histories on all cores, and says how it went.
-fn run_all(first: u64, count: u64, faults: Faults) -> Vec<Report> {
-    let seeds = Mutex::new(first..first + count);
+fn run_all(seeds: std::ops::Range<u64>, history: impl Fn(u64) -> Report + Sync + RefUnwindSafe) -> Vec<Report> {
+    let seeds = Mutex::new(seeds);
     let reports = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(seed) = { seeds.lock().unwrap().next() } {
-                    let report = catch_unwind(|| history::random(seed, faults));
+                    let report = catch_unwind(|| history(seed));
                     reports.lock().unwrap().push(report.unwrap_or_else(|panic| Report::of_panic(seed, &*panic)));
                 }
             });
@@ -79,7 +79,7 @@ fn run_all(first: u64, count: u64, faults: Faults) -> Vec<Report> {
 fn histories() {
     let (first, count) = (number("COEL_SEED", 1), number("COEL_HISTORIES", HISTORIES));
     let started = Instant::now();
-    let reports = run_all(first, count, Faults::default());
+    let reports = run_all(seeds(count), |seed| history::random(seed, Faults::default()));
     let seconds = started.elapsed().as_secs_f64();
     let steps: u64 = reports.iter().map(|report| report.steps).sum();
     let acknowledged: usize = reports.iter().map(|report| report.acknowledged).sum();

@@ -31,16 +31,10 @@ pub fn facts() -> ModelFacts {
 }
 
 /// A model whose `experts` each have `exact_bytes`.
-pub fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_bytes: u64) -> ModelFacts {
+fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_bytes: u64) -> ModelFacts {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture");
     let config = std::fs::read_to_string(dir.join("config.json")).expect("the bundled model's configuration");
     let config = ModelConfig::parse(&config).expect("a configuration");
-    let blob = |name: String, bytes| BlobEntry { id: BlobId::of(name.as_bytes()), bytes, chunks: Vec::new() };
-    let slices = |name: &str, [exact, base, refine]: [u64; 3]| Slices {
-        exact: blob(format!("{name} exact"), exact),
-        base: Some(blob(format!("{name} base"), base)),
-        refine: Some(blob(format!("{name} refine"), refine)),
-    };
     let manifest = Manifest {
         format: FORMAT,
         architecture: "simulated".into(),
@@ -52,6 +46,13 @@ pub fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_by
     };
     let sizes = ModelSizes::of_manifest(&manifest, 10, &config);
     ModelFacts { id, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
+}
+
+/// The blobs of a part with these sizes.
+pub fn slices(name: &str, [exact, base, refine]: [u64; 3]) -> Slices {
+    let blob =
+        |kind, bytes| BlobEntry { id: BlobId::of(format!("{name} {kind}").as_bytes()), bytes, chunks: Vec::new() };
+    Slices { exact: blob("exact", exact), base: Some(blob("base", base)), refine: Some(blob("refine", refine)) }
 }
 
 /// What registers it.

@@ -30,7 +30,7 @@ use crate::checker::{Checker, trace};
 use crate::clock::WallClock;
 use crate::load::{self, Outside};
 use crate::model::{self, MODEL};
-use crate::models::{Advert, Driver, Memory, Scene};
+use crate::models::{Driver, Memory, Scene};
 use crate::network::{Event, LogTransport, Machine, Network, Port};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -137,7 +137,7 @@ pub struct Node {
     /// The allowances that it has heard of.
     allowances: Arc<Mutex<BTreeMap<NodeId, Allowance>>>,
     /// While it hands over what it holds and leaves.
-    departs: Arc<AtomicBool>,
+    pub departs: Arc<AtomicBool>,
     changed: Arc<watch::Sender<()>>,
 }
 
@@ -202,6 +202,7 @@ async fn run(setup: Setup, node: Node, inbox: mpsc::UnboundedReceiver<Event>, or
     setup.simulation.spawn(suspect(node.clone(), log.clone()));
     if let Some(scene) = setup.scene.clone() {
         setup.simulation.spawn(stay(setup.clone(), node.clone(), log.clone()));
+        setup.simulation.spawn(stop_if_removed(setup.clone(), node.clone(), log.clone()));
         let driver = Driver::start(setup, node.clone(), log, scene);
         *node.driver.lock().unwrap() = Some(driver);
         return;
@@ -504,7 +505,7 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
                         let facts = gossip.record(&peer).and_then(|record| record.facts.as_ref());
                         let said = facts.and_then(|facts| coel_store::cbor::from_slice(&facts.value, 4000).ok());
                         let Some((id, progress, allowance, advert)) = said else { continue };
-                        if let Some::<Advert>(advert) = advert {
+                        if let Some(advert) = advert {
                             node.models.hear(id, advert, now);
                         }
                         node.allowances.lock().unwrap().insert(id, allowance);

@@ -1,67 +1,82 @@
-//! Four models without tensors: two small ones, and two that each span the mesh and do not fit it together.
+//! Four models without tensors: a dense one, a small one, and two that each span a typical mesh and do not fit it together.
 
 use std::sync::{Arc, LazyLock};
 
 use coel_model::kernels::kv::KvPrecision;
-use coel_node::budget::{Limits, Offer};
+use coel_model::weights::config::ModelSpec;
+use coel_node::budget::{Limits, ModelSizes};
 use coel_node::placement::ModelFacts;
-use coel_node::placement::models::NodeBudget;
-use coel_store::{Bounds, ExpertId, Model, ModelDetails, ModelId, Precision, Update};
+use coel_store::manifest::FORMAT;
+use coel_store::{Bounds, ExpertId, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices, Update};
 
-use crate::model;
+use crate::model::slices;
 
-const LAYERS: u16 = 6;
+pub const LAYERS: u16 = 6;
 const EXPERTS: u16 = 4;
-const KV_TOKENS: usize = 16;
-/// The exact size of each model's experts in MiB. At Q4 they take 5/16 of it.
-const EXPERT_MIB: [u64; 4] = [2, 10, 80, 88];
-/// The memory of all nodes together.
+/// The exact size in MiB of each model's trunk parts and of its experts. At Q4 they take 5/16 of it.
+const MIB: [(u64, u64); 4] = [(60, 0), (4, 6), (40, 56), (16, 72)];
+/// The memory of the founding nodes together.
 pub const MESH_BYTES: u64 = 1100 << 20;
 pub const MODELS: [ModelId; 4] = [ModelId([0; 32]), ModelId([1; 32]), ModelId([2; 32]), ModelId([3; 32])];
 
 pub fn name(id: ModelId) -> &'static str {
-    ["tiny", "small", "large", "larger"][usize::from(id.0[0])]
+    ["dense", "small", "large", "larger"][usize::from(id.0[0])]
 }
 
 /// What every node knows of a model.
 pub fn facts(id: ModelId) -> &'static ModelFacts {
-    static FACTS: LazyLock<[ModelFacts; 4]> = LazyLock::new(|| {
-        MODELS.map(|id| {
-            let experts = (0..LAYERS).flat_map(|layer| (0..EXPERTS).map(move |index| ExpertId::new(layer, index)));
-            model::make_facts(id, experts, EXPERT_MIB[usize::from(id.0[0])] << 20)
-        })
-    });
+    static FACTS: LazyLock<[ModelFacts; 4]> = LazyLock::new(|| MODELS.map(make));
     &FACTS[usize::from(id.0[0])]
 }
 
+fn make(id: ModelId) -> ModelFacts {
+    let (trunk_mib, expert_mib) = MIB[usize::from(id.0[0])];
+    let mut config = serde_json::json!({
+        "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 256, "intermediate_size": 256,
+        "num_hidden_layers": LAYERS, "num_attention_heads": 8, "num_key_value_heads": 2, "vocab_size": 4096,
+        "max_position_embeddings": 32768, "tie_word_embeddings": false, "bos_token_id": 0, "eos_token_id": 2,
+    });
+    if expert_mib > 0 {
+        (config["architectures"][0], config["model_type"]) = ("MixtralForCausalLM".into(), "mixtral".into());
+        (config["num_local_experts"], config["num_experts_per_tok"]) = (EXPERTS.into(), 1.into());
+    }
+    let part = |part: &str, mib: u64| slices(&format!("{} {part}", name(id)), [mib << 20, (5 * mib) << 16, mib << 18]);
+    let names = (0..LAYERS).map(|layer| format!("layer.{layer}")).chain(["embeddings".into(), "head".into()]);
+    let experts = (0..LAYERS).flat_map(|layer| (0..EXPERTS).map(move |index| ExpertId::new(layer, index)));
+    let manifest = Manifest {
+        format: FORMAT,
+        architecture: "simulated".into(),
+        files: Vec::new(),
+        trunk: names.map(|name| PartEntry { slices: part(&name, trunk_mib), name }).collect(),
+        experts: experts.filter(|_| expert_mib > 0).map(|id| (id, part(&id.to_string(), expert_mib))).collect(),
+    };
+    let sizes = ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(&config.to_string()).unwrap());
+    ModelFacts { id, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
+}
+
+/// The trunk's parts and the experts.
+pub fn parts(id: ModelId) -> impl Iterator<Item = &'static Slices> {
+    let manifest = &facts(id).manifest;
+    manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values())
+}
+
 pub fn registration(id: ModelId) -> Update {
-    let popularity = vec![vec![1; usize::from(EXPERTS)]; usize::from(LAYERS)];
+    let layers = if facts(id).sizes.is_dense() { 0 } else { LAYERS };
+    let popularity = vec![vec![1; usize::from(EXPERTS)]; usize::from(layers)];
     let model = Model { name: name(id).into(), manifest_bytes: 10, popularity, ..Model::default() };
     Update::RegisterModel { id, model, details: ModelDetails::default() }
 }
 
-pub fn budget(memory_bytes: u64) -> NodeBudget {
-    let limits = Limits {
+/// A node that was given `--memory` and no other flag.
+pub fn limits(memory_bytes: u64) -> Limits {
+    Limits {
         memory_bytes,
         vram_bytes: None,
         offload_bytes: None,
         disk_bytes: None,
-        kv_tokens: KV_TOKENS,
+        kv_tokens: 4096,
         kv: KvPrecision::default(),
         experts: Bounds::AUTO,
-        trunk: Bounds::only(Precision::Exact),
-    };
-    NodeBudget::new(&limits, 1)
-}
-
-/// What a node offers a model that has this share of it.
-pub fn offer(id: ModelId, memory_bytes: u64) -> Arc<Offer> {
-    Arc::new(Offer {
-        memory_bytes,
-        kv_tokens: KV_TOKENS as u64,
-        kv: Some(KvPrecision::default()),
-        trunk: Some(Precision::Exact),
-        complete_models: vec![id],
-        ..Offer::default()
-    })
+        trunk: Bounds::AUTO,
+    }
 }

@@ -2,15 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
-use coel_node::placement::Liveness;
 use coel_node::placement::models::Facts;
+use coel_node::placement::{Allowance, Liveness};
 use coel_store::simulation::Process;
-use coel_store::{ExpertId, ModelId, NodeId, Precision, Replicated, ResidencyChange};
+use coel_store::{ExpertId, Member, ModelId, NodeId, Precision, Replicated, ResidencyChange, Wish};
 
 use super::Bug;
-use super::catalog::name;
-use crate::network::Machine;
+use super::adverts::Advert;
+use super::catalog::{self, MODELS, name};
+use super::disk::Disk;
+
+/// How often things have happened.
+pub type Tally = BTreeMap<&'static str, u64>;
+
+/// The machine that a member runs on.
+pub fn machine_of(member: &Member) -> usize {
+    member.name.parse().expect("members are named by machine")
+}
 
 /// A request that has neither ended nor lost its process.
 pub struct Request {
@@ -23,28 +33,32 @@ pub struct Request {
     pub is_after_restart: bool,
 }
 
-/// How often things have happened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    pub served: u64,
-    pub refused: u64,
-    pub loads: u64,
-    pub evictions: u64,
-    pub unloads_without_a_member: u64,
-    pub removals: u64,
-    pub freed_on_return: u64,
+/// What outlasts a machine's process.
+#[derive(Clone, Default)]
+pub struct Hardware {
+    /// The `--memory` of its next start, and of the running process.
+    pub budget: u64,
+    /// The most that it has ever been given. Shares follow a smaller budget only once the leader has heard of it.
+    pub budget_max: u64,
+    /// What other programs leave of the budget.
+    pub allowance: Allowance,
+    pub disk: Disk,
+    pub process: Option<Process>,
+    /// It is gone for good, and may be forgotten with whatever it had.
+    pub is_lost: bool,
 }
 
 /// What no single node knows.
 #[derive(Default)]
 pub struct Truth {
     pub bug: Option<Bug>,
-    /// By machine.
-    pub budgets: Vec<u64>,
-    /// The models of which each machine has blobs.
-    pub disks: BTreeMap<Machine, BTreeSet<ModelId>>,
-    /// The machines that have run a process.
-    pub started: BTreeSet<Machine>,
+    pub machines: Vec<Hardware>,
+    /// For one part of a model.
+    pub download_time: Duration,
+    /// Every advert that was published. Gossip carries positions in this list.
+    pub adverts: Vec<Arc<Advert>>,
+    /// Counts the changes of all engines.
+    pub changes: u64,
     pub requests: BTreeMap<u64, Request>,
     pub last_request: u64,
     /// Every replica that a node has loaded.
@@ -69,6 +83,28 @@ impl Scene {
 }
 
 impl Truth {
+    pub fn count(&mut self, what: &'static str) {
+        *self.tally.entry(what).or_default() += 1;
+    }
+
+    /// Checks that the other members have all that a machine which has left has.
+    fn left(&mut self, machine: usize) -> Result<(), String> {
+        self.count("nodes left");
+        let Replicated { state, extensions, .. } = &self.latest;
+        for &id in state.models.keys().filter(|id| extensions.wishes.get(id) != Some(&Wish::Remove)) {
+            for part in catalog::parts(id) {
+                let kept = state.members.values().map(|member| self.machines[machine_of(member)].disk.best(part)).max();
+                if let Some(had) = self.machines[machine].disk.best(part).filter(|had| kept.flatten() < Some(*had)) {
+                    return Err(format!(
+                        "machine {machine} left with the last copy of a part of {} at {had}",
+                        name(id)
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Checks what a node has applied.
     pub fn applied(&mut self, now: &Replicated) -> Result<(), String> {
         let Replicated { state, extensions, .. } = now;
@@ -81,10 +117,15 @@ impl Truth {
         let before = std::mem::replace(&mut self.latest, now.clone());
         let residency = extensions.residency(state);
         for (node, member) in &state.members {
-            let budget = self.budgets[member.name.parse::<usize>().expect("members are named by machine")];
+            let budget = self.machines[machine_of(member)].budget_max;
             let shares: u64 = residency.values().map(|resident| resident.share(*node).unwrap_or(budget)).sum();
             if shares > budget {
                 return Err(format!("shares of {shares} bytes exceed the budget of node {node}, {budget}"));
+            }
+        }
+        for machine in before.state.members.values().map(machine_of) {
+            if !self.machines[machine].is_lost && state.members.values().all(|member| machine_of(member) != machine) {
+                self.left(machine)?;
             }
         }
         // Between two entries that are further apart, a model may have been unpinned and pinned again.
@@ -111,8 +152,8 @@ impl Truth {
     pub fn changed(&mut self, facts: &Facts, change: &ResidencyChange) -> Result<(), String> {
         let is_live = |node: &NodeId| facts.nodes.get(node).is_some_and(|node| node.liveness != Liveness::Down);
         let before = facts.extensions.residency(&facts.state);
-        self.tally.loads += change.loaded.keys().filter(|id| !before.contains_key(id)).count() as u64;
-        self.tally.removals += change.remove.len() as u64;
+        change.loaded.keys().filter(|id| !before.contains_key(id)).for_each(|_| self.count("loads"));
+        change.remove.iter().for_each(|_| self.count("removals"));
         for (id, resident) in before.iter().filter(|(id, _)| !change.loaded.contains_key(id)) {
             let has_reported = |node| resident.drain.as_ref().is_some_and(|drain| drain.drained.contains(node));
             let silent: Vec<_> = facts.state.members.keys().filter(|node| !has_reported(node)).collect();
@@ -124,25 +165,33 @@ impl Truth {
             if let Some(request) = running.find(|request| is_live(&request.node)) {
                 return Err(format!("a request for {} on node {} was cut off", name(*id), request.node));
             }
-            self.tally.evictions += u64::from(!facts.extensions.wishes.contains_key(id));
-            self.tally.unloads_without_a_member += u64::from(!silent.is_empty());
+            self.count(if facts.extensions.wishes.contains_key(id) { "unloads" } else { "evictions" });
+            silent.first().iter().for_each(|_| self.count("unloads without a member"));
         }
         Ok(())
+    }
+
+    pub fn unserved(&self) -> Option<String> {
+        let request = self.requests.values().next()?;
+        Some(format!("a request for {} on node {} is not served", name(request.model), request.node))
     }
 
     /// What a mesh that nothing disturbs has yet to do.
     pub fn unfinished(&self) -> Option<String> {
         let Replicated { state, extensions, .. } = &self.latest;
-        let request = self.requests.values().next();
-        let request = request.map(|it| format!("a request for {} on node {} is not served", name(it.model), it.node));
-        let stale = self.disks.iter().find_map(|(Machine(machine), models)| {
-            let id = models.iter().find(|id| !state.models.contains_key(id))?;
+        let stale = state.members.values().map(machine_of).find_map(|machine| {
+            let id =
+                MODELS.iter().find(|id| !state.models.contains_key(id) && self.machines[machine].disk.has_any(**id))?;
             Some(format!("{} was removed and is still on the disk of machine {machine}", name(*id)))
         });
         let residency = extensions.residency(state);
-        let wish = extensions.wishes.iter().next().map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
+        // A new model whose weights no member has stays to be added until they turn up.
+        let is_kept = |part| state.members.values().any(|it| self.machines[machine_of(it)].disk.best(part).is_some());
+        let is_due = |(id, wish): &(&ModelId, &Wish)| **wish != Wish::Added || catalog::parts(**id).all(is_kept);
+        let wish =
+            extensions.wishes.iter().find(is_due).map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
         let drain = residency.iter().find(|(_, it)| it.drain.is_some()).map(|(id, _)| format!("{} drains", name(*id)));
         let removal = extensions.removed.keys().next().map(|id| format!("the removal of {} is open", name(*id)));
-        request.or(stale).or(wish).or(drain).or(removal)
+        self.unserved().or(stale).or(wish).or(drain).or(removal)
     }
 }

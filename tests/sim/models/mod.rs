@@ -1,18 +1,27 @@
-//! Several models in one mesh: loads, evictions and removals under crashes and partitions.
+//! The lifecycle of one to four models on default settings, under joins, leaves, sleep, crashes, budget changes and pressure.
 //!
-//! The log, gossip, both planners and admission are the real ones. [`checks`] says what must hold.
+//! The log, gossip, all three planners, admission and the hosting machine are the real ones. [`checks`] says what must hold at
+//! every moment, and [`rest`] what must hold once nothing disturbs the mesh.
 
+mod adverts;
 mod catalog;
 mod checks;
+mod disk;
 mod drivers;
+mod hosting;
+mod rest;
+mod users;
 
+pub use adverts::Memory;
 pub use checks::Scene;
-pub use drivers::{Advert, Driver, Memory};
+pub use drivers::Driver;
 
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
+use coel_node::placement::Allowance;
 use coel_store::simulation::Simulation;
-use coel_store::{Split, Update, Wish};
+use coel_store::{Command, ModelId, Split, Update, Wish};
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
@@ -21,12 +30,27 @@ use crate::history::{Report, report};
 use crate::node::{Faults, PROPOSE_DEADLINE};
 use crate::world::World;
 use catalog::{MESH_BYTES, MODELS};
-use checks::Tally;
+use checks::{Hardware, Tally};
 
-/// The default number of histories: enough for everything in [`Tally`] to occur.
-const HISTORIES: u64 = 24;
-/// How long a mesh may take to finish its work once nothing disturbs it.
-const REST: Duration = Duration::from_secs(120);
+/// The default number of histories: enough for everything in [`EXPECTED`] to occur.
+const HISTORIES: u64 = 100;
+const EXPECTED: [&str; 14] = [
+    "requests served",
+    "requests refused",
+    "loads",
+    "evictions",
+    "unloads without a member",
+    "removals",
+    "nodes left",
+    "stages started",
+    "trunks swapped",
+    "batches paged",
+    "commands undone",
+    "clean stops",
+    "spare copies pressed",
+    "slow joiners",
+];
+const MACHINES_MAX: usize = 5;
 
 /// A planted bug, which the checks must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,77 +65,180 @@ pub enum Bug {
     HidesWaitingRequests,
     /// A node that has restarted reports removals without deleting anything.
     KeepsBlobsAfterARestart,
+    /// `coel leave` hands over no weights.
+    LeavesWithLastCopies,
+    /// Hosting is not told which trunks the members have.
+    AssumesAnyTrunk,
+    /// A node without weights uses its peers only in a mesh whose residency has ever changed.
+    UsesPeersOnlyAfterAPin,
+    /// A clean shutdown looks like a crash.
+    StopsUnannounced,
+    /// Memory pressure reaches neither the planners nor hosting.
+    IgnoresPressure,
+    /// An unloaded model reports the smallest KV cache.
+    ReportsTheSmallestContext,
+    /// Nobody asks whether a model that the log calls loaded can still be served.
+    TrustsALoadedModel,
 }
 
-fn driver(world: &World, machine: usize) -> Option<Driver> {
-    world.hosts[machine].node.as_ref()?.driver.lock().unwrap().clone()
+/// One history.
+struct Run {
+    world: World,
+    scene: Scene,
+    /// The models that its users know.
+    models: Vec<ModelId>,
 }
 
-/// Forms a mesh of two to four unequal nodes, and registers the models in a random order.
-async fn form(world: &mut World, scene: &Scene) {
-    let weights: Vec<u64> = (0..world.rng.random_range(2..=4)).map(|_| world.rng.random_range(10..20)).collect();
-    scene.truth().budgets = weights.iter().map(|weight| MESH_BYTES * weight / weights.iter().sum::<u64>()).collect();
-    let first = world.create().await;
-    for _ in 1..weights.len() {
-        world.join(first).await;
+impl Run {
+    fn driver(&self, machine: usize) -> Option<Driver> {
+        self.world.hosts[machine].node.as_ref()?.driver.lock().unwrap().clone()
     }
-    world.sleep(5000).await;
-    let mut models = MODELS;
-    models.shuffle(&mut world.rng);
-    let log = world.log_of(first).expect("nothing has disturbed it");
-    // These nodes run no stages.
-    for update in [Update::Split(Split::Experts)].into_iter().chain(models.map(catalog::registration)) {
-        assert_eq!(log.update(update, PROPOSE_DEADLINE).await, Ok(Ok(())));
+
+    fn note(&self, what: impl std::fmt::Display) {
+        trace(&format!("{:?} == {what}", self.world.simulation.elapsed()));
     }
-}
 
-/// A client's request or an operator's command, on any node.
-fn act(world: &mut World) {
-    let machine = world.any();
-    let Some(driver) = driver(world, machine) else { return };
-    let model = *MODELS.choose(&mut world.rng).expect("there are models");
-    let wish = |wish| Update::Wish { model, wish };
-    let updates = match world.rng.random_range(0..40) {
-        0..2 => vec![wish(Wish::Load)],
-        2..4 => vec![wish(Wish::Unload)],
-        4..6 => vec![wish(Wish::Remove)],
-        6..11 => vec![catalog::registration(model)],
-        11..13 if driver.may_pin(model) => vec![Update::Pin { model, pinned: true }, wish(Wish::Load)],
-        13 => vec![Update::Pin { model, pinned: false }],
-        14 => vec![Update::SetDefault(model)],
-        _ => return driver.request(model, Duration::from_millis(world.rng.random_range(100..4000))),
-    };
-    trace(&format!("{:?} on {machine}, {}: {:?}", world.simulation.elapsed(), catalog::name(model), updates[0].name()));
-    driver.operate(updates);
-}
+    fn set_budget(&self, machine: usize, bytes: u64) {
+        self.note(format!("machine {machine} has {} MiB", bytes >> 20));
+        let hardware = &mut self.scene.truth().machines[machine];
+        (hardware.budget, hardware.budget_max, hardware.allowance) =
+            (bytes, bytes.max(hardware.budget_max), Allowance::default());
+    }
 
-fn disturb(world: &mut World) {
-    let (any, machines) = (world.any(), 0..world.hosts.len());
-    match world.rng.random_range(0..12) {
-        0 | 1 => world.kill(any),
-        2 => world.cut_power(any),
-        3 => world.pause(any),
-        4 | 5 => {
-            let both = world.rng.random_bool(0.7);
-            world.part(&[any], &machines.filter(|other| *other != any).collect::<Vec<_>>(), both);
+    /// Other programs leave a machine this many percent of its budget.
+    fn press(&self, machine: usize, percent: u64) {
+        self.note(format!("machine {machine} is left {percent} %"));
+        let Hardware { budget, allowance, .. } = &mut self.scene.truth().machines[machine];
+        (allowance.memory_bytes, allowance.critical) =
+            ((percent < 100).then(|| *budget * percent / 100), percent <= 10);
+    }
+
+    /// From too little for a trunk to enough for every model.
+    fn any_budget(&mut self) -> u64 {
+        *[60, 200, 350, 600, 1200, 4000].choose(&mut self.world.rng).unwrap() << 20
+    }
+
+    async fn join(&mut self, via: usize, budget: u64) -> Option<usize> {
+        self.set_budget(self.world.hosts.len(), budget);
+        self.world.join(via).await
+    }
+
+    async fn shut_down(&mut self, machine: usize) {
+        self.note(format!("machine {machine} shuts down"));
+        self.driver(machine).iter().for_each(Driver::begin_stopping);
+        self.world.sleep(600).await;
+        self.world.kill(machine);
+    }
+
+    /// Forms a mesh of one to four unequal nodes, and imports each model on one of them.
+    async fn form(&mut self) {
+        let rng = &mut self.world.rng;
+        let weights: Vec<u64> =
+            (0..*[1, 2, 2, 2, 3, 3, 4].choose(rng).unwrap()).map(|_| rng.random_range(5..20)).collect();
+        let all_bytes = MESH_BYTES * *[1, 1, 2, 4].choose(rng).unwrap();
+        let split = *[Split::Auto, Split::Auto, Split::Auto, Split::Experts, Split::Layers].choose(rng).unwrap();
+        self.models.shuffle(rng);
+        self.models.truncate(*[1, 1, 2, 4].choose(rng).unwrap());
+        self.scene.truth().download_time = Duration::from_millis(rng.random_range(10..300));
+        self.scene.truth().machines = vec![Hardware::default(); MACHINES_MAX + 1];
+        let budget = |machine: usize| all_bytes * weights[machine] / weights.iter().sum::<u64>();
+        self.set_budget(0, budget(0));
+        self.world.create().await;
+        for machine in 1..weights.len() {
+            self.join(0, budget(machine)).await;
         }
-        6 => world.lose_messages(100),
-        _ => world.heal(),
-    }
-}
-
-/// Waits until every request, wish, drain and removal is done.
-async fn finish(world: &mut World, scene: &Scene) {
-    let until = world.simulation.elapsed() + REST;
-    while world.checker.violation().is_none() {
-        world.sleep(500).await;
-        let Some(what) = scene.truth().unfinished() else { return };
-        if world.simulation.elapsed() > until {
-            let latest = scene.truth().latest.clone();
-            let (residency, pinned) = (latest.extensions.residency(&latest.state), &latest.extensions.pinned);
-            let mesh = world.describe();
-            world.checker.violated(format!("{what} at rest; loaded {residency:?}, pinned {pinned:?}; {mesh}"));
+        self.world.sleep(4000).await;
+        self.note(format!("--split {split}"));
+        self.driver(0).expect("nothing has disturbed it").operate(vec![Update::Split(split)]);
+        for model in self.models.clone() {
+            let machine = self.world.any();
+            self.note(format!("machine {machine} imports {}", catalog::name(model)));
+            self.driver(machine).iter().for_each(|driver| driver.import(model));
         }
+    }
+
+    /// A client's request or an operator's command, on any node.
+    fn act(&mut self) {
+        let machine = self.world.any();
+        let (Some(driver), rng) = (self.driver(machine), &mut self.world.rng) else { return };
+        let model = *self.models.choose(rng).expect("there are models");
+        let wish = |wish| Update::Wish { model, wish };
+        let updates = match rng.random_range(0..50) {
+            0..2 => vec![wish(Wish::Load)],
+            2..4 => vec![wish(Wish::Unload)],
+            4 => vec![wish(Wish::Remove)],
+            5..7 if driver.facts().can_load(model).is_ok() => {
+                vec![Update::Pin { model, pinned: true }, wish(Wish::Load)]
+            }
+            7 => vec![Update::Pin { model, pinned: false }],
+            8 => vec![Update::SetDefault(model)],
+            9..30 if !driver.whole().state.models.contains_key(&model) => return driver.import(model),
+            _ => {
+                return driver.request(
+                    model,
+                    Duration::from_millis(rng.random_range(100..4000)),
+                    Some(Duration::from_secs(30)),
+                );
+            }
+        };
+        self.note(format!("on {machine}, {}: {:?}", catalog::name(model), updates[0]));
+        driver.operate(updates);
+    }
+
+    async fn disturb(&mut self) {
+        let (any, machines, budget) = (self.world.any(), self.world.hosts.len(), self.any_budget());
+        let (kind, percent) = (self.world.rng.random_range(0..24), self.world.rng.random_range(5..90));
+        self.note(format!("disturbance {kind} on machine {any}"));
+        match kind {
+            0 => self.world.kill(any),
+            1 => self.world.cut_power(any),
+            2 => self.world.pause(any),
+            3 => self.world.suspend(any),
+            4 | 5 => self.world.part(&[any], &Vec::from_iter((0..machines).filter(|other| *other != any)), kind == 4),
+            6 => self.world.lose_messages(100),
+            7 => self.shut_down(any).await,
+            8..11 => {
+                self.shut_down(any).await;
+                self.set_budget(any, budget);
+                self.world.start(any);
+            }
+            11 | 12 => self.press(any, percent),
+            13 | 14 if machines < MACHINES_MAX => {
+                self.world.simulation.resume_all();
+                self.join(any, budget).await;
+            }
+            15 | 16 => self.driver(any).iter().for_each(Driver::leave),
+            // `coel kick`, which takes whatever only that machine has.
+            17 => {
+                if let Some((by, node)) = self.driver((any + 1) % machines).zip(self.world.node_id(any)) {
+                    self.scene.truth().machines[any].is_lost = true;
+                    let (process, log) = (by.setup.process, by.log.clone());
+                    let kick = async move { drop(log.propose(Command::Kick { node }, PROPOSE_DEADLINE).await) };
+                    self.world.simulation.spawn_in(process, kick);
+                }
+            }
+            _ => self.world.heal(),
+        }
+    }
+
+    /// Lets time pass. Fails if a rule was broken meanwhile.
+    async fn sleep(&mut self, ms: u64) -> Result<(), String> {
+        self.scene.truth().requests.retain(|_, request| self.world.network.has(request.process));
+        self.world.sleep(ms).await;
+        self.world.checker.violation().map_or(Ok(()), Err)
+    }
+
+    async fn run(&mut self) -> Result<(), String> {
+        self.form().await;
+        for _ in 0..self.world.rng.random_range(0..10) {
+            for _ in 0..self.world.rng.random_range(1..8) {
+                self.act();
+                let pause = self.world.rng.random_range(0..2000);
+                self.sleep(pause).await?;
+            }
+            self.disturb().await;
+        }
+        self.rest().await
     }
 }
 
@@ -119,61 +246,38 @@ fn history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
     let (simulation, scene) = (Simulation::new(seed), Scene::default());
     scene.truth().bug = bug;
     simulation.run(async {
-        let mut world = World::new(&simulation, Faults::default());
-        world.scene = Some(scene.clone());
-        form(&mut world, &scene).await;
-        for _ in 0..world.rng.random_range(4..12) {
-            for _ in 0..world.rng.random_range(2..10) {
-                act(&mut world);
-                let pause = world.rng.random_range(0..1500);
-                world.sleep(pause).await;
-            }
-            if world.checker.violation().is_some() {
-                return (report(seed, &world), scene.truth().tally);
-            }
-            disturb(&mut world);
-            scene.truth().requests.retain(|_, request| world.network.has(request.process));
+        let mut run =
+            Run { world: World::new(&simulation, Faults::default()), scene: scene.clone(), models: MODELS.into() };
+        run.world.scene = Some(scene.clone());
+        if let Err(what) = run.run().await {
+            run.note(run.describe());
+            run.world.checker.violated(what);
         }
-        world.heal();
-        finish(&mut world, &scene).await;
-
-        // Without pins, requests for all models at once are all served.
-        if let Some(driver) = driver(&world, 0) {
-            let pinned = scene.truth().latest.extensions.pinned.clone();
-            driver.operate(pinned.into_iter().map(|model| Update::Pin { model, pinned: false }).collect());
-        }
-        world.sleep(2000).await;
-        let state = scene.truth().latest.state.clone();
-        for model in state.models.keys() {
-            let machine = world.any();
-            driver(&world, machine).expect("every machine runs").request(*model, Duration::from_secs(1));
-        }
-        finish(&mut world, &scene).await;
-        (report(seed, &world), scene.truth().tally)
+        (report(seed, &run.world), scene.truth().tally.clone())
     })
 }
 
 #[test]
-fn models_are_loaded_evicted_and_removed_through_any_fault() {
-    let count = crate::number("COEL_MODEL_HISTORIES", HISTORIES);
-    let (mut totals, mut failures) = ([0; 7], Vec::new());
-    for seed in crate::seeds(count) {
+fn the_lifecycle_of_models_survives_any_fault() {
+    let (count, totals) = (crate::number("COEL_LIFECYCLE_HISTORIES", HISTORIES), Mutex::new(Tally::new()));
+    let began = Instant::now();
+    let reports = crate::run_all(crate::seeds(count), |seed| {
         let (report, tally) = history(seed, None);
-        failures.extend(report.violation.map(|violation| format!("seed {seed}: {violation}")));
-        let Tally { served, refused, loads, evictions, unloads_without_a_member, removals, freed_on_return } = tally;
-        let counts = [served, refused, loads, evictions, unloads_without_a_member, removals, freed_on_return];
-        totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
-    }
-    println!(
-        "{count} histories: [served, refused, loads, evictions, unloads without a member, removals, freed on return] = {totals:?}"
-    );
+        tally.into_iter().for_each(|(what, times)| *totals.lock().unwrap().entry(what).or_default() += times);
+        report
+    });
+    let (totals, virtual_s) =
+        (totals.into_inner().unwrap(), reports.iter().map(|it| it.virtual_ms).sum::<u128>() / 1000);
+    println!("{count} histories, {virtual_s} s of virtual time in {:.1?}: {totals:?}", began.elapsed());
+    let failures =
+        Vec::from_iter(reports.into_iter().filter_map(|it| Some(format!("seed {}: {}", it.seed, it.violation?))));
     assert!(failures.is_empty(), "{} of {count} histories broke a rule:\n{}", failures.len(), failures.join("\n"));
-    assert!(count < HISTORIES || totals.iter().all(|total| *total > 0), "{totals:?}");
+    assert!(count < HISTORIES || EXPECTED.iter().all(|what| totals.contains_key(what)), "{totals:?}");
 }
 
 #[test]
 fn a_seed_of_models_replays_exactly() {
-    crate::seeds(2).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
+    crate::seeds(4).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
 }
 
 #[test]
@@ -184,8 +288,17 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::IgnoresPins, "is pinned"),
         (Bug::HidesWaitingRequests, "is not served"),
         (Bug::KeepsBlobsAfterARestart, "still on the disk"),
+        (Bug::LeavesWithLastCopies, "last copy"),
+        (Bug::AssumesAnyTrunk, "is not served"),
+        (Bug::UsesPeersOnlyAfterAPin, "on a joiner"),
+        (Bug::StopsUnannounced, "after a clean shutdown"),
+        (Bug::IgnoresPressure, "under pressure"),
+        (Bug::ReportsTheSmallestContext, "context"),
+        (Bug::TrustsALoadedModel, "no reason is shown"),
     ] {
-        let shows = |seed| history(seed, Some(bug)).0.violation.is_some_and(|found| found.contains(says));
-        assert!((1..=100).any(shows), "{bug:?}: none of 100 histories shows it");
+        let shows = |seed: &u64| history(*seed, Some(bug)).0.violation.is_some_and(|found| found.contains(says));
+        let seed = (1..=300).find(shows).unwrap_or_else(|| panic!("{bug:?}: none of 300 histories shows it"));
+        assert_eq!(history(seed, None).0.violation, None, "{bug:?}: seed {seed} fails without it too");
+        println!("{bug:?}: seed {seed}");
     }
 }

@@ -1,0 +1,185 @@
+//! What a process gossips about its models, and the planners' inputs that it derives from what it has heard.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use coel_node::budget::{Holdings, Offer};
+use coel_node::internal::hosting::Offering;
+use coel_node::placement::models::{Demand, Facts, NodeBudget, NodeFacts};
+use coel_node::placement::{Allowance, Liveness, MeshContext, MeshFacts};
+use coel_store::{Bounds, ModelId, NodeId, Replicated};
+
+use super::drivers::{Deployment, Driver};
+use super::{Bug, catalog};
+
+/// What a node says of one model.
+#[derive(Clone, PartialEq)]
+struct ModelAdvert {
+    offer: Arc<Offer>,
+    offering: Option<Arc<Offering>>,
+    allowance: Allowance,
+}
+
+/// What a node gossips.
+pub struct Advert {
+    budget_bytes: u64,
+    allowance: Allowance,
+    is_stopping: bool,
+    models: BTreeMap<ModelId, ModelAdvert>,
+    demand: BTreeMap<ModelId, Demand>,
+}
+
+/// An advert's position in [`Truth::adverts`](super::checks::Truth::adverts), and when it was said or heard.
+type Said = (usize, Instant);
+
+/// The latest adverts that a process has published and heard. Cloning the handle is cheap.
+#[derive(Clone, Default)]
+pub struct Memory {
+    own: Arc<Mutex<Option<Said>>>,
+    heard: Arc<Mutex<BTreeMap<NodeId, Said>>>,
+}
+
+impl Memory {
+    pub fn advert(&self) -> Option<usize> {
+        self.own.lock().unwrap().map(|(advert, _)| advert)
+    }
+
+    pub fn hear(&self, node: NodeId, advert: usize, now: Instant) {
+        let mut heard = self.heard.lock().unwrap();
+        if heard.get(&node).is_none_or(|(known, _)| *known != advert) {
+            heard.insert(node, (advert, now));
+        }
+    }
+}
+
+impl Driver {
+    pub fn take_inventory(&self, id: ModelId) {
+        let truth = self.scene.truth();
+        let disk = &truth.machines[self.machine()].disk;
+        let inventory =
+            (disk.has_all(id), Holdings::of(id, &catalog::facts(id).manifest, |blob| disk.0.contains(blob)));
+        if self.with(id, |it| std::mem::replace(&mut it.inventory, inventory.clone())) != inventory {
+            drop(truth);
+            self.publish();
+        }
+    }
+
+    fn demand(&self, deployment: &mut Deployment) -> Demand {
+        let now = self.setup.simulation.now();
+        let age_ms = |since: Instant| (now - since).as_millis() as u64;
+        deployment.started.retain(|started| age_ms(*started) < 60_000);
+        let mut demand = Demand::default();
+        (demand.waiting, demand.running) = deployment.admission.activity();
+        if self.scene.has(Bug::HidesWaitingRequests) {
+            demand.waiting = 0;
+        }
+        demand.waited_ms = deployment.waiting_since.values().copied().map(age_ms).max().unwrap_or(0);
+        demand.per_minute = deployment.started.len() as u32;
+        demand.idle_ms = if demand.running > 0 { Some(0) } else { deployment.last_ran.map(age_ms) };
+        demand.ready = deployment.admission.residence().load().filter(|_| deployment.is_ready);
+        demand
+    }
+
+    /// Replaces the advert at once if somebody may be waiting for the change, after a second if the requests have changed.
+    pub fn publish(&self) {
+        let (limits, registered) = (self.broker.limits(), self.whole().state);
+        let allowance = self.scene.truth().machines[self.machine()].allowance;
+        let allowance = if self.scene.has(Bug::IgnoresPressure) { Allowance::default() } else { allowance };
+        let is_stopping = self.is_stopping() && !self.scene.has(Bug::StopsUnannounced);
+        let (models, demand) = Default::default();
+        let mut advert = Advert { budget_bytes: limits.memory_bytes, allowance, is_stopping, models, demand };
+        let offered = |id: &ModelId| self.with(*id, |it| it.offering.as_ref().map(|it| it.memory_bytes));
+        let all_bytes = registered.models.keys().filter_map(offered).sum();
+        for &id in registered.models.keys() {
+            let allowance = coel_node::internal::part_of(allowance, offered(&id), all_bytes);
+            self.with(id, |it| {
+                let (offering, (is_complete, holds)) = (it.offering.clone(), it.inventory.clone());
+                let offer = Offer {
+                    memory_bytes: offering.as_ref().map_or(limits.memory_bytes, |it| it.memory_bytes),
+                    kv_tokens: limits.kv_tokens as u64,
+                    kv: Some(limits.kv),
+                    trunk: offering.as_ref().and_then(|it| it.trunk),
+                    complete_models: Vec::from_iter(is_complete.then_some(id)),
+                    holds,
+                    ..Offer::default()
+                };
+                advert.models.insert(id, ModelAdvert { offer: Arc::new(offer), offering, allowance });
+                advert.demand.insert(id, self.demand(it));
+            });
+        }
+        let (mut own, now, mut truth) = (self.node.models.own.lock().unwrap(), self.now(), self.scene.truth());
+        let is_due = own.is_none_or(|(before, said)| {
+            let (before, is_late) = (&truth.adverts[before], now - said >= Duration::from_secs(1));
+            let counts = |demand: &Demand| (demand.waiting, demand.running, demand.per_minute);
+            let mut pairs = advert.demand.values().zip(before.demand.values());
+            (&advert.models, allowance, is_stopping) != (&before.models, before.allowance, before.is_stopping)
+                || pairs.any(|(new, old)| new.is_urgent_after(old) || (is_late && counts(new) != counts(old)))
+        });
+        if is_due {
+            *own = Some((truth.adverts.len(), now));
+            truth.adverts.push(Arc::new(advert));
+        }
+    }
+
+    fn advert_of(&self, node: NodeId) -> Option<(Arc<Advert>, Instant)> {
+        let Memory { own, heard } = &self.node.models;
+        let said =
+            if node == self.log.node_id() { *own.lock().unwrap() } else { heard.lock().unwrap().get(&node).copied() };
+        said.map(|(advert, at)| (self.scene.truth().adverts[advert].clone(), at))
+    }
+
+    /// The model planner's input.
+    pub fn facts(&self) -> Facts {
+        let (Replicated { state, mut extensions, .. }, members) = (self.whole(), self.members());
+        if self.scene.has(Bug::IgnoresPins) {
+            Arc::make_mut(&mut extensions).pinned.clear();
+        }
+        let mut facts = Facts::new(members.node, members.leader, state.clone(), extensions);
+        for &id in state.models.keys() {
+            facts.sizes.insert(id, catalog::facts(id).sizes.clone());
+            facts.manifests.insert(id, catalog::facts(id).manifest.clone());
+        }
+        for (id, member) in members.members {
+            let mut node = NodeFacts::new(member.liveness, None);
+            if let Some((advert, said)) = self.advert_of(id) {
+                node.budget = Some(NodeBudget::new(&catalog::limits(advert.budget_bytes), 1));
+                (node.allowance, node.stopped) =
+                    (advert.allowance, advert.is_stopping && member.liveness == Liveness::Down);
+                node.demand = advert.demand.iter().map(|(id, demand)| (*id, demand.aged(self.now() - said))).collect();
+                node.offers = advert.models.iter().map(|(id, it)| (*id, it.offer.clone())).collect();
+                node.complete = node.offers.values().flat_map(|offer| offer.complete_models.clone()).collect();
+            }
+            facts.nodes.insert(id, node);
+        }
+        facts
+    }
+
+    /// The input of one model's hosting or planners. To a planner, a live member's offer for another load or share is none.
+    pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> (MeshFacts, MeshContext) {
+        let Replicated { state, extensions, .. } = self.scoped(id).replicated().borrow().clone();
+        let (resident, mut context) = (extensions.resident(&state, id), MeshContext::default());
+        let model = state.models.contains_key(&id).then(|| catalog::facts(id).clone());
+        let mut facts = MeshFacts { state, model, ..self.members() };
+        (context.extensions, context.expects_stage_offers) = (extensions, is_for_planning);
+        for (&node, member) in &mut facts.members {
+            let (Some((advert, _)), is_down) = (self.advert_of(node), member.liveness == Liveness::Down) else {
+                continue;
+            };
+            context.stopped.extend((advert.is_stopping && is_down).then_some(node));
+            let Some(ModelAdvert { mut offer, mut offering, allowance }) = advert.models.get(&id).cloned() else {
+                continue;
+            };
+            let wanted = resident.as_ref().map(|it| (it.load, it.share(node)));
+            if is_for_planning && !is_down && offering.take_if(|it| Some((it.load, it.share)) != wanted).is_some() {
+                Arc::make_mut(&mut offer).trunk = None;
+            }
+            member.offer = Some(offer);
+            context.allowances.insert(node, allowance);
+            context.trunk_accepts.insert(node, Bounds::AUTO);
+            context.round_trips_us.insert(node, 1000);
+            context.stage_offers.extend(offering.map(|it| (node, Arc::new(it.stages.clone()))));
+        }
+        (facts, context)
+    }
+}

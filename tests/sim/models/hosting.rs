@@ -1,0 +1,326 @@
+//! Drives the real hosting machine on an engine that only keeps a ledger. Downloads take time, and need a live source.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_model::serve::device::Device;
+use coel_model::serve::engine::Ledger;
+use coel_node::budget::DeviceOffer;
+use coel_node::internal::hosting::{
+    Action, EngineStart, EngineState, Event, ExpertBudget, ExpertLoad, Fault, Lease, Machine, Request, Role, Setup,
+    Surroundings,
+};
+use coel_node::placement::Duty;
+use coel_store::{Layout, ModelId, Precision, RunningStage, Slices, Slot, Stage, Update};
+
+use super::Bug;
+use super::catalog::{self, name};
+use super::drivers::{Driver, TICK};
+use crate::checker::trace;
+use crate::node::PROPOSE_DEADLINE;
+
+fn trunk_parts(id: ModelId, role: &Role) -> Vec<&'static Slices> {
+    let facts = catalog::facts(id);
+    facts
+        .manifest
+        .trunk
+        .iter()
+        .filter(|part| role.needs(facts.sizes.spec(), &part.name))
+        .map(|part| &part.slices)
+        .collect()
+}
+
+/// One load of one model on one node.
+struct Hosting {
+    driver: Driver,
+    id: ModelId,
+    lease: Lease,
+    machine: Machine,
+    /// When the machine is next told of its surroundings during a download.
+    next_look: Instant,
+}
+
+impl Driver {
+    /// Hosts a model until its admission says to stop.
+    pub async fn host(self, id: ModelId) {
+        let (limits, device, executor) = (self.broker.limits(), Device::Cpu, Default::default());
+        let request =
+            Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: true, devices: 1 };
+        let setup = Setup { request, devices: vec![(device, limits)], split: None, is_store_only: false };
+        let (lease, last) = (self.broker.lease(), self.with(id, |it| it.last_trunk.clone()));
+        let machine = Machine::new(setup, last, self.surroundings(id, &lease), self.now());
+        let (mut hosting, mut event) =
+            (Hosting { driver: self.clone(), id, lease, machine, next_look: self.now() }, Event::Done);
+        let mut streak = (self.now(), 0);
+        while !self.is_to_stop(id) {
+            let engine = self.with(id, |it| it.engine.clone());
+            let action =
+                hosting.machine.next(event, self.surroundings(id, &hosting.lease), engine.as_slice(), self.now());
+            event = hosting.carry_out(action).await.unwrap_or_else(|event| event);
+            streak = (self.now(), if streak.0 == self.now() { streak.1 + 1 } else { 0 });
+            if streak.1 > 500 {
+                return self.check(Err(format!("the hosting of {} never waits", name(id))));
+            }
+        }
+        self.with(id, |it| {
+            (it.engine, it.running, it.offering, it.problem) = Default::default();
+            it.last_trunk = hosting.machine.last_trunk();
+            it.admission.hosting_stopped();
+        });
+    }
+
+    fn is_to_stop(&self, id: ModelId) -> bool {
+        self.with(id, |it| it.admission.duty() == Some(Duty::Stop))
+    }
+
+    fn surroundings(&self, id: ModelId, lease: &Lease) -> Surroundings {
+        let (mut facts, context) = self.inputs(id, false);
+        if self.scene.has(Bug::AssumesAnyTrunk) {
+            facts.members.values_mut().flat_map(|it| &mut it.offer).for_each(|offer| Arc::make_mut(offer).holds = None);
+        }
+        let (leased_bytes, unleased_bytes) = (lease.bytes(), lease.unleased_bytes());
+        Surroundings {
+            log_changes: facts.state.applied.index,
+            facts,
+            context,
+            leased_bytes,
+            unleased_bytes,
+            adapter_bytes: 0,
+            adapter_bytes_loaded: 0,
+            lost_engine: None,
+        }
+    }
+
+    /// Gets a part to this disk. Returns whether it is there. The blobs of a removed model are nowhere to be had.
+    pub async fn fetch(&self, id: ModelId, part: &Slices, precision: Precision) -> bool {
+        let has = |machine: usize| self.scene.truth().machines[machine].disk.best(part) >= Some(precision);
+        if !has(self.machine()) {
+            let time = self.scene.truth().download_time;
+            self.sleep(time).await;
+            if !self.reachable().into_iter().any(has) {
+                return false;
+            }
+        }
+        let mut truth = self.scene.truth();
+        let is_registered = truth.latest.state.models.contains_key(&id);
+        if is_registered {
+            truth.machines[self.machine()].disk.add(part, precision);
+        }
+        is_registered
+    }
+
+    /// Downloads this node's part of a pending layout, and reports that.
+    pub async fn prefetch(&self, model: ModelId, revision: u64, Layout { stages, replicas, .. }: Layout) {
+        let (node, facts) = (self.log.node_id(), catalog::facts(model));
+        let Some(offering) = self.with(model, |it| it.offering.clone()) else { return };
+        let stage = stages.get(&Slot::new(node, 0)).map(|stage| (Role::of(stage, facts.sizes.spec()), stage.trunk));
+        let trunk = stage.or(offering.trunk.filter(|_| stages.is_empty()).map(|trunk| (Role::Whole, trunk)));
+        let mut parts = Vec::from_iter(
+            trunk.iter().flat_map(|(role, at)| trunk_parts(model, role).into_iter().map(|it| (it, *at))),
+        );
+        parts.extend(
+            replicas.iter().filter_map(|(expert, hosts)| Some((&facts.manifest.experts[expert], *hosts.get(&node)?))),
+        );
+        for (part, precision) in parts {
+            if !self.fetch(model, part, precision).await {
+                return;
+            }
+        }
+        let _ = self.log.update(Update::Fetched { model, node, revision }, PROPOSE_DEADLINE).await;
+    }
+}
+
+impl Hosting {
+    fn go_on(&mut self) -> Result<(), Event> {
+        self.next_look = self.driver.now() + TICK;
+        let is_outdated = self.machine.observe(self.driver.surroundings(self.id, &self.lease), self.driver.now());
+        if is_outdated || self.driver.is_to_stop(self.id) { Err(Event::Interrupted) } else { Ok(()) }
+    }
+
+    async fn wait(&mut self, is_over: impl Fn(&Driver) -> bool) -> Result<(), Event> {
+        while !is_over(&self.driver) {
+            self.driver.sleep(TICK).await;
+            self.go_on()?;
+        }
+        Ok(())
+    }
+
+    fn engine(&self) -> EngineState {
+        self.driver.with(self.id, |it| it.engine.clone()).expect("the machine names only started engines")
+    }
+
+    /// Changes the engine, and checks the node's budget.
+    fn change(&self, change: impl FnOnce(&mut EngineState)) {
+        self.driver.with(self.id, |it| {
+            let engine = it.engine.as_mut().expect("the machine names only started engines");
+            change(engine);
+            let (sizes, resident) =
+                (&engine.sizes, engine.held.iter().filter(|(expert, _)| !engine.paged.contains(expert)));
+            engine.ledger = Ledger {
+                trunk_bytes: if engine.is_serving { sizes.trunk_bytes(engine.trunk) } else { 0 },
+                expert_bytes: resident.map(|(expert, at)| sizes.expert_bytes(*expert, *at)).sum(),
+                disk_cache_bytes_reserved: engine.cache_bytes,
+                kv_bytes_reserved: sizes.fixed_bytes(engine.kv_tokens, engine.trunk) - sizes.trunk_bytes(engine.trunk),
+                ..Ledger::default()
+            };
+        });
+        let (used, mut truth) = (self.driver.ledger_bytes(), self.driver.scene.truth());
+        let (machine, budget) = (self.driver.machine(), truth.machines[self.driver.machine()].budget);
+        truth.changes += 1;
+        if used > budget {
+            let Ledger { trunk_bytes, expert_bytes, disk_cache_bytes_reserved: cache, .. } = self.engine().ledger;
+            let part = format!("{}: trunk {trunk_bytes}, experts {expert_bytes}, cache {cache}", name(self.id));
+            self.driver.check(Err(format!(
+                "ledgers of {used} bytes exceed the budget of machine {machine}, {budget} ({part})"
+            )));
+        }
+    }
+
+    async fn fetch(&mut self, part: &Slices, precision: Precision) -> Result<(), Event> {
+        let driver = self.driver.clone();
+        let mut download = std::pin::pin!(driver.fetch(self.id, part, precision));
+        let has = loop {
+            tokio::select! {
+                biased;
+                has = &mut download => break has,
+                () = driver.sleep(self.next_look.saturating_duration_since(driver.now())) => self.go_on()?,
+            }
+        };
+        if has { Ok(()) } else { Err(Event::Failed(Fault::Passing, format!("no source has a part at {precision}"))) }
+    }
+
+    async fn fetch_trunk(&mut self, precision: Precision) -> Result<(), Event> {
+        for part in trunk_parts(self.id, &self.engine().role) {
+            self.fetch(part, precision).await?;
+        }
+        Ok(())
+    }
+
+    async fn load(
+        &mut self,
+        ExpertLoad { expert, precision, is_paged }: ExpertLoad,
+        budget: &ExpertBudget,
+    ) -> Result<(), Event> {
+        self.fetch(&catalog::facts(self.id).manifest.experts[&expert], precision).await?;
+        let EngineState { sizes, ledger, held, cache_bytes, .. } = self.engine();
+        let bytes = sizes.expert_bytes(expert, precision);
+        if !is_paged && cache_bytes > 0 {
+            self.change(|it| it.cache_bytes = budget.cache_bytes(&ledger, bytes));
+        } else if !is_paged && !held.contains_key(&expert) && ledger.total() + bytes > budget.ledger_bytes_max {
+            return Err(Event::Failed(Fault::Passing, format!("{expert} is waiting for free memory")));
+        }
+        self.change(|it| {
+            it.held.insert(expert, precision);
+            _ = if is_paged { it.paged.insert(expert) } else { it.paged.remove(&expert) };
+        });
+        if is_paged {
+            self.change(|it| it.cache_bytes = budget.cache_bytes(&it.ledger, 0));
+        }
+        self.driver.scene.truth().loaded.insert((self.driver.log.node_id(), self.id, expert, precision));
+        Ok(())
+    }
+
+    async fn carry_out(&mut self, action: Action) -> Result<Event, Event> {
+        let (driver, id) = (self.driver.clone(), self.id);
+        let note = |what: String| {
+            trace(&format!("{:?} {} on {}: {what}", driver.setup.simulation.elapsed(), name(id), driver.machine()))
+        };
+        match action {
+            Action::Wait(time) | Action::Pause(time) => {
+                let until = driver.now() + time;
+                self.wait(|driver| driver.now() >= until).await?;
+            }
+            Action::TakeInventory => driver.take_inventory(id),
+            Action::Probe(devices) => return Ok(Event::Probed(devices.into_iter().map(|it| (it, None)).collect())),
+            Action::GrowLease(bytes) => _ = self.lease.grow(bytes),
+            Action::SettleLease(bytes) => self.lease.shrink(bytes),
+            Action::Offer(offering) => {
+                note(format!("offers {} MiB, trunk {:?}", offering.memory_bytes >> 20, offering.trunk));
+                driver.with(id, |it| it.offering = Some(Arc::from(offering)));
+            }
+            Action::Withdraw => driver.with(id, |it| it.offering = None),
+            Action::Start(start) => {
+                let EngineStart { index, role, sizes, trunk, kv_tokens, .. } = *start;
+                note(format!("starts layers {role}"));
+                driver.scene.truth().count(if matches!(role, Role::Stage(_)) {
+                    "stages started"
+                } else {
+                    "other engines started"
+                });
+                let (is_serving, ledger, peak_bytes, pool, cache_bytes, gpu_expert_bytes, held, paged) =
+                    Default::default();
+                let engine = EngineState {
+                    index,
+                    role,
+                    sizes,
+                    trunk,
+                    is_serving,
+                    ledger,
+                    peak_bytes,
+                    kv_tokens,
+                    pool,
+                    cache_bytes,
+                    gpu_expert_bytes,
+                    held,
+                    paged,
+                };
+                driver.with(id, |it| it.engine = Some(engine));
+                self.change(|_| ());
+                driver.sleep(Duration::from_millis(50)).await;
+                return Ok(Event::Started(DeviceOffer::default()));
+            }
+            Action::StopEngines => driver.with(id, |it| (it.engine, it.running) = (None, None)),
+            Action::AwaitRequests(_) | Action::AwaitLongRequests(..) => {
+                let until = driver.with(id, |it| it.busy_until);
+                self.wait(|driver| Some(driver.now()) >= until).await?;
+            }
+            Action::SetKvPool(_, Some(tokens)) => self.change(|it| it.kv_tokens = tokens),
+            Action::FetchTrunk(_, trunk) => self.fetch_trunk(trunk).await?,
+            Action::LoadTrunk(_, trunk) => {
+                self.fetch_trunk(trunk).await?;
+                note(format!("loads the trunk at {trunk}"));
+                if self.engine().is_serving {
+                    driver.scene.truth().count("trunks swapped");
+                }
+                self.change(|it| (it.trunk, it.is_serving) = (trunk, true));
+            }
+            Action::Drop(_, experts) => self.change(|it| {
+                it.held.retain(|expert, _| !experts.contains(expert));
+                it.paged.retain(|expert| !experts.contains(expert));
+            }),
+            Action::PageOut(_, experts) => {
+                note(format!("pages {} experts", experts.len()));
+                driver.scene.truth().count("batches paged");
+                self.change(|it| it.paged.extend(experts.iter().map(|(expert, _)| expert)));
+            }
+            Action::BeginPaging(_, experts, budget) => {
+                self.change(|it| it.paged.extend(experts.iter().map(|(expert, _)| expert)));
+                self.change(|it| it.cache_bytes = budget.cache_bytes(&it.ledger, 0));
+            }
+            Action::SetCache(_, bytes) if bytes != self.engine().cache_bytes => {
+                self.change(|it| it.cache_bytes = bytes)
+            }
+            Action::Load(_, loads, budget) => {
+                note(format!("loads {} experts", loads.len()));
+                let mut result = Ok(());
+                for load in loads {
+                    match self.load(load, &budget).await {
+                        Err(Event::Interrupted) => return Err(Event::Interrupted),
+                        loaded => result = result.and(loaded),
+                    }
+                }
+                result?;
+            }
+            Action::Announce(_) => {
+                if let EngineState { role: Role::Stage(layers), trunk, kv_tokens, .. } = self.engine() {
+                    let stage = Stage::new(layers.start as u16..layers.end as u16, trunk);
+                    driver.with(id, |it| it.running = Some(RunningStage::new(stage, kv_tokens as u64)));
+                }
+            }
+            Action::SetProblem(problem) => driver.with(id, |it| it.problem = problem),
+            // These nodes have no adapters, prefix caches, disk quotas or damaged files, and do not exit.
+            _ => {}
+        }
+        Ok(Event::Done)
+    }
+}

@@ -1,0 +1,306 @@
+//! The end of a history. The mesh finishes its work, serves every model that it can, and stops moving. Then one more thing
+//! happens to it, whose right outcome is known.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coel_store::{Command, ModelId, Outcome, Precision, Split, Update, Wish, majority};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use super::catalog::{self, MODELS, name};
+use super::checks::machine_of;
+use super::{Driver, Run};
+use crate::node::PROPOSE_DEADLINE;
+
+/// How long a mesh may take to finish its work once nothing disturbs it, in seconds.
+const REST_S: u64 = 180;
+/// A mesh is quiet once neither the log nor an engine has changed for so long. Every grace period is shorter.
+const QUIET_S: u64 = 35;
+
+impl Run {
+    /// The members that run.
+    fn members(&self) -> Vec<Driver> {
+        let state = self.scene.truth().latest.state.clone();
+        let running = state.members.values().filter_map(|member| self.driver(machine_of(member)));
+        running.filter(|driver| state.members.contains_key(&driver.log.node_id())).collect()
+    }
+
+    fn any_member(&mut self) -> Result<Driver, String> {
+        self.members().choose(&mut self.world.rng).cloned().ok_or_else(|| "no member runs".into())
+    }
+
+    /// Whether these nodes have the model's weights and can plainly hold them. It is independent of the planners, and so cautious.
+    fn can_serve(&self, id: ModelId, nodes: &[Driver]) -> bool {
+        let (truth, sizes) = (self.scene.truth(), &catalog::facts(id).sizes);
+        let machines = || nodes.iter().map(|node| &truth.machines[node.machine()]);
+        let (fixed, experts) = (sizes.fixed_bytes(4096, Precision::Q4), sizes.experts_bytes(Precision::Q4));
+        let spare = 2 * sizes.largest_expert_bytes(Precision::Exact);
+        let beside = |bytes: u64| machines().map(|it| it.budget.saturating_sub(bytes + spare)).sum::<u64>();
+        let fits = match truth.latest.extensions.split {
+            Split::Experts => beside(fixed) > experts,
+            _ => {
+                machines().any(|it| it.budget > fixed + experts + spare)
+                    || beside((fixed + experts) / 4) > fixed + experts
+            }
+        };
+        fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.best(part).is_some()))
+    }
+
+    /// Waits until nothing is `missing`.
+    async fn within(
+        &mut self,
+        seconds: u64,
+        when: &str,
+        missing: impl Fn(&Self) -> Option<String>,
+    ) -> Result<(), String> {
+        for _ in 0..2 * seconds {
+            self.sleep(500).await?;
+            if missing(self).is_none() {
+                return Ok(());
+            }
+        }
+        missing(self).map_or(Ok(()), |what| Err(format!("{what} {when}")))
+    }
+
+    async fn serves(&mut self, node: &Driver, model: ModelId, seconds: u64, when: &str) -> Result<(), String> {
+        node.request(model, Duration::from_millis(200), None);
+        self.within(seconds, when, |run| run.scene.truth().unserved()).await
+    }
+
+    async fn becomes_quiet(&mut self, for_s: u64) -> Result<(), String> {
+        let (mut last, mut quiet_s) = (None, 0);
+        for _ in 0..2 * REST_S {
+            self.sleep(1000).await?;
+            let truth = self.scene.truth();
+            let now = Some((truth.latest.state.applied.index, truth.changes));
+            quiet_s = if std::mem::replace(&mut last, now) == now { quiet_s + 1 } else { 0 };
+            if quiet_s == for_s {
+                return Ok(());
+            }
+        }
+        Err("the mesh keeps moving".into())
+    }
+
+    pub async fn rest(&mut self) -> Result<(), String> {
+        self.note("rest");
+        self.world.heal();
+        (0..self.world.hosts.len()).for_each(|machine| self.press(machine, 100));
+        self.within(REST_S, "at rest", |run| {
+            let (members, latest) = (run.members(), run.scene.truth().latest.state.clone());
+            let is_done = |it: &Driver| {
+                it.whole().state.applied == latest.applied
+                    && !it.node.departs()
+                    && it.members().up().len() == members.len()
+            };
+            let is_formed = members.len() == latest.members.len() && members.iter().all(is_done);
+            run.scene.truth().unfinished().or((!is_formed).then(|| "the members do not agree".into()))
+        })
+        .await?;
+        // Without pins, requests for all models at once are all served.
+        let (first, mut models) = (self.any_member()?, self.models.clone());
+        first.operate(
+            first.whole().extensions.pinned.iter().map(|&model| Update::Pin { model, pinned: false }).collect(),
+        );
+        models.retain(|id| first.whole().state.models.contains_key(id) && self.can_serve(*id, &self.members()));
+        for &model in &models {
+            self.any_member()?.request(model, Duration::from_secs(1), None);
+        }
+        self.within(REST_S, "at rest", |run| run.scene.truth().unserved()).await?;
+        // `coel join` exits once a kick has revoked its invite. A simulated joiner would ask forever.
+        for machine in self.world.running() {
+            if self.driver(machine).is_none() {
+                self.world.destroy(machine);
+            }
+        }
+        self.becomes_quiet(QUIET_S).await?;
+        self.check_explained()?;
+        let Some(&model) = models.iter().find(|id| first.with(**id, |it| it.is_ready)) else { return Ok(()) };
+        match self.world.rng.random_range(0..6) {
+            0 => self.undo_commands(model).await,
+            1 => self.switch_off(model).await,
+            2 => self.press_spare_copy(model).await,
+            3 => self.join_slowly(model).await,
+            4 => self.unload_and_load(&first, model).await,
+            _ => self.lose_the_importer(model).await,
+        }
+    }
+
+    /// In a quiet mesh, each node serves each loaded model or says what is missing.
+    fn check_explained(&self) -> Result<(), String> {
+        for node in self.members() {
+            let mut loaded = node.whole().extensions.residency(&node.whole().state).into_keys();
+            if let Some(id) = loaded.find(|id| !node.with(*id, |it| it.is_ready) && node.obstacle(*id).is_none()) {
+                return Err(format!(
+                    "{} does not serve on machine {}, and no reason is shown",
+                    name(id),
+                    node.machine()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// An unloaded model reports the context that it had with the whole budget, and a request loads it again.
+    async fn unload_and_load(&mut self, node: &Driver, model: ModelId) -> Result<(), String> {
+        let context = node.with(model, |it| {
+            let engine = it.engine.as_ref().filter(|engine| it.is_whole() && engine.trunk == Precision::Exact)?;
+            it.offering.as_ref()?.share.is_none().then_some(engine.kv_tokens)
+        });
+        node.operate(vec![Update::Wish { model, wish: Wish::Unload }]);
+        self.within(30, "at rest", |_| node.with(model, |it| it.admission.hosted()).map(|_| "an unload hangs".into()))
+            .await?;
+        if context.is_some() && context > node.expected_context(model) {
+            return Err(format!("a context of {context:?} becomes {:?} when unloaded", node.expected_context(model)));
+        }
+        self.serves(node, model, REST_S, "after an unload").await
+    }
+
+    /// What clients can see of each model: which nodes serve it, and at which precisions.
+    fn behaviour(&self) -> impl PartialEq + use<> {
+        let members = self.members();
+        MODELS.map(|id| {
+            let engines = Vec::from_iter(members.iter().filter_map(|node| node.with(id, |it| it.engine.clone())));
+            let mut experts = Vec::from_iter(engines.iter().flat_map(|engine| engine.held.clone()));
+            experts.sort();
+            (Vec::from_iter(members.iter().map(|node| node.with(id, |it| it.is_ready))), BTreeMap::from_iter(experts))
+        })
+    }
+
+    async fn undo_commands(&mut self, model: ModelId) -> Result<(), String> {
+        if self.models.len() > 1 {
+            // Shares follow the last requests once they have stood for a minute, with or without these commands.
+            self.becomes_quiet(65).await?;
+        }
+        let (before, node) = (self.behaviour(), self.any_member()?);
+        let default = node.whole().extensions.default_model(&node.whole().state).expect("there is a model");
+        let pins = [true, false].map(|pinned| Update::Pin { model, pinned });
+        let aliases = [Some(model), None].map(|model| Update::Alias { name: "alias".into(), model });
+        self.note("commands that cancel out");
+        node.operate([pins, aliases, [model, default].map(Update::SetDefault)].concat());
+        self.sleep(5000).await?;
+        self.scene.truth().count("commands undone");
+        if self.behaviour() == before {
+            Ok(())
+        } else {
+            Err("commands that cancel out have changed what is served".into())
+        }
+    }
+
+    /// A node that the quorum can do without shuts down and stays off.
+    async fn switch_off(&mut self, model: ModelId) -> Result<(), String> {
+        let (mut others, going) = (self.members(), self.members().pop().expect("there are members"));
+        others.pop();
+        let voters = going.log.voters().borrow().clone();
+        if others.iter().filter(|it| voters.contains(&it.log.node_id())).count() < majority(voters.len())
+            || !self.can_serve(model, &others)
+        {
+            return Ok(());
+        }
+        let loaded = going.whole().extensions.residency(&going.whole().state);
+        let has_all = |node: &Driver| loaded.keys().all(|id| node.with(*id, |it| it.inventory.0));
+        self.shut_down(going.machine()).await;
+        self.sleep(1500).await?;
+        if others.iter().all(has_all) {
+            self.scene.truth().count("clean stops");
+            return self.serves(&others[0], model, 15, "after a clean shutdown").await;
+        }
+        self.serves(&others[0], model, REST_S, "while a machine is off").await
+    }
+
+    /// Of two nodes that each hold all of a model, one runs out of memory.
+    async fn press_spare_copy(&mut self, model: ModelId) -> Result<(), String> {
+        let (mut copies, experts) = (self.members(), catalog::facts(model).manifest.experts.len());
+        copies
+            .retain(|node| node.with(model, |it| it.is_whole() && it.engine.iter().all(|it| it.held.len() == experts)));
+        let [node, _, ..] = &copies[..] else { return Ok(()) };
+        self.scene.truth().count("spare copies pressed");
+        self.press(node.machine(), 0);
+        let kept =
+            |_: &Self| node.with(model, |it| it.is_whole()).then(|| format!("a spare copy of {} stays", name(model)));
+        self.within(30, "under pressure", kept).await?;
+        self.serves(node, model, REST_S, "under pressure").await
+    }
+
+    /// A node whose downloads take hours serves through its peers.
+    async fn join_slowly(&mut self, model: ModelId) -> Result<(), String> {
+        // A joiner may change the shares of loaded models, and one that moves pauses until it has been downloaded.
+        let latest = self.scene.truth().latest.clone();
+        let may_move = latest.extensions.residency(&latest.state).len() > 1;
+        if !may_move {
+            self.scene.truth().download_time = Duration::from_secs(600);
+        }
+        let (via, budget) = (self.any_member()?.machine(), self.any_budget());
+        let machine = self.join(via, budget).await.ok_or("no invite at rest")?;
+        self.within(30, "at rest", |run| run.driver(machine).is_none().then(|| "nobody can join".into())).await?;
+        self.scene.truth().count(if may_move { "late joiners" } else { "slow joiners" });
+        self.sleep(10_000).await?;
+        self.serves(
+            &self.driver(machine).expect("it has joined"),
+            model,
+            if may_move { REST_S } else { 10 },
+            "on a joiner",
+        )
+        .await
+    }
+
+    /// The node with the exact weights is kicked, and the others restart with memory for them.
+    async fn lose_the_importer(&mut self, model: ModelId) -> Result<(), String> {
+        let (importers, others): (Vec<_>, Vec<_>) =
+            self.members().into_iter().partition(|it| it.with(model, |it| it.inventory.0));
+        let ([importer], [first, ..]) = (&importers[..], &others[..]) else { return Ok(()) };
+        self.note(format!("machine {} is kicked", importer.machine()));
+        self.scene.truth().machines[importer.machine()].is_lost = true;
+        let kicked = first.log.propose(Command::Kick { node: importer.log.node_id() }, PROPOSE_DEADLINE).await;
+        if !matches!(kicked, Ok(Outcome::Done | Outcome::Epoch(_))) {
+            return Ok(());
+        }
+        self.sleep(5000).await?;
+        for machine in others.iter().map(Driver::machine) {
+            self.shut_down(machine).await;
+            self.set_budget(machine, 4000 << 20);
+            self.world.start(machine);
+        }
+        self.sleep(3000).await?;
+        let node = self.any_member()?;
+        if self.can_serve(model, &self.members()) {
+            self.serves(&node, model, REST_S, "without its importer").await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The log and every engine, for the trace of a failed history.
+    pub fn describe(&self) -> String {
+        let (latest, mut lines) = (self.scene.truth().latest.clone(), vec![self.world.describe()]);
+        for &id in latest.state.models.keys() {
+            let (extensions, deployment) = (&latest.extensions, latest.extensions.deployment(id));
+            let stages = Vec::from_iter(deployment.stages.iter().map(|(slot, it)| (slot.node.0, &it.layers, it.trunk)));
+            let placed = extensions.placement(&latest.state, id).map(|it| (it.missing().len(), &it.trunk_ready));
+            let (resident, pending) =
+                (extensions.resident(&latest.state, id), deployment.pending.as_ref().map(|it| &it.fetched));
+            lines.push(format!(
+                "{}: {resident:?}, stages {stages:?}, pending {pending:?}, missing and trunks {placed:?}",
+                name(id)
+            ));
+            for node in self.members() {
+                let disk = self.scene.truth().machines[node.machine()].disk.clone();
+                let disk = String::from_iter(
+                    catalog::parts(id).map(|part| disk.best(part).map_or('.', |at| ['4', '8', 'x'][at as usize])),
+                );
+                lines.push(node.with(id, |it| {
+                    let offer = it.offering.as_ref().map(|it| (it.memory_bytes >> 20, it.trunk));
+                    let engine =
+                        it.engine.as_ref().map(|it| (&it.role, it.trunk, it.is_serving, it.held.len(), it.paged.len()));
+                    format!(
+                        "  machine {}: {disk}, offer {offer:?}, engine {engine:?}, {:?} {:?}",
+                        node.machine(),
+                        it.problem,
+                        it.shortage
+                    )
+                }));
+            }
+        }
+        lines.join("\n")
+    }
+}

@@ -1,0 +1,208 @@
+//! What clients and operators do on a node: requests, commands, imports and `coel leave`.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coel_node::internal::{Handover, last_copies};
+use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
+use coel_node::weights::tools::parts::ModelPart;
+use coel_store::{Command, ModelId, NodeId, Outcome, Replicated, Update, Wish};
+
+use super::Bug;
+use super::catalog::{self, LAYERS};
+use super::checks::{Request, machine_of};
+use super::drivers::{Deployment, Driver, TICK};
+use crate::node::{Ended, PROPOSE_DEADLINE};
+
+/// How often a waiting request asks whether its model can be loaded at all.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
+const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
+
+impl Driver {
+    /// Whether this node or live peers run every layer and every expert.
+    pub fn has_route(&self, id: ModelId) -> bool {
+        let (Replicated { state, extensions, .. }, down, own) =
+            (self.whole(), self.members().down(), self.log.node_id());
+        let Some(placement) = extensions.placement(&state, id) else { return false };
+        let (deployment, is_peer) = (extensions.deployment(id), |node: &NodeId| *node != own && !down.contains(node));
+        let uses_peers = extensions.revision > 0 || !self.scene.has(Bug::UsesPeersOnlyAfterAPin);
+        self.with(id, |it| {
+            let of_peers = deployment.running.iter().filter(|(slot, _)| is_peer(&slot.node)).map(|(_, stage)| stage);
+            let ranges: BTreeSet<_> =
+                of_peers.chain(&it.running).map(|it| (it.stage.layers.start, it.stage.layers.end)).collect();
+            let reached = ranges.iter().fold(1, |reached, (start, end)| reached | (reached >> start & 1) << end);
+            let has_layers = it.is_whole()
+                || reached >> LAYERS == 1u32
+                || (uses_peers && !deployment.is_staged() && placement.trunk_ready.iter().any(is_peer));
+            let is_here = |expert| it.engine.as_ref().is_some_and(|engine| engine.held.contains_key(expert));
+            has_layers
+                && placement
+                    .replicas
+                    .keys()
+                    .all(|it| is_here(it) || placement.hosts(*it).any(|(node, _)| is_peer(&node)))
+        })
+    }
+
+    /// Sends this node a request, which computes for `duration` once it has started. Without a `timeout` it must be served.
+    pub fn request(&self, model: ModelId, duration: Duration, timeout: Option<Duration>) {
+        let (process, node, is_after_restart) = (self.setup.process, self.log.node_id(), self.is_after_restart);
+        let mut truth = self.scene.truth();
+        truth.last_request += 1;
+        let number = truth.last_request;
+        truth.requests.insert(number, Request { process, node, model, load: None, is_after_restart });
+        self.setup.simulation.spawn_in(process, self.clone().serve(number, model, duration, timeout));
+    }
+
+    async fn serve(self, number: u64, model: ModelId, duration: Duration, timeout: Option<Duration>) {
+        let (began, mut asked) = (self.now(), self.now());
+        let ticket = self.with(model, |deployment| {
+            let ticket = deployment.admission.arrive();
+            deployment.waiting_since.insert(ticket, began);
+            ticket
+        });
+        let load = loop {
+            let start =
+                |it: &mut Deployment| (it.is_ready && it.admission.start(ticket)).then(|| it.admission.residence());
+            if let Some(residence) = self.with(model, start) {
+                break residence.load();
+            }
+            if self.now() - asked >= REFUSAL_PERIOD {
+                asked = self.now();
+                if is_starved(&self.facts(), model) {
+                    self.with(model, |it| requeue(&mut it.admission));
+                }
+                if timeout.is_some_and(|timeout| asked - began > timeout || self.is_refused(model)) {
+                    break None;
+                }
+            }
+            self.sleep(TICK).await;
+        };
+        self.with(model, |deployment| deployment.waiting_since.remove(&ticket));
+        if load.is_some() {
+            self.scene.truth().requests.entry(number).and_modify(|request| request.load = load);
+            self.with(model, |it| {
+                it.started.push(self.now());
+                it.busy_until = it.busy_until.max(Some(self.now() + duration));
+            });
+            self.sleep(duration).await;
+            self.with(model, |deployment| deployment.last_ran = Some(self.now()));
+        }
+        self.with(model, |deployment| deployment.admission.leave(ticket));
+        let mut truth = self.scene.truth();
+        truth.requests.remove(&number);
+        truth.count(if load.is_some() { "requests served" } else { "requests refused" });
+    }
+
+    fn is_refused(&self, model: ModelId) -> bool {
+        let facts = self.facts();
+        !facts.state.models.contains_key(&model)
+            || facts.extensions.wishes.get(&model) == Some(&Wish::Remove)
+            || self.obstacle(model).is_some()
+    }
+
+    /// What `coel status` shows as the problem of a model that does not serve.
+    pub fn obstacle(&self, model: ModelId) -> Option<String> {
+        let facts = self.facts();
+        let is_hidden =
+            self.scene.has(Bug::TrustsALoadedModel) && facts.extensions.resident(&facts.state, model).is_some();
+        obstacle(&facts, model).filter(|_| !is_hidden)
+    }
+
+    /// The context length that `/v1/models` gives for a model that is not loaded.
+    pub fn expected_context(&self, model: ModelId) -> Option<usize> {
+        expected_kv_tokens(&self.facts(), model, |_, _| !self.scene.has(Bug::ReportsTheSmallestContext))
+    }
+
+    /// Proposes an operator's updates in order, until one fails.
+    pub fn operate(&self, updates: Vec<Update>) {
+        let log = self.log.clone();
+        self.setup.simulation.spawn_in(self.setup.process, async move {
+            for update in updates {
+                if log.update(update, PROPOSE_DEADLINE).await != Ok(Ok(())) {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// `coel model import`. If the process dies first, the model may be registered without any weights.
+    pub fn import(&self, model: ModelId) {
+        let this = self.clone();
+        self.setup.simulation.spawn_in(self.setup.process, async move {
+            if this.log.update(catalog::registration(model), PROPOSE_DEADLINE).await == Ok(Ok(()))
+                && this.scene.truth().latest.state.models.contains_key(&model)
+                && !this.node.departs()
+            {
+                this.scene.truth().machines[this.machine()].disk.import(model);
+                this.take_inventory(model);
+            }
+        });
+    }
+
+    /// `coel leave`.
+    pub fn leave(&self) {
+        let this = self.clone();
+        self.setup.simulation.spawn_in(self.setup.process, async move {
+            if this.node.departs.swap(true, Ordering::Relaxed) {
+                return;
+            }
+            if this.hand_over_and_leave().await.is_none()
+                && this.whole().state.members.contains_key(&this.log.node_id())
+            {
+                return this.node.departs.store(false, Ordering::Relaxed);
+            }
+            this.log.vote_passed_on().await;
+            this.setup.ended.lock().unwrap().push((this.setup.machine, this.setup.process, Ended::Left));
+        });
+    }
+
+    async fn hand_over_last_copies(&self) -> Option<()> {
+        self.log.update(Update::Sync, PROPOSE_DEADLINE).await.ok()?.ok()?;
+        let disk = |machine: usize| self.scene.truth().machines[machine].disk.0.clone();
+        let mut models = Vec::from_iter(self.whole().state.models.keys().copied());
+        while let Some(&id) = models.last().filter(|_| !self.scene.has(Bug::LeavesWithLastCopies)) {
+            let mut peers = Vec::from_iter(self.reachable().into_iter().map(|machine| (machine, disk(machine))));
+            self.log.update(Update::Sync, PROPOSE_DEADLINE).await.ok()?.ok()?;
+            peers.retain(|(peer, _)| {
+                self.whole().state.members.values().any(|it| machine_of(it) == *peer && !it.leaving)
+            });
+            let parts = ModelPart::all(&catalog::facts(id).manifest);
+            let last =
+                last_copies(&parts, &disk(self.machine()), &peers.iter().flat_map(|(_, it)| it.clone()).collect());
+            models.pop_if(|_| last.is_empty());
+            for (index, precision) in last {
+                self.sleep(Duration::from_millis(50)).await;
+                let mut truth = self.scene.truth();
+                truth.latest.state.models.get(&id)?;
+                truth.machines[peers.first()?.0]
+                    .disk
+                    .0
+                    .extend(parts[index as usize].at(precision).map(|(_, blob)| blob.id));
+            }
+        }
+        Some(())
+    }
+
+    async fn hand_over_and_leave(&self) -> Option<()> {
+        let (node, began) = (self.log.node_id(), self.now());
+        self.facts().can_spare(node).ok()?;
+        self.hand_over_last_copies().await?;
+        self.log.propose(Command::Leaving { node, leaving: true }, PROPOSE_DEADLINE).await.ok()?;
+        let is_needed = |Replicated { state, extensions, .. }| {
+            let mut placed = extensions.residency(&state).into_keys().filter_map(|id| extensions.placement(&state, id));
+            placed.any(|placement| {
+                let handover = Handover { node, placement, deployment: extensions.deployment(placement.model) };
+                handover.is_assigned()
+                    || (handover.runs_layers() && !handover.is_covered(LAYERS.into(), &self.members().down()))
+            })
+        };
+        while is_needed(self.whole()) {
+            (self.now() - began < HANDOVER_DEADLINE).then_some(())?;
+            self.sleep(TICK).await;
+        }
+        self.hand_over_last_copies().await?;
+        let left = self.log.propose(Command::Leave { node }, PROPOSE_DEADLINE).await.ok()?;
+        matches!(left, Outcome::Done | Outcome::Epoch(_)).then_some(())
+    }
+}
