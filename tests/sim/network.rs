@@ -360,7 +360,7 @@ impl Transport for LogTransport {
         }
         let from = coel_node::ids::peer_key(self.port.peer);
         let request = rpc.clone();
-        let forgets = self.forgets_authors && names(b"Propose");
+        let forgets = self.forgets_authors && (names(b"Propose") || names(b"Update"));
         let asked = self.network.ask(&self.port, peer, move |there: Port| {
             let log = there.log.lock().unwrap().clone();
             let from = if forgets { coel_node::ids::peer_key(there.peer) } else { from };
