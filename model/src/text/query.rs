@@ -5,7 +5,7 @@
 
 use super::{
     grammar::Allowed,
-    sampling::{self, Choice, Logprobs, ParamError, Sampler, SamplingError, SamplingParams},
+    sampling::{self, Choice, Logprobs, ParamError, Ranges, Sampler, SamplingError, SamplingParams},
     sequence::LOGPROBS_MAX,
 };
 use crate::{
@@ -57,6 +57,7 @@ pub enum Query {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SampleQuery {
     params: SamplingParams,
+    penalty_window: Option<usize>,
     prompt_tokens: usize,
     allowed: Option<Allowed>,
     logprobs: Option<usize>,
@@ -82,7 +83,7 @@ impl SampleQuery {
         let Some((prompt, completion)) = tokens.split_at_checked(self.prompt_tokens) else {
             return malformed(format!("a prompt of {} tokens in a sequence of {}", self.prompt_tokens, tokens.len()));
         };
-        let mut sampler = Sampler::new(self.params.clone());
+        let mut sampler = Sampler::new(self.params.clone()).with_penalty_window(self.penalty_window);
         sampler.seek(completion.len());
         Ok(match &advanced.shortlist {
             None => sampler.pick(&advanced.logits, prompt, completion, self.allowed.as_ref(), self.logprobs)?,
@@ -102,7 +103,18 @@ impl Query {
         allowed: Option<Allowed>,
         logprobs: Option<usize>,
     ) -> Self {
-        Self::Sample(SampleQuery { params, prompt_tokens, allowed, logprobs })
+        Self::sample_with(&Sampler::new(params), prompt_tokens, allowed, logprobs)
+    }
+
+    /// Like [`sample`](Self::sample), with all settings of `sampler`.
+    pub(super) fn sample_with(
+        sampler: &Sampler,
+        prompt_tokens: usize,
+        allowed: Option<Allowed>,
+        logprobs: Option<usize>,
+    ) -> Self {
+        let (params, penalty_window) = (sampler.params().clone(), sampler.penalty_window());
+        Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, allowed, logprobs })
     }
 
     /// The logits that [`answer`](Self::answer) needs.
@@ -174,7 +186,7 @@ impl Query {
     fn validate(&self) -> Result<(), QueryError> {
         let top = match self {
             Self::Nothing => 0,
-            Self::Sample(sample) => sample.params.validate().map(|()| sample.logprobs.unwrap_or(0))?,
+            Self::Sample(sample) => sample.params.check(&Ranges::SUPPORTED).map(|()| sample.logprobs.unwrap_or(0))?,
             Self::Score { targets, .. } if targets.is_empty() => return malformed("no targets to score"),
             Self::Score { top, .. } => *top,
         };

@@ -141,33 +141,67 @@ impl SamplingParams {
 
     /// See [`Sampler::top`].
     pub(super) fn top(&self) -> Option<usize> {
-        let penalties = (self.repetition_penalty, self.frequency_penalty, self.presence_penalty);
         let count = if self.temperature == 0.0 { 1 } else { self.top_k };
-        (count > 0 && penalties == (1.0, 0.0, 0.0) && self.logit_bias.is_empty()).then_some(count)
+        (count > 0 && !self.has_penalty() && self.logit_bias.is_empty()).then_some(count)
     }
+
+    fn has_penalty(&self) -> bool {
+        (self.repetition_penalty, self.frequency_penalty, self.presence_penalty) != (1.0, 0.0, 0.0)
+    }
+
+    /// The largest temperature or penalty that the sampler accepts. It keeps penalized logits finite.
+    pub const MAGNITUDE_MAX: f32 = 1000.0;
 
     /// Refuses the first field outside its range, by name.
     pub fn validate(&self) -> Result<(), ParamError> {
+        self.check(&Ranges::USUAL)
+    }
+
+    pub(super) fn check(&self, ranges: &Ranges) -> Result<(), ParamError> {
         let check = |field, value: f32, inside: bool, range| {
             // A NaN is in no range, so `inside` is false for it.
             if inside { Ok(()) } else { Err(ParamError::new(field, value, range)) }
         };
         let unit = 0.0..=1.0;
-        check("temperature", self.temperature, (0.0..=2.0).contains(&self.temperature), "between 0 and 2")?;
+        let (max, range) = ranges.temperature;
+        check("temperature", self.temperature, (0.0..=max).contains(&self.temperature), range)?;
         check("top_p", self.top_p, unit.contains(&self.top_p), "between 0 and 1")?;
         check("min_p", self.min_p, unit.contains(&self.min_p), "between 0 and 1")?;
-        let penalty = self.repetition_penalty;
-        check("repetition_penalty", penalty, penalty > 0.0 && penalty <= 10.0, "above 0 and at most 10")?;
+        let (penalty, (max, range)) = (self.repetition_penalty, ranges.repetition);
+        check("repetition_penalty", penalty, penalty > 0.0 && penalty <= max, range)?;
+        let (max, range) = ranges.occurrence;
         for (field, penalty) in
             [("frequency_penalty", self.frequency_penalty), ("presence_penalty", self.presence_penalty)]
         {
-            check(field, penalty, (-2.0..=2.0).contains(&penalty), "between -2 and 2")?;
+            check(field, penalty, penalty.abs() <= max, range)?;
         }
         let biases = self.logit_bias.values();
         biases
             .copied()
             .try_for_each(|bias| check("logit_bias", bias, (-100.0..=100.0).contains(&bias), "between -100 and 100"))
     }
+}
+
+/// Upper bounds of the parameters that APIs limit differently, each with its range in words.
+pub(super) struct Ranges {
+    temperature: (f32, &'static str),
+    repetition: (f32, &'static str),
+    occurrence: (f32, &'static str),
+}
+
+impl Ranges {
+    /// The ranges that the fields of [`SamplingParams`] document.
+    pub const USUAL: Self = Self {
+        temperature: (2.0, "between 0 and 2"),
+        repetition: (10.0, "above 0 and at most 10"),
+        occurrence: (2.0, "between -2 and 2"),
+    };
+    /// What the sampler can compute. Ollama's API has no ranges of its own.
+    pub const SUPPORTED: Self = Self {
+        temperature: (SamplingParams::MAGNITUDE_MAX, "between 0 and 1000"),
+        repetition: (SamplingParams::MAGNITUDE_MAX, "above 0 and at most 1000"),
+        occurrence: (SamplingParams::MAGNITUDE_MAX, "between -1000 and 1000"),
+    };
 }
 
 /// Natural-log probabilities of the model's own distribution at one position.
@@ -191,6 +225,7 @@ pub struct Choice {
 #[derive(Debug, Clone)]
 pub struct Sampler {
     params: SamplingParams,
+    penalty_window: Option<usize>,
     random: ChaCha8Rng,
 }
 
@@ -199,7 +234,16 @@ impl Sampler {
     /// again here.
     pub fn new(params: SamplingParams) -> Self {
         let random = ChaCha8Rng::seed_from_u64(params.seed);
-        Self { params, random }
+        Self { params, penalty_window: None, random }
+    }
+
+    /// See [`Sequence::with_penalty_window`](super::sequence::Sequence::with_penalty_window).
+    pub(super) fn with_penalty_window(self, tokens: Option<usize>) -> Self {
+        Self { penalty_window: tokens.filter(|_| self.params.has_penalty()), ..self }
+    }
+
+    pub(super) fn penalty_window(&self) -> Option<usize> {
+        self.penalty_window
     }
 
     /// Chooses the token that follows.
@@ -255,8 +299,11 @@ impl Sampler {
     /// The logits after penalties and biases, or `None` where these change nothing.
     fn adjust(&self, logits: &[f32], prompt: &[u32], answer: &[u32]) -> Option<Vec<f32>> {
         let SamplingParams { repetition_penalty, frequency_penalty, presence_penalty, logit_bias, .. } = &self.params;
-        let repetition = *repetition_penalty != 1.0 && !(prompt.is_empty() && answer.is_empty());
-        let occurrence = (*frequency_penalty, *presence_penalty) != (0.0, 0.0) && !answer.is_empty();
+        let last = |count: usize| prompt.iter().chain(answer).rev().take(count);
+        let repeated = self.penalty_window.unwrap_or(usize::MAX);
+        let counted = self.penalty_window.unwrap_or(answer.len());
+        let repetition = *repetition_penalty != 1.0 && last(repeated).next().is_some();
+        let occurrence = (*frequency_penalty, *presence_penalty) != (0.0, 0.0) && last(counted).next().is_some();
         if !repetition && !occurrence && logit_bias.is_empty() {
             return None;
         }
@@ -269,7 +316,7 @@ impl Sampler {
         };
         if repetition {
             // Once per distinct token, however often it occurred.
-            for token in prompt.iter().chain(answer).collect::<HashSet<_>>() {
+            for token in last(repeated).collect::<HashSet<_>>() {
                 change(*token, &|score| {
                     if score > 0.0 { score / repetition_penalty } else { score * repetition_penalty }
                 });
@@ -277,7 +324,7 @@ impl Sampler {
         }
         if occurrence {
             let mut counts = HashMap::<u32, f32>::new();
-            for token in answer {
+            for token in last(counted) {
                 *counts.entry(*token).or_default() += 1.0;
             }
             for (token, count) in counts {

@@ -18,7 +18,7 @@ pub use params::{GenerateParams, LOGPROBS_MAX, STOP_BYTES_MAX, STOP_STRINGS_MAX}
 use crate::text::grammar::Allowed;
 use crate::text::markup::{Output, Reader};
 use crate::text::query::Query;
-use crate::text::sampling::{Choice, Logprobs, ParamError, Sampler, SamplingError};
+use crate::text::sampling::{Choice, Logprobs, ParamError, Ranges, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
 use stop::StopFilter;
 
@@ -125,7 +125,7 @@ impl Sequence {
         context_len: usize,
         tokenizer: Arc<Tokenizer>,
     ) -> Result<Self, SequenceError> {
-        params.validate()?;
+        params.check(&Ranges::SUPPORTED)?;
         if prompt_tokens.is_empty() {
             return Err(SequenceError::EmptyPrompt);
         }
@@ -174,6 +174,14 @@ impl Sequence {
     #[must_use]
     pub fn with_eos_logprobs(mut self) -> Self {
         self.eos_logprobs = true;
+        self
+    }
+
+    /// Makes all three penalties count the last `tokens` of prompt and completion, like llama.cpp's `repeat_last_n`. With
+    /// `None`, the repetition penalty counts all tokens, and the other two count the completion.
+    #[must_use]
+    pub fn with_penalty_window(mut self, tokens: Option<usize>) -> Self {
+        self.sampler = self.sampler.with_penalty_window(tokens);
         self
     }
 
@@ -255,7 +263,7 @@ impl Sequence {
 
     /// The query that chooses the next token elsewhere, as [`accept_allowed`](Self::accept_allowed) would here.
     pub fn query(&self, allowed: Option<Allowed>) -> Query {
-        Query::sample(self.sampler.params().clone(), self.prompt_tokens, allowed, self.logprobs)
+        Query::sample_with(&self.sampler, self.prompt_tokens, allowed, self.logprobs)
     }
 
     /// Like [`accept`](Self::accept), with the answer to [`query`](Self::query).

@@ -27,6 +27,7 @@ fn each_option() -> Vec<SamplingParams> {
         SamplingParams { top_p: 0.6, min_p: 0.2, ..base.clone() },
         SamplingParams { repetition_penalty: 3.0, ..SamplingParams::greedy() },
         SamplingParams { frequency_penalty: -2.0, presence_penalty: -1.5, ..base.clone() },
+        SamplingParams { temperature: 5.0, repetition_penalty: 20.0, presence_penalty: 3.0, ..base.clone() },
         SamplingParams { logit_bias: [(7, 5.0), (300, 4.5), (u32::MAX, 1.0)].into(), ..base },
     ]
 }
@@ -44,14 +45,15 @@ fn ask(query: &Query, tokens: &[u32], advanced: &Advanced, rows: usize) -> Answe
 #[test]
 fn a_query_chooses_what_a_local_sampler_chooses_at_every_step() {
     let mut random = ChaCha8Rng::seed_from_u64(1);
-    for params in each_option() {
-        let (mut local, mut tokens) = (Sampler::new(params.clone()), (0..150).collect::<Vec<u32>>());
+    for (params, window) in each_option().into_iter().flat_map(|params| [(params.clone(), None), (params, Some(9))]) {
+        let mut local = Sampler::new(params.clone()).with_penalty_window(window);
+        let mut tokens: Vec<u32> = (0..150).collect();
         // More draws than one buffer of the random stream has.
         for step in 0..40 {
             let allowed = [None, Some(0.02), Some(0.5), Some(0.98)][step % 4].map(|share| mask(&mut random, share));
             let (advanced, logprobs) = (logits(&mut random, 1), [None, Some(0), Some(20)][step % 3]);
             let expected = local.pick(&advanced.logits, &tokens[..150], &tokens[150..], allowed.as_ref(), logprobs);
-            let (expected, query) = (expected.unwrap(), Query::sample(params.clone(), 150, allowed, logprobs));
+            let (expected, query) = (expected.unwrap(), Query::sample_with(&local, 150, allowed, logprobs));
             assert_eq!(ask(&query, &tokens, &advanced, 1), Answer::Token(expected.clone()), "{params:?} at {step}");
             tokens.push(expected.token);
         }
@@ -96,8 +98,8 @@ fn check_refused<T: std::fmt::Debug>(result: Result<T, QueryError>, cause: &str)
 
 #[test]
 fn bad_queries_and_answers_are_refused_by_name() {
-    let hot = Query::sample(SamplingParams { temperature: 9.0, ..SamplingParams::default() }, 1, None, None);
-    check_refused(Query::decode(&hot.encode()), "`temperature` is 9");
+    let hot = Query::sample(SamplingParams { temperature: 9000.0, ..SamplingParams::default() }, 1, None, None);
+    check_refused(Query::decode(&hot.encode()), "`temperature` is 9000");
     let score = |targets: &[u32], top| Query::Score { targets: targets.into(), top };
     check_refused(Query::decode(&score(&[1], 21).encode()), "`top_logprobs` is 21");
     check_refused(Query::decode(&score(&[1; 257], 0).encode()), "number of targets is 257");

@@ -5,6 +5,7 @@
 //! | 0 | nothing | nothing |
 //! | 1 | six floats, top-k, seed, biases, prompt length, logprobs + 1 or 0, mask | token, then 0, or 1 and its logprobs |
 //! | 2 | top, targets | list of logprobs |
+//! | 3 | penalty window, then as for tag 1 | unused: the answer has tag 1 |
 //!
 //! A mask is 0 if absent. Otherwise it is a form, its length in tokens, and a bitset or the gaps between the allowed or the
 //! forbidden tokens, whichever is likely shortest. Decoding checks every length before it allocates.
@@ -24,6 +25,7 @@ const BIASES_MAX: usize = 1 << 19;
 const NOTHING: usize = 0;
 const TOKEN: usize = 1;
 const SCORES: usize = 2;
+const WINDOWED_TOKEN: usize = 3;
 
 const NO_MASK: usize = 0;
 const BITSET: usize = 1;
@@ -35,8 +37,9 @@ impl Query {
         let mut out = Writer::default();
         match self {
             Self::Nothing => out.size(NOTHING),
-            Self::Sample(SampleQuery { params, prompt_tokens, allowed, logprobs }) => {
-                out.size(TOKEN);
+            Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, allowed, logprobs }) => {
+                out.size(if penalty_window.is_some() { WINDOWED_TOKEN } else { TOKEN });
+                penalty_window.iter().for_each(|tokens| out.size(*tokens));
                 out.params(params);
                 out.size(*prompt_tokens);
                 out.size(logprobs.map_or(0, |top| top.saturating_add(1)));
@@ -55,9 +58,12 @@ impl Query {
     /// Reads a peer's bytes, and checks the ranges of all parameters.
     pub fn decode(bytes: &[u8]) -> Result<Self, QueryError> {
         let mut input = Reader::new(bytes, QUERY_BYTES_MAX)?;
-        let query = match input.size("kind", SCORES)? {
+        let query = match input.size("kind", WINDOWED_TOKEN)? {
             NOTHING => Self::Nothing,
-            TOKEN => Self::Sample(SampleQuery {
+            kind @ (TOKEN | WINDOWED_TOKEN) => Self::Sample(SampleQuery {
+                penalty_window: (kind == WINDOWED_TOKEN)
+                    .then(|| input.size("penalty window", usize::MAX))
+                    .transpose()?,
                 params: input.params()?,
                 prompt_tokens: input.size("prompt length", usize::MAX)?,
                 logprobs: input.size("number of alternatives", usize::MAX)?.checked_sub(1),

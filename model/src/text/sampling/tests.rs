@@ -55,6 +55,22 @@ fn frequency_and_presence_count_the_answer_alone() {
 }
 
 #[test]
+fn a_window_limits_all_penalties_to_the_last_tokens_including_the_prompts() {
+    let params = SamplingParams {
+        repetition_penalty: 2.0,
+        frequency_penalty: 0.5,
+        presence_penalty: 0.25,
+        ..SamplingParams::greedy()
+    };
+    let adjust =
+        |tokens| Sampler::new(params.clone()).with_penalty_window(Some(tokens)).adjust(&[4.0; 3], &[0, 1, 2], &[2]);
+    assert_eq!(adjust(0), None);
+    assert_eq!(adjust(1).unwrap(), [4.0, 4.0, 1.25]);
+    assert_eq!(adjust(3).unwrap(), [4.0, 1.25, 0.75]);
+    assert_eq!(adjust(usize::MAX).unwrap(), [1.25, 1.25, 0.75]);
+}
+
+#[test]
 fn a_bias_forbids_and_forces() {
     let biased = |token, bias| {
         let params = SamplingParams { logit_bias: [(token, bias), (99, 1.0)].into(), ..SamplingParams::greedy() };

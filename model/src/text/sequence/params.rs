@@ -1,9 +1,9 @@
 //! What a request may ask of one generation, and the bounds of it.
 
-use crate::text::sampling::{ParamError, SamplingParams};
+use crate::text::sampling::{ParamError, Ranges, SamplingParams};
 
-/// OpenAI allows four; local servers more. Every one of them is looked for at every character.
-pub const STOP_STRINGS_MAX: usize = 16;
+/// OpenAI allows four, and Ollama any number. Every one of them is looked for at every character.
+pub const STOP_STRINGS_MAX: usize = 1024;
 
 /// The longest stop string in bytes: that much text may be held back from the reader.
 pub const STOP_BYTES_MAX: usize = 1024;
@@ -28,7 +28,11 @@ pub struct GenerateParams {
 impl GenerateParams {
     /// Refuses the first field outside its range, by name.
     pub fn validate(&self) -> Result<(), ParamError> {
-        self.sampling.validate()?;
+        self.check(&Ranges::USUAL)
+    }
+
+    pub(super) fn check(&self, ranges: &Ranges) -> Result<(), ParamError> {
+        self.sampling.check(ranges)?;
         if self.max_tokens == Some(0) {
             return Err(ParamError::new("max_tokens", 0, "at least 1"));
         }
@@ -36,7 +40,7 @@ impl GenerateParams {
             return Err(ParamError::new("top_logprobs", count, "between 0 and 20"));
         }
         if self.stop.len() > STOP_STRINGS_MAX {
-            return Err(ParamError::new("stop", format!("{} strings", self.stop.len()), "at most 16 strings"));
+            return Err(ParamError::new("stop", format!("{} strings", self.stop.len()), "at most 1024 strings"));
         }
         for stop in &self.stop {
             if stop.is_empty() || stop.len() > STOP_BYTES_MAX {
