@@ -263,7 +263,15 @@ impl<'a> Line<'a> {
 /// # Errors
 /// Those of clap. They name the variable that a bad value came from, and never show an invite.
 pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, clap::Error> {
-    let mut matches = matches_in(super::paths::with_clean_paths(P::command()), args.into_iter().collect(), |name| {
+    parse_with(P::command(), args)
+}
+
+/// Like [`parse`], with an adjusted definition of `P`'s command.
+pub(super) fn parse_with<P: Parser>(
+    command: Command,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<P, clap::Error> {
+    let mut matches = matches_in(super::paths::with_clean_paths(command), args.into_iter().collect(), |name| {
         std::env::var(name).ok()
     })?;
     P::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut P::command()))

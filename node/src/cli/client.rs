@@ -12,7 +12,7 @@ use qrcode::{EcLevel, QrCode};
 
 use super::console::{note, single_line};
 use super::paths;
-use super::{ClientArgs, Failure, ScopedArgs, print, until_interrupted};
+use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, ask, ask_with_environment};
 use coel_api::service::ModelInfo;
@@ -88,19 +88,15 @@ pub async fn kick(node: String, data: DataArgs) -> Result<(), Failure> {
 }
 
 /// `coel status`; again and again if `watch`, until Ctrl-C ends the process or the node is gone.
-pub async fn status(client: ScopedArgs, watch: bool) -> Result<(), Failure> {
+pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<(), Failure> {
     let mut period = tokio::time::interval(WATCH_PERIOD);
     loop {
         period.tick().await;
         let status = client.scope().status().await?;
-        let mut text = Vec::new();
         match (client.output.json, watch) {
             (true, _) => print::json(&status)?,
-            (false, false) => print::status(&mut std::io::stdout(), &status)?,
-            (false, true) => {
-                print::status(&mut text, &status)?;
-                print::redraw(&String::from_utf8_lossy(&text))?;
-            }
+            (false, false) => write!(std::io::stdout(), "{}", print::status(status, verbose)?)?,
+            (false, true) => print::redraw(&print::status(status, verbose)?)?,
         }
         if !watch {
             return Ok(());
@@ -119,7 +115,7 @@ pub async fn import(dir: PathBuf, client: ClientArgs, name: Option<String>) -> R
 }
 
 /// `coel model pull`.
-pub async fn pull(location: Location, client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
+pub async fn pull(Pull { location, client, name }: Pull) -> Result<(), Failure> {
     print_model(&pull_model(location, &client.data.dir, name).await?, &client)
 }
 

@@ -7,8 +7,10 @@ mod bench;
 mod chat;
 mod client;
 pub mod console;
+mod detach;
 mod doctor;
 mod folders;
+mod help;
 mod local;
 mod models;
 pub mod paths;
@@ -23,6 +25,7 @@ mod service;
 mod settings;
 mod stand_in;
 mod stdin;
+mod stop;
 pub(crate) mod telemetry;
 mod train;
 mod up;
@@ -42,6 +45,9 @@ use crate::base::system::end_on_closed_pipe;
 use crate::config::{DataArgs, StartArgs, spelling};
 use crate::control::Scope;
 use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
+
+/// Precedes the error with which a command ends.
+const ERROR_PREFIX: &str = "coel: ";
 
 /// Mixture-of-Experts language models, served by the machines you already have.
 #[derive(Debug, Parser)]
@@ -65,11 +71,32 @@ enum Command {
     ///
     /// Settings come from flags, COEL_* variables, coel.toml in the data folder, and earlier starts, in that order of precedence.
     Up(Box<up::Up>),
+    /// Stop the running node, or unload one model.
+    ///
+    /// Waits until the node has stopped, and succeeds if none runs. The node stays a member of its mesh and keeps its weights.
+    Stop(stop::Stop),
+    /// Download a model. Short for `model pull`.
+    Pull(Pull),
+    /// List all models. Short for `model ls`.
+    #[command(visible_alias = "list")]
+    Ls {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// List the models that are in memory.
+    Ps {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Remove a model. Short for `model rm`.
+    Rm(models::Named),
     /// Join a mesh with an invite, and start a node.
     Join {
         /// The output of `coel invite`, or - to read it from standard input [default: `invite` in coel.toml].
         #[arg(env = "COEL_INVITE", hide_env_values = true)]
         invite: Option<String>,
+        #[command(flatten)]
+        detach: detach::DetachArgs,
         #[command(flatten)]
         data: DataArgs,
         #[command(flatten)]
@@ -123,13 +150,16 @@ enum Command {
         #[arg(long)]
         yes: bool,
     },
-    /// Show nodes, models, placement and readiness.
+    /// Show what is served, where, and what to do next.
     Status {
         #[command(flatten)]
         client: ScopedArgs,
         /// Refresh every second.
         #[arg(long)]
         watch: bool,
+        /// Also show placement, memory, recent moves, the state of the log, and measurements of each node.
+        #[arg(long, short)]
+        verbose: bool,
     },
     /// Diagnose this machine and its peers, and suggest fixes.
     ///
@@ -214,17 +244,7 @@ enum Model {
     /// Download a checkpoint and register it.
     ///
     /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place.
-    Pull {
-        /// ORG/NAME[@REVISION][:TAG] or hf://ORG/NAME, where TAG is a GGUF quantization such as Q4_K_M; an s3://, gs://, az:// or
-        /// https:// folder or .gguf file; or a local one.
-        #[arg(value_parser = Location::from_argument)]
-        location: Location,
-        #[command(flatten)]
-        client: ClientArgs,
-        /// Model name in API requests, up to 128 bytes [default: ORG/NAME, or the folder's name].
-        #[arg(long)]
-        name: Option<String>,
-    },
+    Pull(Pull),
     /// Register the models stored on this node's disk, after the placement log was lost.
     Restore {
         #[command(flatten)]
@@ -234,6 +254,7 @@ enum Model {
         name: Option<String>,
     },
     /// List the mesh's models, with their state and their shares of the nodes' memory.
+    #[command(alias = "list")]
     Ls {
         #[command(flatten)]
         client: ClientArgs,
@@ -264,6 +285,19 @@ enum Model {
     Trace(local::Trace),
     /// Fit per-layer values for --gate-bias within a KL divergence limit.
     GateBias(local::FitGateBias),
+}
+
+#[derive(Debug, clap::Args)]
+struct Pull {
+    /// ORG/NAME[@REVISION][:TAG] or hf://ORG/NAME, where TAG is a GGUF quantization such as Q4_K_M; an s3://, gs://, az:// or
+    /// https:// folder or .gguf file; or a local one.
+    #[arg(value_parser = Location::from_argument)]
+    location: Location,
+    #[command(flatten)]
+    client: ClientArgs,
+    /// Model name in API requests, up to 128 bytes [default: ORG/NAME, or the folder's name].
+    #[arg(long)]
+    name: Option<String>,
 }
 
 /// `--json`, for commands that print data.
@@ -331,7 +365,7 @@ pub fn command() -> clap::Command {
 
 /// The whole program.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match arguments::parse::<Cli>(args) {
+    let cli = match arguments::parse_with::<Cli>(help::arrange(command()), args) {
         Ok(cli) => cli,
         Err(error) => return console::print_usage(error),
     };
@@ -339,7 +373,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             // Not `note`, which may drop a message if the reader is slow.
-            let _ = writeln!(std::io::stderr(), "coel: {}", console::message(&without_errno(&failure.message)));
+            let _ = writeln!(std::io::stderr(), "{ERROR_PREFIX}{}", console::message(&without_errno(&failure.message)));
             ExitCode::from(failure.code)
         }
     }
@@ -360,7 +394,8 @@ fn execute(cli: Cli) -> Result<(), Failure> {
     match cli.command {
         Command::Run(run) => run.run(),
         Command::Up(up) => up.run(),
-        Command::Join { invite, data, node } => up::join(invite, &data.dir, *node),
+        Command::Stop(stop) => block_on(stop.run()),
+        Command::Join { invite, detach, data, node } => up::join(invite, detach, &data.dir, *node),
         Command::Invite { invites: Some(Invites::Ls { client }), .. } => block_on(client::invites(client)),
         Command::Invite { invites: Some(Invites::Revoke { invite, data }), .. } => {
             block_on(client::revoke(invite, data))
@@ -370,7 +405,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Forget { node, data } => block_on(client::forget(node, data)),
         Command::Kick { node, data } => block_on(client::kick(node, data)),
         Command::Recover { data, yes } => block_on(recover::recover(&data.dir, yes)),
-        Command::Status { client, watch } => block_on(client::status(client, watch)),
+        Command::Status { client, watch, verbose } => block_on(client::status(client, watch, verbose)),
         Command::Doctor(doctor) => block_on(doctor.run()),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),
@@ -378,12 +413,13 @@ fn execute(cli: Cli) -> Result<(), Failure> {
             block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
         }
         Command::Model(Model::Import { dir, client, name }) => block_on(client::import(dir, client, name)),
-        Command::Model(Model::Pull { location, client, name }) => block_on(client::pull(location, client, name)),
+        Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
-        Command::Model(Model::Ls { client }) => block_on(models::list(client)),
+        Command::Ps { client } => block_on(models::running(client)),
+        Command::Ls { client } | Command::Model(Model::Ls { client }) => block_on(models::list(client)),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),
-        Command::Model(Model::Rm(named)) => block_on(named.remove()),
+        Command::Rm(named) | Command::Model(Model::Rm(named)) => block_on(named.remove()),
         Command::Model(Model::Default(default)) => block_on(default.run()),
         Command::Model(Model::Alias(alias)) => block_on(alias.run()),
         Command::Model(Model::Precision(precision)) => block_on(precision.run()),

@@ -1,4 +1,4 @@
-//! `coel model ls`, `load`, `unload`, `rm`, `default` and `alias`.
+//! `coel ps`, and `coel model ls`, `load`, `unload`, `rm`, `default` and `alias`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -12,17 +12,17 @@ use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
 use crate::control::models::{self, ModelRequest, Removed};
 use crate::control::{ControlError, Scope};
-use crate::monitor::status::ModelSummary;
+use crate::monitor::status::{ModelState, ModelSummary};
 
-const NO_MODELS: &str = "has no models; add one with `coel model pull` or `coel model import`";
+const NO_MODELS: &str = "has no models; add one with `coel pull` or `coel model import`";
 
 /// A command that acts on one model.
 #[derive(Debug, Args)]
 pub struct Named {
     /// Name or id of a model, as shown by `coel model ls`.
-    model: String,
+    pub(super) model: String,
     #[command(flatten)]
-    client: ClientArgs,
+    pub(super) client: ClientArgs,
 }
 
 /// `coel model load`.
@@ -87,9 +87,25 @@ pub async fn list(client: ClientArgs) -> Result<(), Failure> {
     let (status, mut out) = (status.labelled(), std::io::stdout());
     match &status.model_list()[..] {
         [] => note(format_args!("The mesh {NO_MODELS}.")),
-        models => print::models::list(&mut out, models, true)?,
+        models => print::models::list(&mut out, models)?,
     }
     Ok(print::models::removals(&mut out, &status.extra.removals)?)
+}
+
+/// `coel ps`.
+pub async fn running(client: ClientArgs) -> Result<(), Failure> {
+    let status = Scope::from(&*client.data.dir).status().await?;
+    let mut models = status.model_list();
+    models.retain(|model| model.state != ModelState::Unloaded);
+    if client.output.json {
+        return print::json(&models);
+    }
+    match &models[..] {
+        [] if status.models.is_empty() => note(format_args!("The mesh {NO_MODELS}.")),
+        [] => note("No model is loaded. `coel ls` lists those that a request can load."),
+        models => print::models::brief(&mut std::io::stdout(), models, &status)?,
+    }
+    Ok(())
 }
 
 impl Named {

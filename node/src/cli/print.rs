@@ -1,13 +1,15 @@
 //! Tables and JSON on stdout, progress on stderr.
 
 pub mod models;
+mod narrow;
+mod nodes;
 mod plan;
 mod stages;
+mod status;
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use coel_model::nn::rounding::WireMode;
 use coel_store::{Bounds, Preference};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, ColumnConstraint, Table, Width};
@@ -15,12 +17,12 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
 use super::Failure;
-use super::console::{abridged, cell, message, note, printable, printable_json, single_line};
-use crate::config::Size;
+use super::console::{abridged, cell, message, note, printable_json, single_line};
 use crate::mesh::now_ms;
-use crate::monitor::status::{FullStatus, ModelState, NodeStatus, PlacementDetails, StatusDetails};
+use crate::monitor::status::PlacementDetails;
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
+pub use status::status;
 
 /// Moves listed in text output. The JSON documents have all that the log keeps.
 const MOVES_SHOWN: usize = 8;
@@ -55,7 +57,8 @@ pub fn placement_details(out: &mut impl Write, details: &PlacementDetails) -> Re
     if details.precision_frozen {
         writeln!(out, "precision frozen")?;
     }
-    Ok(load_and_moves(out, details, now_ms())?)
+    load(out, details)?;
+    Ok(moves(out, details, now_ms())?)
 }
 
 /// The JSON field that says what exact means for a quantized model.
@@ -70,12 +73,16 @@ pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>) -> st
     source_type.map_or(Ok(()), |name| writeln!(out, "weights   {} (exact means as in the source)", single_line(name)))
 }
 
-fn load_and_moves(out: &mut impl Write, details: &PlacementDetails, now_ms: u64) -> std::io::Result<()> {
+fn load(out: &mut impl Write, details: &PlacementDetails) -> std::io::Result<()> {
     for allowance in &details.allowances {
         if let Some(load) = allowance.describe() {
             writeln!(out, "load      {} is {load}", single_line(&allowance.name))?;
         }
     }
+    Ok(())
+}
+
+fn moves(out: &mut impl Write, details: &PlacementDetails, now_ms: u64) -> std::io::Result<()> {
     for one in &details.moves[details.moves.len().saturating_sub(MOVES_SHOWN)..] {
         let seconds = now_ms.saturating_sub(one.at_ms) as f64 / 1e3;
         writeln!(out, "move      {} ({} ago)", single_line(&one.text), age(seconds))?;
@@ -91,179 +98,9 @@ pub fn precisions(bounds: Bounds, preference: Preference) -> String {
     }
 }
 
-/// `coel status` for people.
-pub fn status(out: &mut impl Write, status: &FullStatus) -> Result<(), Failure> {
-    let mut text = Vec::new();
-    unescaped_status(&mut text, &status.clone().labelled())?;
-    Ok(out.write_all(printable(&String::from_utf8_lossy(&text)).as_bytes())?)
-}
-
-fn unescaped_status(out: &mut impl Write, status: &FullStatus) -> Result<(), Failure> {
-    let StatusDetails { own, placement: details, deployment, adapters, model_details, removals, .. } = &status.extra;
-    let name_of = |id| status.nodes.iter().find(|node| node.node_id == id).map_or("?", |node| node.name.as_str());
-    let model = status.selected_model().map_or("none", |model| model.name.as_str());
-    let is_unloaded = status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded);
-    writeln!(out, "mesh      {}", status.mesh)?;
-    writeln!(out, "model     {}{}", single_line(model), if is_unloaded { " (unloaded)" } else { "" })?;
-    source_type(out, details.source_type.as_deref())?;
-    for adapter in adapters {
-        let loaded: u64 = adapter.versions.iter().map(|version| version.loaded_bytes).sum();
-        let loaded = if loaded > 0 { format!(", {} loaded here", Size(loaded)) } else { String::new() };
-        writeln!(out, "adapter   {}, version {}{loaded}", single_line(&adapter.model), adapter.version)?;
-    }
-    let leader = status.leader.map_or_else(|| "none (no quorum?)".to_owned(), |node| node.to_string());
-    writeln!(out, "log       leader {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
-    stages::summary(out, deployment, status.node_id, name_of)?;
-    if is_unloaded {
-        writeln!(out, "experts   none while the model is unloaded")?;
-    } else if status.is_dense() && !deployment.stages.is_empty() {
-        writeln!(
-            out,
-            "experts   none: the model is dense, with at least {} replica(s) of each layer",
-            status.replicas_min
-        )?;
-    } else if status.is_dense() {
-        writeln!(out, "experts   none: the model is dense, and whole on {} node(s)", status.replicas_min)?;
-    } else {
-        writeln!(
-            out,
-            "experts   {:.1} % ready on some node, at least {} replica(s) of each ({} wanted)",
-            status.coverage * 100.0,
-            status.replicas_min,
-            details.replicas_wanted
-        )?;
-    }
-    if status.flips_last_hour > 0 {
-        let flips = status.flips_last_hour;
-        writeln!(out, "moves     {flips} expert(s) moved back to a previous host in the last hour")?;
-    }
-    writeln!(out, "this node {} ({}), {}", line(&status.name), status.api, line(&status.readiness))?;
-    if let Some(ledger) = &status.own.ledger {
-        let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;
-        writeln!(
-            out,
-            "memory    trunk {}, experts {}, KV cache {}{}, buffers {}{}: {} of {}",
-            Size(ledger.trunk_bytes),
-            Size(experts),
-            Size(ledger.kv_bytes_reserved),
-            own.kv_tokens
-                .filter(|_| model_details.len() <= 1)
-                .map(|tokens| format!(" ({tokens} tokens)"))
-                .unwrap_or_default(),
-            Size(ledger.buffer_bytes),
-            if own.adapter_bytes > 0 { format!(", adapters {}", Size(own.adapter_bytes)) } else { String::new() },
-            Size(ledger.total() + own.adapter_bytes),
-            Size(status.own.memory_budget_bytes)
-        )?;
-    }
-    if own.pressure_paged_experts > 0 && status.own.paged > 0 {
-        let why = if own.adapter_bytes > 0 { "to make room for adapters" } else { "after memory pressure" };
-        writeln!(out, "disk      {} expert(s) are served from disk {why}", status.own.paged)?;
-    }
-    let wire = &own.wire;
-    if wire.mode != WireMode::EXACT && !status.is_dense() {
-        let cost = |kl| format!("KL {kl:.1e} nats on this model if every expert is remote");
-        writeln!(
-            out,
-            "wire      {}: {}",
-            wire.mode,
-            wire.kl_nats.map_or("not calibrated for this model".into(), cost)
-        )?;
-    }
-    for warning in &status.warnings {
-        writeln!(out, "warning   {}", line(warning))?;
-    }
-    if let Some(importing) = &status.importing {
-        writeln!(out, "import    {}", line(importing))?;
-    }
-    if let Some(problem) = &status.readiness.problem {
-        writeln!(out, "problem   {}", line(problem))?;
-    }
-    if !status.awaited.is_empty() {
-        let names: Vec<_> = status.awaited.iter().map(|&id| name_of(id)).collect();
-        let what = if deployment.stages.is_empty() { "experts" } else { "layers and experts" };
-        writeln!(out, "waiting   for {}, before {what} are placed elsewhere", line(&names.join(", ")))?;
-    }
-    if let Some(planner) = &status.planner {
-        writeln!(out, "planner   {}", line(planner))?;
-    }
-    if details.precision_frozen || (status.precisions, status.preference) != (Bounds::AUTO, Preference::Exact) {
-        let set = precisions(status.precisions, status.preference);
-        writeln!(out, "precision {set}{}", if details.precision_frozen { ", frozen" } else { "" })?;
-    }
-    load_and_moves(out, details, now_ms())?;
-    models::removals(out, removals)?;
-    if model_details.len() > 1 {
-        models::list(out, model_details, false)?;
-    }
-    stages::list(out, deployment)?;
-    let rows = status.nodes.iter().map(|node| {
-        vec![
-            node.node_id.to_string(),
-            node.name.clone(),
-            if node.leaving { format!("{}, leaving", node.liveness) } else { node.liveness.clone() },
-            if node.voter { "voter" } else { "learner" }.into(),
-            if status.is_dense() { "-".into() } else { format!("{}/{}", node.experts_ready, node.experts) },
-            match node.expert_bytes {
-                Some(bytes) if bytes > 0 => format!("{} ({})", node.precisions, Size(bytes)),
-                _ => node.precisions.to_string(),
-            },
-            node.trunk.map_or("-".into(), |trunk| trunk.to_string()),
-            match (node.memory_budget_bytes, node.vram_budget_bytes) {
-                (Some(all), Some(vram)) => format!("{} (GPU {})", Size(all), Size(vram.min(all))),
-                (all, _) => all.map_or("-".into(), |bytes| Size(bytes).to_string()),
-            },
-            match (node.disk_budget_bytes, node.paged_bytes) {
-                (Some(disk), Some(paged)) if paged > 0 => format!("{} (pages {})", Size(disk), Size(paged)),
-                (disk, _) => disk.map_or("-".into(), |bytes| Size(bytes).to_string()),
-            },
-            node.version.clone().unwrap_or_else(|| "-".into()),
-            ago(node.ages.budgets_s),
-        ]
-    });
-    let header = [
-        "node",
-        "name",
-        "state",
-        "role",
-        "experts ready",
-        "precision",
-        "trunk",
-        "memory",
-        "disk",
-        "version",
-        "updated",
-    ];
-    writeln!(out, "{}", table(&header, 4, rows))?;
-    let header = ["name", "usable memory, compute (age)", "speed", "round trip", "throughput", "last seen"];
-    writeln!(out, "{}", table(&header, 1, status.nodes.iter().map(measurements)))?;
-    Ok(())
-}
-
 /// A value that must stay on the line of its heading.
 fn line(value: &impl ToString) -> String {
     single_line(&message(&value.to_string())).into_owned()
-}
-
-/// What was measured of a member and of the link to it, each with its age.
-fn measurements(node: &NodeStatus) -> Vec<String> {
-    let aged = |fact: Option<String>, seconds: Option<f64>| match (fact, seconds) {
-        (Some(fact), Some(seconds)) => format!("{fact} ({})", age(seconds)),
-        (fact, _) => fact.unwrap_or_else(|| "-".into()),
-    };
-    let load = node.memory_headroom.zip(node.compute_headroom);
-    let load = load.map(|(memory, compute)| format!("{:.0} %, {:.0} %", memory * 100.0, compute * 100.0));
-    let speed = node.read_bytes_s.zip(node.flop_s);
-    let speed = speed.map(|(bytes, flop)| format!("{:.1} GB/s, {:.0} GFLOP/s", bytes as f64 / 1e9, flop / 1e9));
-    let path = node.relay.as_ref().map_or(String::new(), |relay| format!(" through {relay}"));
-    vec![
-        node.name.clone(),
-        aged(load, node.ages.load_s),
-        aged(speed, node.ages.speed_s),
-        aged(node.rtt_ms.map(|rtt| format!("{rtt:.1} ms{path}")), node.ages.rtt_s),
-        aged(node.throughput_bytes_s.map(|bytes| format!("{:.1} MB/s", bytes / 1e6)), node.ages.throughput_s),
-        ago(node.heard_s),
-    ]
 }
 
 pub fn ago(seconds: Option<f64>) -> String {
@@ -389,7 +226,9 @@ mod tests {
         });
         let details = json!({"allowances": [allowance(false), allowance(true)], "moves": moves.collect::<Vec<_>>()});
         let mut text = Vec::new();
-        load_and_moves(&mut text, &serde_json::from_value(details).unwrap(), 21_000).unwrap();
+        let details = serde_json::from_value(details).unwrap();
+        load(&mut text, &details).unwrap();
+        super::moves(&mut text, &details, 21_000).unwrap();
         let text = String::from_utf8(text).unwrap();
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines.len(), 1 + MOVES_SHOWN, "{text}");

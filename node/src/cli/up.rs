@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::console::note;
+use super::detach::{self, DetachArgs, Role};
 use super::provision::{self, WantedModel};
 use super::{Failure, interruptible};
 use crate::config::spelling::unquote;
@@ -37,6 +38,8 @@ pub struct Up {
     /// Downloads it unless the mesh has it, and loads it. Other models stay, and so does the default. Creates a mesh if the data folder is empty, and uses the running node if there is one.
     #[arg(long, env = "COEL_MODEL", value_name = "MODEL")]
     pub model: Option<String>,
+    #[command(flatten)]
+    pub detach: DetachArgs,
     /// Fail unless the data folder already belongs to a mesh. Keeps a service from starting afresh before its disk is mounted.
     #[arg(long, conflicts_with = "new")]
     require_mesh: bool,
@@ -61,6 +64,7 @@ pub enum Lifetime {
 
 impl Up {
     pub fn run(self) -> Result<(), Failure> {
+        let role = self.detach.take_role()?;
         self.check_mesh()?;
         let mark = || {
             if let Some(marker) = &self.mesh_marker
@@ -71,20 +75,30 @@ impl Up {
         };
         let flags = self.node.flags.clone();
         let startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
-        let Some(model) = self.model.filter(|model| !model.is_empty()) else {
-            let origin = if self.new { Origin::New } else { Origin::Existing };
-            return block_on(with_node(&startup, origin, Lifetime::UntilStopped, async {
-                mark();
-                Ok(())
-            }));
+        let model = self.model.filter(|model| !model.is_empty()).map(|model| WantedModel::parse(&model)).transpose()?;
+        let data = &startup.config.data;
+        // The launcher provides the model for a background node, so that the user sees the progress.
+        let to_provide = model.as_ref().filter(|_| role != Role::Background);
+        let provide = async |gives_up| match to_provide {
+            Some(model) => provision::provide(data, model, gives_up).await.map(drop),
+            None => Ok(()),
         };
-        let (model, data) = (WantedModel::parse(&model)?, &startup.config.data);
-        let provide = async |gives_up| provision::provide(data, &model, gives_up).await.map(drop);
         block_on(async {
-            if !self.new && uses_running_node(data, &flags).await? {
+            let may_reuse = !self.new && (to_provide.is_some() || role == Role::Launcher);
+            if may_reuse && uses_running_node(data, &flags).await? {
+                if model.is_none() && flags.is_empty() {
+                    note(format_args!("A node is already running on {}", data.display()));
+                }
                 return provide(true).await;
             }
-            let origin = if self.new { Origin::New } else { origin_for(&model, data)? };
+            let origin = match &model {
+                _ if self.new => Origin::New,
+                Some(model) => origin_for(model, data)?,
+                None => Origin::Existing,
+            };
+            if role == Role::Launcher {
+                return detach::launch(data, "", provide(true)).await;
+            }
             with_node(&startup, origin, Lifetime::UntilStopped, async {
                 mark();
                 provide(false).await
@@ -109,7 +123,8 @@ impl Up {
 }
 
 /// `coel join`.
-pub fn join(invite: Option<String>, data: &Path, node: StartArgs) -> Result<(), Failure> {
+pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: StartArgs) -> Result<(), Failure> {
+    let role = detach.take_role()?;
     let invite = match invite.filter(|line| !unquote(line).is_empty()) {
         Some(line) if line == "-" => {
             let mut text = String::new();
@@ -124,6 +139,10 @@ pub fn join(invite: Option<String>, data: &Path, node: StartArgs) -> Result<(), 
     let invite: Invite =
         invite.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(none))?.parse().map_err(Failure::usage)?;
     let startup = node.resolve(data).map_err(Failure::usage)?;
+    if role == Role::Launcher {
+        // With `-`, the background process reads the invite from its standard input too.
+        return block_on(detach::launch(&startup.config.data, &invite.to_string(), async { Ok(()) }));
+    }
     block_on(with_node(&startup, Origin::Join(invite), Lifetime::UntilStopped, async { Ok(()) }))
 }
 

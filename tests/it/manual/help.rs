@@ -52,11 +52,15 @@ impl Help {
     }
 
     pub fn subcommands(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| entry.section == "Commands" && entry.name != "help")
+        self.entries.iter().filter(|entry| entry.is_command() && entry.name != "help")
     }
 }
 
 impl Entry {
+    pub fn is_command(&self) -> bool {
+        self.section == "Commands" || self.section.ends_with(" commands")
+    }
+
     /// The long flag without its dashes.
     pub fn flag(&self) -> Option<&str> {
         self.name.split_once("--")?.1.split([' ', '[', '=']).next()

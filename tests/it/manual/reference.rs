@@ -92,7 +92,7 @@ async fn commands(binary: &str, settings: &[(String, Entry)]) -> String {
         let is_listed = |entry: &&Entry| match entry.flag() {
             Some("help") => false,
             Some("log-format") => command == binary,
-            _ => entry.section != "Commands" && !(has_settings && is_setting(entry)),
+            _ => !(entry.is_command() || has_settings && is_setting(entry)),
         };
         for (index, entry) in help.entries.iter().filter(is_listed).enumerate() {
             if index == 0 {

@@ -1,32 +1,59 @@
-//! The mesh's models in the text of `coel model ls` and `coel status`.
+//! The mesh's models in the text of `coel ls`, `coel ps` and `coel status`.
 
 use std::io::{self, Write};
 
-use super::{line, table};
-use crate::config::Size;
-use crate::monitor::status::{ModelState, ModelSummary, RemovalStatus};
+use comfy_table::Table;
 
-/// A table of the models, and a line for each problem. Columns that no model has a value for are left out.
-pub fn list(out: &mut impl Write, models: &[ModelSummary], with_ids: bool) -> io::Result<()> {
-    type Cell = fn(&ModelSummary) -> String;
-    let mut columns: Vec<(&str, Cell)> = vec![
-        ("model", |model| format!("{}{}", model.name, if model.default { " (default)" } else { "" })),
-        ("state", state),
-        ("aliases", |model| model.aliases.join(", ")),
-        ("memory shares", shares),
-        ("requests", requests),
-        ("weights", |model| model.source_type.clone().unwrap_or_default()),
-        ("size", |model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
+use super::{line, narrow, table};
+use crate::config::Size;
+use crate::monitor::status::{FullStatus, ModelState, ModelSummary, RemovalStatus};
+
+type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);
+
+/// A table of everything about the models, and a line for each problem.
+pub fn list(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
+    let columns: [Column<'_>; 8] = [
+        ("model", &name),
+        ("state", &state),
+        ("aliases", &|model| model.aliases.join(", ")),
+        ("memory shares", &shares),
+        ("requests", &requests),
+        ("weights", &|model| model.source_type.clone().unwrap_or_default()),
+        ("size", &|model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
+        ("id", &|model| model.id.clone()),
     ];
-    if with_ids {
-        columns.push(("id", |model| model.id.clone()));
-    }
-    columns.retain(|(_, cell)| models.iter().any(|model| !cell(model).is_empty()));
+    writeln!(out, "{}", model_table(&columns, "size", models))?;
+    problems(out, models)
+}
+
+/// A narrow table of where the models run and with what context, and a line for each problem.
+pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &FullStatus) -> io::Result<()> {
+    let memory = |bytes| if bytes > 0 { Size(bytes).to_string() } else { String::new() };
+    let columns: [Column<'_>; 6] = [
+        ("model", &name),
+        ("state", &state),
+        ("nodes", &|model| model.nodes.join(", ")),
+        ("requests", &requests),
+        ("context", &|model| {
+            super::status::context_of(status, model).map(|tokens| tokens.to_string()).unwrap_or_default()
+        }),
+        ("memory here", &|model| memory(model.memory_bytes)),
+    ];
+    writeln!(out, "{}", narrow::fit(model_table(&columns, "context", models)))?;
+    narrow::wrapped(out, |out| problems(out, models))
+}
+
+/// Columns that no model has a value for are left out, and those from `first_number` on are right-aligned.
+fn model_table(columns: &[Column<'_>], first_number: &str, models: &[ModelSummary]) -> Table {
+    let columns: Vec<_> =
+        columns.iter().filter(|(_, cell)| models.iter().any(|model| !cell(model).is_empty())).collect();
     let header: Vec<_> = columns.iter().map(|(title, _)| *title).collect();
     let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     let rows = models.iter().map(|model| columns.iter().map(|(_, cell)| or_dash(cell(model))).collect());
-    let numbers = header.iter().position(|title| *title == "size").unwrap_or(header.len());
-    writeln!(out, "{}", table(&header, numbers, rows))?;
+    table(&header, header.iter().position(|title| *title == first_number).unwrap_or(header.len()), rows)
+}
+
+fn problems(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
     for model in models {
         if let Some(problem) = &model.problem {
             writeln!(out, "problem   {}: {}", line(&model.name), line(problem))?;
@@ -42,7 +69,11 @@ pub fn removals(out: &mut impl Write, removals: &[RemovalStatus]) -> io::Result<
     })
 }
 
-fn state(model: &ModelSummary) -> String {
+fn name(model: &ModelSummary) -> String {
+    format!("{}{}", model.name, if model.default { " (default)" } else { "" })
+}
+
+pub(super) fn state(model: &ModelSummary) -> String {
     let progress = match model.state {
         ModelState::Loading if model.bytes_held < model.bytes_assigned => {
             format!(" {} %", u128::from(model.bytes_held) * 100 / u128::from(model.bytes_assigned))
@@ -82,7 +113,7 @@ mod tests {
         let stuck =
             ModelSummary { state: ModelState::Unloaded, problem: Some("no\nmemory".into()), ..model("a\x1b[2J") };
         let mut text = Vec::new();
-        list(&mut text, &[loading, stuck], true).unwrap();
+        list(&mut text, &[loading, stuck]).unwrap();
         let text = String::from_utf8(text).unwrap();
         let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
         assert_eq!(

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use coel_store::NodeId;
 
-use super::table;
+use super::narrow;
 use crate::cli::console::single_line;
 use crate::monitor::status::{DeploymentStatus, HopStatus, StageStatus};
 
@@ -35,7 +35,7 @@ pub(super) fn summary<'a>(
             if pending.stages.is_empty() { "all layers on each node".into() } else { hops(&pending.stages, ", ") };
         let (done, all) = (pending.fetched.len(), pending.fetched.len() + pending.waiting.len());
         let waiting = if done < all { format!(", waiting for {}", names(&pending.waiting)) } else { String::new() };
-        line("next", format!("{layout}: downloaded by {done} of {all} node(s){waiting}"))?;
+        line("pending", format!("{layout}: downloaded by {done} of {all} node(s){waiting}"))?;
     }
     Ok(())
 }
@@ -55,7 +55,11 @@ pub(super) fn list(out: &mut impl Write, deployment: &DeploymentStatus) -> io::R
             kv_tokens.map_or("-".into(), |tokens| tokens.to_string()),
         ]
     });
-    writeln!(out, "{}", table(&["layers", "node", "device", "trunk", "state", "KV tokens"], 5, rows))
+    writeln!(
+        out,
+        "{}",
+        narrow::fit(super::table(&["layers", "node", "device", "trunk", "state", "KV tokens"], 5, rows))
+    )
 }
 
 fn device(hop: &HopStatus) -> String {
@@ -101,7 +105,7 @@ mod tests {
                 "split     auto: 8 layers in 3 stage(s)",
                 "route     desk 0-3 → rack/cuda:0 4-6 → rack/cuda:1 7",
                 "entry     no layers on lap␛[2J␊top; requests there go to other nodes",
-                "next      lap␛[2J␊top 0-1, desk 2-7: downloaded by 1 of 2 node(s), waiting for lap␛[2J␊top",
+                "pending   lap␛[2J␊top 0-1, desk 2-7: downloaded by 1 of 2 node(s), waiting for lap␛[2J␊top",
             ]
         );
     }

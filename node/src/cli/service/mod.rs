@@ -97,11 +97,14 @@ fn unit(scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure
     let Cli { command, .. } = super::arguments::parse(up.into_iter().chain(flags.iter().cloned()))
         .map_err(|error| Failure::usage(error.to_string().trim_start_matches("error: ").trim_end()))?;
     let up = if let super::Command::Up(up) = command { Some(*up) } else { None };
-    let Some(Up { new: false, node, model, .. }) = up else {
+    let Some(Up { new: false, node, model, detach, .. }) = up else {
         return Err(Failure::usage(
             "a service cannot use --new; create the mesh once with `coel up --new`, then install the service",
         ));
     };
+    if detach.detach {
+        return Err(Failure::usage("a service cannot use --detach; systemd already runs it in the background"));
+    }
     if let Some(folder) = model.filter(|model| path::clean(model).is_ok_and(|path| path.is_relative() && path.exists()))
     {
         return Err(Failure::usage(format!("--model {folder}: a service needs an absolute path")));

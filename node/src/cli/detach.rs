@@ -1,0 +1,206 @@
+//! `--detach`: runs the same command line again as a background process, and reports how its start went.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use coel_model::weights::input::fault;
+use rustix::process::{Pid, Signal, kill_process, setsid};
+use tokio::time::sleep;
+
+use super::console::note;
+use super::{ERROR_PREFIX, Failure, until_ctrl_c};
+use crate::control::{NodeFile, Scope};
+use crate::runtime;
+
+/// Set for the background process.
+const MARKER: &str = "__COEL_DETACHED";
+const LOG_NAME: &str = "coel.log";
+/// A start renames a larger log to `coel.log.1`.
+const LOG_BYTES_MAX: u64 = 8 << 20;
+/// How long a node that listens but is not ready is watched. It checks its budgets against the model in that time.
+const WATCH_PERIOD: Duration = Duration::from_secs(3);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone, Copy, Args)]
+pub struct DetachArgs {
+    /// Run in the background until `coel stop`.
+    ///
+    /// Returns once the node has started. Its log is coel.log in the data folder. To start it at boot, use `coel service install`.
+    #[arg(long, short)]
+    pub detach: bool,
+}
+
+/// What this process does for a command that starts a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// It runs the node on the user's terminal.
+    Foreground,
+    /// It starts the background process.
+    Launcher,
+    /// It runs the node for a launcher.
+    Background,
+}
+
+impl DetachArgs {
+    /// Returns the role of this process. A background process leaves the terminal's session, so that it survives a hangup.
+    pub fn take_role(self) -> io::Result<Role> {
+        match (self.detach, std::env::var_os(MARKER)) {
+            (false, _) => Ok(Role::Foreground),
+            (true, None) => Ok(Role::Launcher),
+            (true, Some(_)) => Ok(setsid().map(|_| Role::Background)?),
+        }
+    }
+}
+
+/// Starts the background node with `input` as its standard input, and runs `work` once it listens.
+///
+/// The node keeps running if `work` fails: a model that does not fit may only need more machines to join.
+pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let mut node = Background::spawn(data, input)?;
+    let Some(started) = until_ctrl_c(node.started()).await else {
+        let _ = kill_process(Pid::from_child(&node.process), Signal::TERM);
+        return Err(Failure::new("interrupted; the node is stopping"));
+    };
+    started?;
+    let worked = work.await;
+    // If the node failed, that is also why the work did.
+    if worked.is_err() {
+        until_ctrl_c(node.started()).await.transpose()?;
+    }
+    note(format_args!("The node runs in the background until `coel stop`. Its log is {}", node.log_path.display()));
+    worked
+}
+
+struct Background<'a> {
+    data: &'a Path,
+    process: Child,
+    log_path: PathBuf,
+    log: File,
+    output: Output,
+}
+
+impl<'a> Background<'a> {
+    fn spawn(data: &'a Path, input: &str) -> Result<Self, Failure> {
+        fs::create_dir_all(data).map_err(fault::at(data))?;
+        // The log of a running node must not be touched.
+        drop(runtime::lock(data)?);
+        let log_path = data.join(LOG_NAME);
+        let (writer, log) = open_log(&log_path).map_err(fault::at(&log_path))?;
+        let program = std::env::current_exe()?;
+        let mut command = Command::new(&program);
+        command.args(std::env::args_os().skip(1)).env(MARKER, "1");
+        command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
+        let mut process = command.spawn().map_err(fault::at(&program))?;
+        if let Some(mut stdin) = process.stdin.take() {
+            // This fails only if the process has ended, which `started` reports.
+            let _ = stdin.write_all(input.as_bytes());
+        }
+        Ok(Self { data, process, log_path, log, output: Output::default() })
+    }
+
+    /// Waits until the node accepts commands, and shows its messages meanwhile.
+    async fn started(&mut self) -> Result<(), Failure> {
+        let mut listening_since = None;
+        loop {
+            let is_own = NodeFile::read(self.data).is_some_and(|file| file.pid == self.process.id());
+            let status = if is_own { Scope::from(self.data).status().await.ok() } else { None };
+            self.check()?;
+            if let Some(status) = status {
+                let has_no_model = status.models.is_empty() && status.leader.is_some();
+                let watched = listening_since.get_or_insert_with(Instant::now).elapsed();
+                if status.readiness.ready || has_no_model || watched >= WATCH_PERIOD {
+                    return Ok(());
+                }
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    /// Shows new messages. If the process has ended, fails with its error and exit code.
+    fn check(&mut self) -> Result<(), Failure> {
+        let (ended, mut bytes) = (self.process.try_wait()?, Vec::new());
+        self.log.read_to_end(&mut bytes)?;
+        self.output.push(&bytes).iter().for_each(note);
+        let Some(ended) = ended else { return Ok(()) };
+        let unexplained = || format!("the node has stopped ({ended}); see {}", self.log_path.display());
+        let message = self.output.error.take().unwrap_or_else(unexplained);
+        Err(if ended.code() == Some(2) { Failure::usage(message) } else { Failure::new(message) })
+    }
+}
+
+/// Opens the log for appending, and for reading what is appended.
+fn open_log(path: &Path) -> io::Result<(File, File)> {
+    if fs::metadata(path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
+        fs::rename(path, path.with_extension("log.1"))?;
+    }
+    let writer = File::options().append(true).create(true).mode(0o600).open(path)?;
+    let mut reader = File::open(path)?;
+    reader.seek(SeekFrom::End(0))?;
+    Ok((writer, reader))
+}
+
+/// Separates a node's messages and its final error from its routine log records.
+#[derive(Debug, Default)]
+struct Output {
+    partial_line: Vec<u8>,
+    error: Option<String>,
+}
+
+impl Output {
+    /// Takes more output, and returns the lines to show.
+    fn push(&mut self, bytes: &[u8]) -> Vec<String> {
+        self.partial_line.extend(bytes);
+        let end = self.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let (complete, mut shown) = (Vec::from_iter(self.partial_line.drain(..end)), Vec::new());
+        for line in String::from_utf8_lossy(&complete).lines().filter(|line| !is_routine(line)) {
+            match (&mut self.error, line.strip_prefix(ERROR_PREFIX)) {
+                (Some(error), _) => error.extend(["\n", line]),
+                (None, Some(error)) => self.error = Some(error.to_owned()),
+                (None, None) => shown.push(line.to_owned()),
+            }
+        }
+        shown
+    }
+}
+
+/// Whether `line` is a log record below the level of a warning, in either format.
+fn is_routine(line: &str) -> bool {
+    let record: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+    matches!(record["level"].as_str().or(line.split_whitespace().nth(1)), Some("INFO" | "DEBUG" | "TRACE"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_and_warnings_are_shown_and_the_error_is_kept() {
+        let text = "2026-01-01T00:00:00Z  INFO coel: listening\n{\"level\":\"DEBUG\"}\nbüro is up\n\
+                    2026-01-01T00:00:01Z  WARN coel: slow\ncoel: too small\nRaise --memory\n";
+        let mut output = Output::default();
+        let shown: Vec<_> = text.bytes().flat_map(|byte| output.push(&[byte])).collect();
+        assert_eq!(shown, ["büro is up", "2026-01-01T00:00:01Z  WARN coel: slow"]);
+        assert_eq!(output.error.unwrap(), "too small\nRaise --memory");
+    }
+
+    #[test]
+    fn a_start_reads_only_its_own_lines_and_rotates_a_large_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join(LOG_NAME);
+        fs::write(&path, "old\n").unwrap();
+        let (mut writer, reader) = open_log(&path).unwrap();
+        writer.write_all(b"new\n").unwrap();
+        assert_eq!(io::read_to_string(reader).unwrap(), "new\n");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "old\nnew\n");
+
+        writer.set_len(LOG_BYTES_MAX + 1).unwrap();
+        open_log(&path).unwrap();
+        let sizes = [LOG_NAME, "coel.log.1"].map(|name| fs::metadata(folder.path().join(name)).unwrap().len());
+        assert_eq!(sizes, [0, LOG_BYTES_MAX + 1]);
+    }
+}

@@ -1,0 +1,100 @@
+//! The layout of help on a terminal: commands in groups, and a short `-h` for commands that take a node's settings.
+//!
+//! Man pages and completions are generated without it, so they describe every flag.
+
+use clap::{Arg, Args, Command};
+
+use crate::config::StartArgs;
+
+/// Headings and their commands. A command that is not listed appears under [`OTHER`].
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Everyday commands", &["run", "chat", "pull", "ls", "ps", "rm"]),
+    ("Node commands", &["up", "stop", "status", "doctor", "service"]),
+    ("Mesh commands", &["invite", "join", "plan", "leave", "forget", "kick", "recover"]),
+    ("Model commands", &["model", "weights", "train", "adapter"]),
+    ("Standalone commands", &["generate", "eval", "bench", "predictor"]),
+];
+const OTHER: &str = "Other commands";
+
+/// The settings of a node that `-h` shows.
+const COMMON_SETTINGS: [&str; 6] = ["name", "memory", "kv_tokens", "device", "api", "api_key"];
+/// The other flags that only `--help` shows.
+const RARE_FLAGS: [&str; 3] = ["log_format", "require_mesh", "mesh_marker"];
+
+/// Applies the layout to the program's command.
+pub fn arrange(program: Command) -> Command {
+    let settings = StartArgs::augment_args(Command::default());
+    let shorten = |command: Command| {
+        let has = |command: &Command, arg: &Arg| command.get_arguments().any(|own| own.get_id() == arg.get_id());
+        let takes_settings = settings.get_arguments().all(|setting| has(&command, setting));
+        command.mut_args(|arg| {
+            let id = arg.get_id().as_str();
+            let is_rare_setting = takes_settings && has(&settings, &arg) && !COMMON_SETTINGS.contains(&id);
+            if is_rare_setting || RARE_FLAGS.contains(&id) { arg.hide_short_help(true) } else { arg }
+        })
+    };
+    let (commands, style) = (grouped_commands(&program), *program.get_styles().get_header());
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{commands}\n{style}Options:{style:#}\n{{options}}"
+    );
+    shorten(program).mut_subcommands(shorten).help_template(template)
+}
+
+/// clap has one heading for all commands, so this inserts headings into the list that clap renders.
+fn grouped_commands(program: &Command) -> String {
+    let listed = || GROUPS.iter().flat_map(|(heading, names)| names.iter().map(move |name| (*heading, *name)));
+    let rank = |command: &Command| listed().take_while(|(_, name)| *name != command.get_name()).count();
+    let commands = program.get_subcommands().map(|command| command.clone().display_order(rank(command)));
+    let list = Command::new("coel").subcommands(commands).help_template("{subcommands}").render_help();
+
+    let style = program.get_styles().get_header();
+    let (mut text, mut headings, mut current) = (String::new(), listed().map(|(heading, _)| heading), "");
+    for line in list.ansi().to_string().lines() {
+        let continues_description = line.is_empty() || line.starts_with("   ");
+        let heading = if continues_description { current } else { headings.next().unwrap_or(OTHER) };
+        if heading != current {
+            text += &format!("\n{style}{heading}:{style:#}\n");
+            current = heading;
+        }
+        text += &format!("{line}\n");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::command;
+
+    fn help(line: &str) -> String {
+        arrange(command()).try_get_matches_from(line.split(' ')).unwrap_err().to_string()
+    }
+
+    /// The long flags that have an entry, except `--help`.
+    fn flags(help: &str) -> Vec<&str> {
+        let entries = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
+        entries.filter_map(|line| line[8..].split([' ', '[']).next()).filter(|flag| *flag != "help").collect()
+    }
+
+    #[test]
+    fn short_help_has_ten_flags_and_long_help_has_all() {
+        let common = ["new", "model", "detach", "data", "name", "memory", "kv-tokens", "device", "api", "api-key"];
+        assert_eq!(flags(&help("coel up -h")), common);
+        assert_eq!(flags(&help("coel join -h")), common[2..]);
+        let (long, program) = (help("coel up --help"), command());
+        for arg in program.find_subcommand("up").unwrap().get_arguments().chain(program.get_arguments()) {
+            assert!(flags(&long).contains(&arg.get_long().unwrap()), "{}", arg.get_id());
+        }
+        assert!(flags(&help("coel generate -h")).contains(&"precision"));
+    }
+
+    #[test]
+    fn every_command_is_listed_under_its_heading() {
+        let text = help("coel --help");
+        for (heading, names) in GROUPS.into_iter().chain([(OTHER, &["completions", "help"][..])]) {
+            let lines = text.lines().skip_while(|line| *line != format!("{heading}:")).skip(1);
+            let entries = lines.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
+            assert_eq!(entries.filter_map(|line| line.split_whitespace().next()).collect::<Vec<_>>(), names, "{text}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The members in the text of `coel status`.
+
+use std::io::{self, Write};
+
+use super::{age, ago, line, narrow, table};
+use crate::config::Size;
+use crate::monitor::status::{FullStatus, ModelState, NodeStatus};
+
+/// A table of the members, with each one's part of the selected model.
+pub fn list(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
+    let rows = status.nodes.iter().map(|node| {
+        vec![node.name.clone(), state(node), part(status, node), memory(node).unwrap_or_else(|| "-".into())]
+    });
+    writeln!(out, "{}", narrow::fit(table(&["node", "state", "runs", "memory"], 3, rows)))
+}
+
+fn state(node: &NodeStatus) -> String {
+    let liveness = if node.liveness == "self" { "this node" } else { &node.liveness };
+    let relay = node.relay.as_ref().map(|relay| format!(" through {relay}")).unwrap_or_default();
+    format!("{liveness}{relay}{}", if node.leaving { ", leaving" } else { "" })
+}
+
+/// The layers and experts that are assigned to `node`.
+fn part(status: &FullStatus, node: &NodeStatus) -> String {
+    if node.store_only {
+        return "storage only".into();
+    }
+    if status.model.is_none() || status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
+        return "-".into();
+    }
+    let deployment = &status.extra.deployment;
+    let stages: Vec<_> = deployment.stages_of(node.node_id).map(|stage| stage.hop.layers_text()).collect();
+    let layers = match node.trunk {
+        _ if deployment.entry_only.contains(&node.node_id) => Some("no layers".into()),
+        Some(trunk) if stages.is_empty() => Some(format!("all layers ({trunk})")),
+        Some(trunk) => Some(format!("layers {} ({trunk})", stages.join(", "))),
+        None => None,
+    };
+    let experts = match (node.experts_ready, node.experts) {
+        (_, 0) => None,
+        (ready, all) if ready < all => Some(format!("{ready} of {all} experts ready")),
+        _ => Some(format!("{} experts", node.precisions)),
+    };
+    let paged = node.paged_bytes.filter(|bytes| *bytes > 0).map(|bytes| format!("{} from disk", Size(bytes)));
+    [layers, experts, paged].into_iter().flatten().reduce(|all, one| format!("{all}; {one}")).unwrap_or("-".into())
+}
+
+fn memory(node: &NodeStatus) -> Option<String> {
+    let all = node.memory_budget_bytes?;
+    let gpu = node.vram_budget_bytes.map(|vram| format!(" (GPU {})", Size(vram.min(all))));
+    Some(format!("{}{}", Size(all), gpu.unwrap_or_default()))
+}
+
+/// Labelled lines on a member's role and budgets, and on what was measured of it and when.
+pub fn details(out: &mut impl Write, node: &NodeStatus) -> io::Result<()> {
+    let aged = |fact: Option<String>, seconds: Option<f64>| {
+        fact.map(|fact| fact + &seconds.map(|seconds| format!(" ({} ago)", age(seconds))).unwrap_or_default())
+    };
+    let role = if node.voter { "voter" } else { "learner" };
+    let disk = node.disk_budget_bytes.map(|bytes| format!(", disk {}", Size(bytes))).unwrap_or_default();
+    let experts = node.expert_bytes.filter(|bytes| *bytes > 0);
+    let load = node.memory_headroom.zip(node.compute_headroom);
+    let load = load.map(|(memory, cpu)| format!("{:.0} % of memory, {:.0} % of compute", memory * 100.0, cpu * 100.0));
+    let speed = node.read_bytes_s.zip(node.flop_s);
+    let speed = speed.map(|(bytes, flop)| format!("{:.1} GB/s, {:.0} GFLOP/s", bytes as f64 / 1e9, flop / 1e9));
+    let throughput = node.throughput_bytes_s.map(|bytes| format!("{:.1} MB/s", bytes / 1e6));
+    let lines = [
+        ("node", Some(format!("{}: id {}, {role}", node.name, node.node_id))),
+        ("version", node.version.clone()),
+        ("budgets", aged(memory(node).map(|memory| format!("memory {memory}{disk}")), node.ages.budgets_s)),
+        ("experts", experts.map(|bytes| format!("{} ({})", node.precisions, Size(bytes)))),
+        ("usable", aged(load, node.ages.load_s)),
+        ("speed", aged(speed, node.ages.speed_s)),
+        ("latency", aged(node.rtt_ms.map(|rtt| format!("{rtt:.1} ms round trip")), node.ages.rtt_s)),
+        ("transfer", aged(throughput, node.ages.throughput_s)),
+        ("last seen", node.heard_s.map(|seconds| ago(Some(seconds)))),
+    ];
+    let mut known = lines.into_iter().filter_map(|(label, value)| Some((label, value?)));
+    known.try_for_each(|(label, value)| writeln!(out, "{label:<10}{}", line(&value)))
+}

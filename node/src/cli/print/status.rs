@@ -1,0 +1,205 @@
+//! The text of `coel status`: what is served, what needs attention, and the members. `--verbose` appends the internals.
+
+use std::io::{self, Write};
+
+use coel_model::nn::rounding::WireMode;
+use coel_store::{Bounds, NodeId, Preference};
+
+use super::narrow::wrapped;
+use super::{line, models, nodes, stages};
+use crate::config::Size;
+use crate::mesh::now_ms;
+use crate::monitor::status::{FullStatus, ModelState, ModelSummary, StatusDetails};
+
+/// `coel status` for people.
+pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
+    let (status, mut out) = (&status.labelled(), Vec::new());
+    let all = status.model_list();
+    let model = all.iter().find(|model| status.selected_model().is_some_and(|selected| selected.id == model.id));
+    wrapped(&mut out, |out| {
+        served(out, status, model)?;
+        writeln!(out, "next      {}", line(&next_step(status, model)))?;
+        attention(out, status, model)?;
+        settings(out, status)
+    })?;
+    if all.len() > 1 {
+        models::brief(&mut out, &all, status)?;
+    }
+    nodes::list(&mut out, status)?;
+    if verbose {
+        wrapped(&mut out, |out| internals(out, status))?;
+        stages::list(&mut out, &status.extra.deployment)?;
+        for node in &status.nodes {
+            writeln!(out)?;
+            wrapped(&mut out, |out| nodes::details(out, node))?;
+        }
+    }
+    Ok(String::from_utf8_lossy(&out).into_owned())
+}
+
+pub(super) fn context_of(status: &FullStatus, model: &ModelSummary) -> Option<u64> {
+    status.extra.deployment.kv_tokens.filter(|_| status.selected_summary() == Some(model))
+}
+
+fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
+    let what = model.map_or("none".into(), |model| {
+        let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
+        let weights = weights.map(|name| format!(" ({name})")).unwrap_or_default();
+        let state = match model.state {
+            ModelState::Loaded if status.readiness.ready => "ready".into(),
+            ModelState::Loaded => "unavailable".into(),
+            _ => models::state(model),
+        };
+        format!("{}{weights}, {state}", model.name)
+    });
+    writeln!(out, "model     {}", line(&what))?;
+    let api = local_api(status);
+    let others = if api == status.api { "" } else { ", and this machine's other addresses" };
+    writeln!(out, "API       {}/v1{others}", line(&api))?;
+    let context = model.and_then(|model| context_of(status, model));
+    context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens"))
+}
+
+/// An address of the API that a client on this machine can open.
+fn local_api(status: &FullStatus) -> String {
+    status.api.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+}
+
+fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
+    let is_ready = status.readiness.ready;
+    let with = |liveness| {
+        let nodes = status.nodes.iter().filter(|node| node.liveness == liveness);
+        nodes.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ")
+    };
+    let (down, incompatible) = (with("down"), with("incompatible"));
+    let is_blocked = !is_ready && (model.is_some() || status.leader.is_none());
+    match model {
+        _ if status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only) => {
+            "send requests to another node".into()
+        }
+        _ if is_blocked && !down.is_empty() => format!("run `coel up` on {down}, or `coel doctor` here"),
+        _ if is_blocked && !incompatible.is_empty() => format!("run the same release here and on {incompatible}"),
+        None if status.importing.is_none() => {
+            "add a model with `coel pull ORG/NAME` or `coel model import PATH`".into()
+        }
+        Some(model) if is_ready => {
+            let flag = if model.default { String::new() } else { format!(" --model {}", shell_word(&model.name)) };
+            let load = if model.state == ModelState::Unloaded { "; a request loads it" } else { "" };
+            format!("run `coel chat{flag}` or open {} in a browser{load}", local_api(status))
+        }
+        _ if problem(status, model).is_some() || status.planner.is_some() => {
+            "see below; `coel doctor` checks this machine and its peers".into()
+        }
+        _ => "wait; `coel status --watch` shows the progress".into(),
+    }
+}
+
+fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Option<&'a String> {
+    status.readiness.problem.as_ref().or_else(|| model?.problem.as_ref())
+}
+
+/// What is wrong or under way. Several sources may report one cause, which is shown once.
+fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
+    let own = &status.extra.own;
+    let importing = status.importing.as_ref().map(ToString::to_string);
+    let waiting = status.readiness.waiting_for.as_ref().filter(|_| model.is_some() || status.leader.is_none());
+    let causes = [
+        ("problem", problem(status, model)),
+        ("not ready", waiting),
+        ("planner", status.planner.as_ref()),
+        ("import", importing.as_ref()),
+    ];
+    let mut shown = Vec::<&str>::new();
+    for (label, text) in causes.into_iter().chain(status.warnings.iter().map(|text| ("warning", Some(text)))) {
+        let Some(text) = text else { continue };
+        if !shown.iter().any(|other| other.contains(text) || text.ends_with(other)) {
+            writeln!(out, "{label:<10}{}", line(text))?;
+            shown.push(text);
+        }
+    }
+    if !status.awaited.is_empty() {
+        let names: Vec<_> = status.awaited.iter().map(|&node| name_of(status, node)).collect();
+        writeln!(out, "waiting   for {} to return, before other nodes take over", line(&names.join(", ")))?;
+    }
+    if own.pressure_paged_experts > 0 && status.own.paged > 0 {
+        let why = if own.adapter_bytes > 0 { "to make room for adapters" } else { "after memory pressure" };
+        writeln!(out, "disk      {} expert(s) are served from disk {why}", status.own.paged)?;
+    }
+    super::load(out, &status.extra.placement)?;
+    models::removals(out, &status.extra.removals)
+}
+
+fn name_of(status: &FullStatus, id: NodeId) -> &str {
+    status.nodes.iter().find(|node| node.node_id == id).map_or("a former member", |node| node.name.as_str())
+}
+
+/// The adapters, and settings that change the model's output.
+fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
+    let StatusDetails { own, placement, adapters, .. } = &status.extra;
+    for adapter in adapters {
+        let loaded: u64 = adapter.versions.iter().map(|version| version.loaded_bytes).sum();
+        let loaded = if loaded > 0 { format!(", {} loaded here", Size(loaded)) } else { String::new() };
+        writeln!(out, "adapter   {}, version {}{loaded}", line(&adapter.model), adapter.version)?;
+    }
+    if own.wire.mode != WireMode::EXACT && has_experts(status) {
+        let cost = own.wire.kl_nats.map(|kl| format!("KL {kl:.1e} nats on this model if every expert is remote"));
+        writeln!(out, "wire      {}: {}", own.wire.mode, cost.as_deref().unwrap_or("not calibrated for this model"))?;
+    }
+    if placement.precision_frozen || (status.precisions, status.preference) != (Bounds::AUTO, Preference::Exact) {
+        let set = super::precisions(status.precisions, status.preference);
+        writeln!(out, "precision {set}{}", if placement.precision_frozen { ", frozen" } else { "" })?;
+    }
+    Ok(())
+}
+
+/// False for a dense model, and for any model that is not placed.
+fn has_experts(status: &FullStatus) -> bool {
+    !status.placement.is_empty()
+}
+
+fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
+    let StatusDetails { placement, deployment, .. } = &status.extra;
+    writeln!(out, "mesh      {}", line(&status.mesh))?;
+    let leader = status.leader.map_or("no leader".into(), |node| format!("leader {}", line(&name_of(status, node))));
+    writeln!(out, "log       {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
+    super::source_type(out, placement.source_type.as_deref())?;
+    stages::summary(out, deployment, status.node_id, |node| name_of(status, node))?;
+    let (replicas, flips) = (status.replicas_min, status.flips_last_hour);
+    if has_experts(status) {
+        let (ready, wanted) = (status.coverage * 100.0, placement.replicas_wanted);
+        writeln!(out, "experts   {ready:.1} % ready, at least {replicas} replica(s) of each ({wanted} wanted)")?;
+        if flips > 0 {
+            writeln!(out, "moves     {flips} expert(s) moved back to a previous host in the last hour")?;
+        }
+    } else if status.is_dense() {
+        writeln!(out, "replicas  at least {replicas} of each layer")?;
+    }
+    memory(out, status)?;
+    super::moves(out, placement, now_ms())
+}
+
+/// What this node's memory holds, over all models.
+fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
+    let (Some(ledger), own) = (&status.own.ledger, &status.extra.own) else { return Ok(()) };
+    let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;
+    let weights = match has_experts(status) {
+        true => format!("trunk {}, experts {}", Size(ledger.trunk_bytes), Size(experts)),
+        false => format!("weights {}", Size(ledger.trunk_bytes + experts)),
+    };
+    let tokens = own.kv_tokens.filter(|_| status.models.len() <= 1).map(|tokens| format!(" ({tokens} tokens)"));
+    writeln!(
+        out,
+        "memory    {} of {}: {weights}, KV cache {}{}, buffers {}{}",
+        Size(ledger.total() + own.adapter_bytes),
+        Size(status.own.memory_budget_bytes),
+        Size(ledger.kv_bytes_reserved),
+        tokens.unwrap_or_default(),
+        Size(ledger.buffer_bytes),
+        if own.adapter_bytes > 0 { format!(", adapters {}", Size(own.adapter_bytes)) } else { String::new() },
+    )
+}

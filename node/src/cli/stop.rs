@@ -1,0 +1,73 @@
+//! `coel stop`: stops the node on a data folder, however it was started.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::{sleep, timeout};
+
+use super::console::{note, single_line};
+use super::models::Named;
+use super::{ClientArgs, Failure, Output};
+use crate::config::DataArgs;
+use crate::control::data_folder::unusable_folder;
+use crate::control::{ControlError, NodeFile, Request, Scope};
+use crate::runtime::{self, RunError};
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// `coel stop`.
+#[derive(Debug, Args)]
+pub struct Stop {
+    /// Unload this model and keep the node running, like `coel model unload`.
+    model: Option<String>,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+impl Stop {
+    pub async fn run(self) -> Result<(), Failure> {
+        if let Some(model) = self.model {
+            let client = ClientArgs { data: self.data, output: Output { json: false } };
+            return Named { model, client }.unload().await;
+        }
+        let data = &self.data.dir;
+        if let Some(why) = unusable_folder(data) {
+            return Err(Failure::new(why));
+        }
+        let stuck = |_| {
+            let process = NodeFile::read(data).map_or("a coel process".into(), |node| format!("process {}", node.pid));
+            Failure::new(format!("{process} still uses {} after {} s", data.display(), STOP_TIMEOUT.as_secs()))
+        };
+        match timeout(STOP_TIMEOUT, stop(data)).await.map_err(stuck)?? {
+            Some(node) => note(format_args!("Stopped {}. `coel up` starts it again.", single_line(&node.name))),
+            None => note(format_args!("No node runs on the data folder {}.", data.display())),
+        }
+        Ok(())
+    }
+}
+
+/// Stops the node, if there is one, and waits until another can start on its folder.
+async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
+    let node = loop {
+        let node = NodeFile::read(data);
+        match Scope::from(data).converse(&Request::Stop, drop).await {
+            Ok(()) => break node.or_else(|| NodeFile::read(data)),
+            // A node that is starting or stopping holds the folder, but takes no commands.
+            Err(ControlError::NotRunning(_) | ControlError::Broken(_)) if is_in_use(data) => sleep(POLL_PERIOD).await,
+            Err(ControlError::NotRunning(_) | ControlError::Broken(_)) => return Ok(None),
+            Err(error) => return Err(error),
+        }
+    };
+    // A service manager may start the next process at once.
+    while is_in_use(data) && NodeFile::read(data).is_none_or(|now| Some(now) == node) {
+        sleep(POLL_PERIOD).await;
+    }
+    Ok(node)
+}
+
+fn is_in_use(data: &Path) -> bool {
+    // Taking the lock would create its file.
+    data.join("lock").exists() && matches!(runtime::lock(data), Err(RunError::InUse(_)))
+}
