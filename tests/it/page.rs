@@ -8,7 +8,7 @@ use coel_testnet::mesh::Mesh;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, mesh, spec, turn};
+use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, mesh, post, spec, turn};
 
 fn picture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("page").join(name)
@@ -130,6 +130,27 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     browser.resize(375, 700, "dark").await;
     browser.until("document.documentElement.scrollWidth === 375").await;
     browser.screenshot(&picture("models-phone.png")).await;
+    let topmost =
+        "[...document.querySelectorAll('section:not([hidden])')].sort((a, b) => a.offsetTop - b.offsetTop)[0].id";
+    assert_eq!(browser.value(topmost).await, "chat");
+
+    // The button keeps the focus while its row changes.
+    browser.value("document.querySelector('#models button').focus()").await;
+    for state in ["unloaded", "loaded"] {
+        browser.press("Enter").await;
+        browser.until(&states(&format!("<i>second {state} first loaded"))).await;
+    }
+
+    let api = mesh.nodes()[0].api().unwrap();
+    assert_eq!(browser.value("document.querySelector('#openai-url').textContent").await, format!("{api}/v1"));
+    browser
+        .value("navigator.clipboard.writeText = (text) => (globalThis.copied = text); snippet.nextSibling.click()")
+        .await;
+    let copied = browser.value("copied").await;
+    let quoted: Vec<_> = copied.as_str().unwrap().split('\'').collect();
+    let mut request: Value = serde_json::from_str(quoted[5]).unwrap();
+    request["max_tokens"] = 1.into();
+    assert_eq!(post(quoted[1], request.to_string()).await.1["model"], picked, "{copied}");
 
     coel_at(&data, ["model", "rm", "<i>second"]).await.printed();
     browser.until(&states("first loaded")).await;
@@ -166,5 +187,6 @@ async fn names_and_chat_are_for_who_has_the_key() {
     browser.write("s3cret").await;
     browser.press("Enter").await;
     browser.until("document.querySelector('#each tbody')?.innerText.includes('anna') && !document.querySelector('#chat').hidden").await;
+    browser.until("snippet.textContent.includes('$COEL_API_KEY') && !document.body.innerText.includes('s3cret')").await;
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }

@@ -33,7 +33,7 @@ const MESH: &str = "/v1/coel/mesh";
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// Each file with its text.
-const FILES: [(&str, &str); 14] = [
+const FILES: [(&str, &str); 15] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -47,6 +47,7 @@ const FILES: [(&str, &str); 14] = [
     ("events.js", include_str!("page/events.js")),
     ("models.js", include_str!("page/models.js")),
     ("markdown.js", include_str!("page/markdown.js")),
+    ("api.js", include_str!("page/api.js")),
     ("chat.js", include_str!("page/chat.js")),
 ];
 

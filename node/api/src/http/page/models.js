@@ -1,15 +1,24 @@
-// The mesh's models: each one's state and progress, and the picker that chooses the model for the rest of the page and the chat.
+// The mesh's models: each one's state, progress and load button, and the picker that chooses the model for the rest of the page and the chat.
 
-import { bytes, count, element, list, prose, renew } from "./text.js";
+import { ask } from "./stream.js";
+import { bytes, count, element, inline, list, prose, renew } from "./text.js";
 
 const section = document.querySelector("#models");
 export const picker = document.querySelector("#picker");
 
 /** The id that the user picked. Until then the page follows the default model. */
 let picked;
-let models = [];
+let models = [], importing;
+
+/** What the button of a model does, by its state. */
+const ACTIONS = { unloaded: "Load", unloading: "Load", loading: "Unload", loaded: "Unload" };
+/** By model id: the action that is running, or that failed with `error`. */
+const attempts = new Map();
 
 picker.addEventListener("change", () => (picked = picker.value));
+section.addEventListener("click", ({ target }) => {
+  if (target.matches("button:not([aria-disabled])")) act(target.value, target.dataset.action);
+});
 
 export const pickedId = () => picked;
 
@@ -18,7 +27,7 @@ export const chosenModel = () => models.find(({ id }) => id === picked) ?? model
 
 export function showModels(part) {
   models = part?.all ?? [];
-  const importing = part?.importing;
+  importing = part?.importing;
   if (part && !models.some(({ id }) => id === picked)) picked = undefined;
   const chosen = chosenModel();
   picker.hidden = models.length < 2;
@@ -26,18 +35,57 @@ export function showModels(part) {
   renew(picker, ...models.map(({ id, name }) => element("option", { value: id }, name)));
   if (chosen && picker.value !== chosen.id) picker.value = chosen.id;
   section.hidden = document.querySelector("nav [href='#models']").hidden = !models.length && !importing;
+  showRows();
+}
+
+function showRows() {
+  const chosen = chosenModel(), focused = section.querySelector("button:focus")?.value;
   const rows = models.map((model) => modelRow(model, model === chosen && models.length > 1));
   renew(section.querySelector("tbody"), ...rows, ...(importing ? [importRow(importing)] : []));
+  [...section.querySelectorAll("button")].find(({ value }) => value === focused)?.focus({ preventScroll: true });
+}
+
+/** Uses Ollama's request without a prompt, which has the same access rule as a chat. */
+async function act(id, action) {
+  const attempt = { action };
+  attempts.set(id, attempt);
+  showRows();
+  try {
+    const body = JSON.stringify({ model: id, keep_alive: action === "Load" ? -1 : 0 });
+    const response = await ask("/api/generate", { method: "POST", headers: { "content-type": "application/json" }, body });
+    if (!response.ok) attempt.error = (await response.json().catch(() => undefined))?.error ?? `status ${response.status}`;
+  } catch {
+    attempt.error = "lost the connection to this node";
+  }
+  if (!attempt.error && attempts.get(id) === attempt) attempts.delete(id);
+  showRows();
+}
+
+function actionCell({ id, name, state }) {
+  const action = ACTIONS[state], attempt = attempts.get(id);
+  if (!action) return element("td");
+  const isRunning = attempt?.action === action && !attempt.error;
+  const attributes = { class: "action", value: id, "data-action": action, "aria-label": `${action} ${name}`, "aria-disabled": isRunning || undefined };
+  return element("td", {}, element("button", attributes, action));
+}
+
+/** Why the last action failed, until the model gets to that state in another way. */
+function failure(id, state) {
+  const { action, error } = attempts.get(id) ?? {};
+  if (!error) return "";
+  if (state !== (action === "Load" ? "loaded" : "unloaded")) return element("small", { class: "problem", role: "alert" }, ...prose(inline(`${action} failed: ${error}`)));
+  attempts.delete(id);
+  return "";
 }
 
 function modelRow(model, isChosen) {
   const notes = [model.default && "default", model.pinned && "pinned", ...model.aliases.map((alias) => `alias ${alias}`)];
   const name = element("th", { scope: "row" }, element("b", {}, model.name), element("small", {}, notes.filter(Boolean).join(", ")));
   const size = element("td", {}, model.size_bytes ? bytes(model.size_bytes) : "");
-  return element("tr", { class: model.state, "aria-current": isChosen || undefined }, name, stateCell(model), size);
+  return element("tr", { class: model.state, "aria-current": isChosen || undefined }, name, stateCell(model), size, actionCell(model));
 }
 
-function stateCell({ name, state, nodes, problem, bytes_held: held, bytes_assigned: assigned, requests_running: running, requests_waiting: waiting }) {
+function stateCell({ id, name, state, nodes, problem, bytes_held: held, bytes_assigned: assigned, requests_running: running, requests_waiting: waiting }) {
   const isPresent = state === "loaded" || state === "loading";
   const isDownloading = isPresent && held < assigned;
   const notes = [isDownloading && `${bytes(held)} of ${bytes(assigned)}`, running && `${count(running, "request")} running`, waiting && `${count(waiting, "request")} waiting`];
@@ -49,12 +97,13 @@ function stateCell({ name, state, nodes, problem, bytes_held: held, bytes_assign
     isDownloading ? progress(name, held, assigned) : "",
     element("small", {}, notes.filter(Boolean).join(", ")),
     problem ? element("small", { class: "problem" }, ...prose(problem)) : "",
+    failure(id, state),
   );
 }
 
 function importRow({ source, what, done, total }) {
   const state = element("td", {}, element("span", { class: "state" }, "importing"), progress(source, done, total), element("small", {}, what.split(",")[0]));
-  return element("tr", { class: "importing" }, element("th", { scope: "row" }, element("b", {}, source)), state, element("td"));
+  return element("tr", { class: "importing" }, element("th", { scope: "row" }, element("b", {}, source)), state, element("td", { colspan: 2 }));
 }
 
 /** Without a total, the bar only shows that something goes on. */

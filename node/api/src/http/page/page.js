@@ -1,5 +1,6 @@
 // Follows the mesh, and has each part of the page show it.
 
+import { showApi } from "./api.js";
 import "./chat.js";
 import { showEvents } from "./events.js";
 import { showExperts } from "./experts.js";
@@ -7,7 +8,7 @@ import { showMachines } from "./machines.js";
 import { read } from "./mesh.js";
 import { chosenModel, pickedId, picker, showModels } from "./models.js";
 import { showRoute } from "./route.js";
-import { ask, events, setKey } from "./stream.js";
+import { ask, events, hasKey, setKey } from "./stream.js";
 import { count, element, inline, list, prose, renew } from "./text.js";
 
 /** Heartbeats come more often, so that silence means a broken connection. */
@@ -30,6 +31,7 @@ function show() {
   find("#model").textContent = words.model ?? "";
   document.title = words.names[mesh.self] ? `${words.names[mesh.self]} – coel` : "coel";
   showModels(mesh.models);
+  showApi(chosenModel(), hasKey() || !find("#key").hidden);
   const idle = mesh.ready && IDLE[chosenModel()?.state];
   if (idle) say("", [idle]);
   else say(mesh.ready ? "good" : "bad", health());
@@ -96,7 +98,7 @@ async function follow() {
       if (!data) continue;
       for (const [name, part] of Object.entries(JSON.parse(data, (_, value) => (typeof value === "string" ? inline(value) : value)))) part === null ? delete parts[name] : (parts[name] = part);
       find("#key").hidden = Boolean(parts.words);
-      find("#chat").hidden = !parts.words;
+      find("#chat").hidden = find("nav [href='#chat']").hidden = !parts.words;
       document.body.classList.remove("stale");
       mesh = read(parts);
       // By itself, so that a fault in it is none of the connection's.

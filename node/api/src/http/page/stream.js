@@ -5,6 +5,8 @@ const KEY = "coel-api-key";
 /** Kept for as long as the tab is open. What no header can carry is no key. */
 export const setKey = (key) => sessionStorage.setItem(KEY, /^[\x20-\x7e]*$/.test(key) ? key : "?");
 
+export const hasKey = () => Boolean(sessionStorage.getItem(KEY));
+
 export function ask(path, options = {}) {
   const key = sessionStorage.getItem(KEY);
   const headers = { ...options.headers, ...(key && { authorization: `Bearer ${key}` }) };

@@ -47,7 +47,7 @@ async fn the_page_brings_all_it_names_and_may_ask_nobody_else() {
         assert!(kind == "image/svg+xml" || !text.split(['"', '\'', '(']).any(is_foreign), "{path}");
         assert!(!text.contains("innerHTML") && !text.contains("eval("), "{path}");
     }
-    assert_eq!(files.len(), 14, "{files:?}");
+    assert_eq!(files.len(), 15, "{files:?}");
     assert_eq!(server.get("/page/routes.rs").await.status(), 401);
 }
 
