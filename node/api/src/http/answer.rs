@@ -18,7 +18,7 @@ use super::openai::{Asked, tools};
 use super::reply::{self, Accepted, Callable, Completion, Reply, Shape, Spell, Wishes};
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
-use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readiness, ServiceError};
+use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readiness, ServiceError, SubmitOptions};
 
 /// How often a request that is not accepted yet checks whether it waits for its model.
 const STATE_CHECK: Duration = Duration::from_millis(100);
@@ -104,7 +104,7 @@ pub(super) async fn answer(
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "asked");
     let reply = reply(app, dialect, &target, &asked);
-    respond(app, &target, (asked, turn), reply, Framing::ServerSent).await
+    respond(app, &target, (asked, turn), SubmitOptions::default(), reply, Framing::ServerSent).await
 }
 
 /// Checks what can be checked without the service, and finds the model.
@@ -126,12 +126,13 @@ pub(super) async fn respond(
     app: &App,
     target: &Target,
     (asked, mut turn): (Asked, Turn),
+    options: SubmitOptions,
     mut reply: Box<dyn Reply>,
     framing: Framing,
 ) -> Result<Response, ApiError> {
     let refused = |error: ServiceError| target.refusal(app, &error);
     let (is_streamed, silent_until) = (asked.stream, Instant::now() + LOAD_SILENCE.min(app.keepalive));
-    let mut submission = submit(app.clone(), target.clone(), asked).boxed();
+    let mut submission = submit(app.clone(), target.clone(), asked, options).boxed();
     let source = loop {
         if let Ok(submitted) = timeout(STATE_CHECK, &mut submission).await {
             let (events, accepted) = submitted.map_err(refused)?;
@@ -161,7 +162,12 @@ pub(super) async fn respond(
 }
 
 /// Resolves once the service has accepted all prompts, which includes loading the model.
-async fn submit(app: App, target: Target, mut asked: Asked) -> Result<(Events, Accepted), ServiceError> {
+async fn submit(
+    app: App,
+    target: Target,
+    mut asked: Asked,
+    options: SubmitOptions,
+) -> Result<(Events, Accepted), ServiceError> {
     let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
     let (mut events, mut first) = (Events::new(app.closing.clone()), None);
     for prompt in std::mem::take(&mut asked.prompts) {
@@ -174,7 +180,7 @@ async fn submit(app: App, target: Target, mut asked: Asked) -> Result<(Events, A
             sampling: asked.sampling,
             form: asked.form.clone(),
         };
-        let answers = events.read_during(until_closing(&app, app.service.submit_traced(request))).await?;
+        let answers = events.read_during(until_closing(&app, app.service.submit_with(request, options))).await?;
         first = first.or_else(|| answers.first().map(|answer| answer.prompt.clone()));
         events.add(answers);
     }

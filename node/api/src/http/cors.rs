@@ -10,16 +10,19 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer};
 /// The origins whose scripts may ask; none by default.
 #[derive(Debug, Clone, Default)]
 pub struct Cors {
-    origins: Vec<HeaderValue>,
+    /// In lower case.
+    origins: Vec<String>,
 }
 
 /// A value of `--cors` that is no origin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("--cors {0}: an origin is a scheme and a host, such as http://localhost:3000, or * for every one")]
+#[error(
+    "--cors {0}: an origin is a scheme and a host, such as http://localhost:3000; * matches any text, as in app://*"
+)]
 pub struct BadOrigin(String);
 
 impl Cors {
-    /// Allows these origins; `*` allows every one.
+    /// Allows these origins. A `*` matches any text, as in `OLLAMA_ORIGINS`, so `*` alone allows every origin.
     ///
     /// # Errors
     /// Names the first that is none.
@@ -27,16 +30,17 @@ impl Cors {
         let origin = |given: &String| {
             let bad = || BadOrigin(given.clone());
             let given = given.trim().trim_end_matches('/');
-            let host = given.split_once("://").map(|(_, host)| host);
-            let valid = given == "*" || host.is_some_and(|host| !host.is_empty() && !host.contains('/'));
-            HeaderValue::from_str(given).ok().filter(|_| valid).ok_or_else(bad)
+            let host = given.split_once("://").map(|(_, host)| host).or(given.starts_with('*').then_some(given));
+            let valid = host.is_some_and(|host| !host.is_empty() && !host.contains('/'));
+            (valid && HeaderValue::from_str(given).is_ok()).then(|| given.to_ascii_lowercase()).ok_or_else(bad)
         };
         Ok(Self { origins: origins.iter().map(origin).collect::<Result<_, _>>()? })
     }
 
     /// Whether scripts of this origin may ask.
     pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
-        self.origins.iter().any(|allowed| allowed == "*" || allowed == origin)
+        let origin = String::from_utf8_lossy(origin.as_bytes()).to_ascii_lowercase();
+        self.origins.iter().any(|pattern| matches(pattern, &origin))
     }
 
     /// Answers browsers that ask what they may do, and marks the replies that they may read.
@@ -44,10 +48,44 @@ impl Cors {
         let origin = match &self.origins[..] {
             [] => return None,
             origins if origins.iter().any(|origin| origin == "*") => AllowOrigin::any(),
-            origins => AllowOrigin::list(origins.to_vec()),
+            _ => {
+                let cors = self.clone();
+                AllowOrigin::predicate(move |origin, _| cors.allows(origin))
+            }
         };
         // Browsers ask once more before they let a public page reach a private address.
         let layer = CorsLayer::new().allow_origin(origin).allow_private_network(true).expose_headers([RETRY_AFTER]);
         Some(layer.allow_headers(AllowHeaders::mirror_request()).allow_methods(AllowMethods::mirror_request()))
+    }
+}
+
+fn matches(pattern: &str, origin: &str) -> bool {
+    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == origin };
+    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let Some(inner) = origin.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)) else { return false };
+    middle.split('*').try_fold(inner, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_star_matches_any_text_and_the_rest_must_be_equal() {
+        for (pattern, allowed, refused) in [
+            ("app://notes.example*", "app://notes.example", "https://notes.example"),
+            ("chrome-extension://*", "chrome-extension://abcdef", "moz-extension://abcdef"),
+            ("file://*", "file://", "null"),
+            ("http://localhost:*", "http://localhost:5173", "http://localhost.example:5173"),
+            ("https://*.a.example", "https://x.y.a.example", "https://x.a.example.test"),
+            ("*.a.example", "http://x.a.example", "http://xa.example"),
+            ("*://*.a.example:*", "http://x.a.example:81", "http://x.b.example:81"),
+            ("http://a*a", "http://aa", "http://a"),
+            ("HTTP://Desk:3000/", "http://desk:3000", "http://desk:30000"),
+        ] {
+            let cors = Cors::new(&[pattern.into()]).unwrap();
+            let allows = |origin| cors.allows(&HeaderValue::from_static(origin));
+            assert_eq!([allows(allowed), allows(refused)], [true, false], "{pattern}");
+        }
     }
 }

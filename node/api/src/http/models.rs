@@ -18,6 +18,8 @@ const MODEL_QUOTED_CHARS_MAX: usize = 256;
 
 /// The tag that Ollama's clients add to a name without one.
 pub(super) const LATEST: &str = ":latest";
+/// What Ollama's clients put before the name of a model on the Hugging Face Hub.
+const HUB_PREFIXES: [&str; 2] = ["hf.co/", "huggingface.co/"];
 
 /// What a request can name, at one moment.
 pub(super) struct Catalog {
@@ -70,15 +72,21 @@ impl Catalog {
         }
     }
 
-    /// What the `model` of a request selects. `NAME` and `NAME:latest` are the same, unless both exist.
+    /// What the `model` of a request selects. `NAME` and `NAME:latest` are the same, unless both exist. So are
+    /// `ORG/NAME` and `hf.co/ORG/NAME`.
     pub fn find(&self, asked: Option<&str>) -> Result<Selected<'_>, ServiceError> {
         let base = |model| Selected { model, adapter: None };
-        let found = match asked {
-            None => self.default_model().map(base),
-            Some(asked) => self.select(asked).or_else(|| match asked.strip_suffix(LATEST) {
+        let named = |asked: &str| {
+            self.select(asked).or_else(|| match asked.strip_suffix(LATEST) {
                 Some(untagged) => self.select(untagged),
                 None => self.model(&format!("{asked}{LATEST}")).map(base),
-            }),
+            })
+        };
+        let found = match asked {
+            None => self.default_model().map(base),
+            Some(asked) => {
+                named(asked).or_else(|| HUB_PREFIXES.iter().find_map(|host| named(asked.strip_prefix(host)?)))
+            }
         };
         found.ok_or_else(|| ServiceError::UnknownModel {
             asked: asked.unwrap_or("default").chars().take(MODEL_QUOTED_CHARS_MAX).collect(),

@@ -33,6 +33,7 @@ const FIRST_EVENT: Duration = Duration::from_secs(1);
 
 /// Tells nginx to pass each event on as it comes.
 pub(super) const UNBUFFERED: (HeaderName, &str) = (HeaderName::from_static("x-accel-buffering"), "no");
+pub(super) const JSON_LINES: (HeaderName, &str) = (CONTENT_TYPE, "application/x-ndjson");
 
 /// How the chunks of a stream are delimited.
 #[derive(Debug, Clone, Copy)]
@@ -169,7 +170,7 @@ pub(super) async fn streamed(
         }
         Framing::Lines => {
             let lines = Body::from_stream(chunks.map(|chunk| Ok::<_, Infallible>(chunk.data + "\n")));
-            ([UNBUFFERED, (CONTENT_TYPE, "application/x-ndjson")], lines).into_response()
+            ([UNBUFFERED, JSON_LINES], lines).into_response()
         }
     })
 }

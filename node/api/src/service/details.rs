@@ -55,7 +55,7 @@ pub struct ModelDetails {
     pub sampling: SamplingPreferences,
     /// Whether it has a chat template.
     pub chats: bool,
-    /// Whether its chat template can turn reasoning on and off.
+    /// Whether its chat template starts reasoning, or has a switch or a level for it.
     pub reasons: bool,
     /// For fill-in-the-middle: the tokens before the prefix, the suffix and the middle.
     pub infill: Option<[&'static str; 3]>,
@@ -75,10 +75,12 @@ impl ModelDetails {
         let render = |is_on: bool| {
             let mut chat = Conversation::from(vec![Message::user("Hi")]);
             chat.variables.extend(["enable_thinking", "thinking"].map(|switch| (switch.to_owned(), is_on.into())));
+            chat.variables.insert("reasoning_effort".into(), if is_on { "high" } else { "low" }.into());
             // A template may write the time.
             text.render(&chat).ok().map(|prompt| prompt.replace(char::is_numeric, ""))
         };
         let is_token = |marker: &&str| text.tokenizer.encode(marker, false).is_ok_and(|tokens| tokens.len() == 1);
+        let (on, off) = (render(true), render(false));
         Self {
             family: name.split_once("For").map_or(name, |(family, _)| family).to_lowercase(),
             is_gguf: spec.is_gguf(),
@@ -91,7 +93,7 @@ impl ModelDetails {
             experts_per_token: config.num_experts_per_tok,
             sampling: text.sampling,
             chats: text.chat.is_present(),
-            reasons: render(true) != render(false),
+            reasons: on != off || on.is_some_and(|prompt| prompt.trim_end().ends_with("<think>")),
             infill: INFILL_MARKERS.into_iter().find(|markers| markers.iter().all(is_token)),
             ..Self::default()
         }

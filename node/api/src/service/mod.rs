@@ -10,6 +10,7 @@ mod details;
 mod overview;
 mod prefill;
 mod prompt_usage;
+mod pull;
 mod route;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ pub use details::{ModelDetails, ModelState};
 pub use overview::{Audience, Overview};
 pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub use prompt_usage::PromptUsage;
+pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
 
 /// How long a stream waits for its model before it begins with keep-alives. An error after that has no HTTP status of its own.
@@ -66,6 +68,14 @@ pub struct GenerateRequest {
     pub sampling: SamplingPreferences,
     /// The form that every answer must have.
     pub form: Option<Form>,
+}
+
+/// Further settings of a [`GenerateRequest`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubmitOptions {
+    /// See [`Sequence::with_penalty_window`](coel_model::text::sequence::Sequence::with_penalty_window).
+    pub penalty_window: Option<usize>,
 }
 
 /// What a generation took, and what took part in it.
@@ -302,6 +312,26 @@ pub trait Service: Send + Sync + 'static {
     /// Those of [`Self::submit`].
     fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
         self.submit(request).map_ok(|receivers| receivers.into_iter().map(Into::into).collect()).boxed()
+    }
+
+    /// Like [`Self::submit_traced`], with options. By default they have no effect.
+    ///
+    /// # Errors
+    /// Those of [`Self::submit`].
+    fn submit_with(
+        &self,
+        request: GenerateRequest,
+        _options: SubmitOptions,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit_traced(request)
+    }
+
+    /// Downloads the model `name` from the Hugging Face Hub, and registers it so that requests can use that name.
+    ///
+    /// # Errors
+    /// [`PullRefusal::Disabled`] by default.
+    fn pull(&self, _name: &str) -> Result<Pull, PullRefusal> {
+        Err(PullRefusal::Disabled)
     }
 
     /// The other nodes that a client can fail over to, nearest first.

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::template;
 use crate::http::models::{Catalog, LATEST, rfc3339};
 use crate::http::routes::App;
 use crate::service::{ModelDetails, ModelState, Selected};
@@ -44,7 +45,7 @@ pub(super) fn running(app: &App) -> Value {
     json!({ "models": catalog.all().filter(is_loaded).map(entry).collect::<Vec<_>>() })
 }
 
-/// One model. It has no Modelfile, and its template is not in Ollama's language, so those fields are empty.
+/// One model. Its Modelfile repeats the template and the parameters, since some apps read them there.
 pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
     let details = details_of(app, one);
     let ModelDetails { family, sampling, .. } = &details;
@@ -70,12 +71,15 @@ pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
         ("min_p", sampling.min_p.map(|value| value.to_string())),
         ("repeat_penalty", sampling.repetition_penalty.map(|value| value.to_string())),
     ];
-    let defaults = defaults.into_iter().filter_map(|(name, value)| Some(format!("{name:<30} {}", value?)));
+    let defaults = defaults.into_iter().filter_map(|(name, value)| Some((name, value?)));
+    let (parameters, instructions): (Vec<_>, String) =
+        defaults.map(|(name, value)| (format!("{name:<30} {value}"), format!("PARAMETER {name} {value}\n"))).unzip();
+    let (name, template) = (tagged(catalog, &one.public_id(&catalog.models), one), template::outline(&details));
     json!({
         "license": "",
-        "modelfile": "",
-        "parameters": defaults.collect::<Vec<_>>().join("\n"),
-        "template": "",
+        "modelfile": format!("FROM {name}\nTEMPLATE \"\"\"{template}\"\"\"\n{instructions}"),
+        "parameters": parameters.join("\n"),
+        "template": template,
         "details": summary(catalog, one, &details),
         "model_info": info,
         "capabilities": capabilities(&details),

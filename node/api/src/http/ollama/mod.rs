@@ -1,12 +1,15 @@
 //! Ollama's API: the routes under `/api/`, and its probe at `/`.
 //!
-//! - `request`, `messages`: bodies, read into the form that all dialects share. `context`: the memory of `/api/generate`.
-//! - `truncation`: chats that outgrow the context. `listing`: the descriptions of models.
+//! - `request`, `messages`, `options`: bodies, read into the form that all dialects share. `context`: the memory of `/api/generate`.
+//! - `truncation`: chats that outgrow the context. `listing`, `template`: the descriptions of models. `pull`: downloads.
 
 pub(super) mod context;
 mod listing;
 mod messages;
+mod options;
+mod pull;
 mod request;
+mod template;
 mod truncation;
 
 use std::sync::Arc;
@@ -55,11 +58,15 @@ pub(super) fn routes() -> Router<App> {
     let show = async |State(app): State<App>, request: Request| {
         show(&app, request).await.unwrap_or_else(ApiError::into_ollama)
     };
+    let pull = async |State(app): State<App>, request: Request| {
+        pull::pull(&app, request).await.unwrap_or_else(ApiError::into_ollama)
+    };
     Router::new()
         .route("/api/version", get(async || Json(json!({ "version": VERSION, "coel": env!("CARGO_PKG_VERSION") }))))
         .route("/api/tags", get(async |State(app): State<App>| Json(listing::tags(&app))))
         .route("/api/ps", get(async |State(app): State<App>| Json(listing::running(&app))))
         .route("/api/show", post(show))
+        .route("/api/pull", post(pull))
         .route("/api/chat", generation(Endpoint::Chat))
         .route("/api/generate", generation(Endpoint::Generate))
 }
@@ -83,7 +90,6 @@ pub(super) fn probe() -> Response {
 /// 501 for the routes of Ollama that coel does not have, and 404 for any other path.
 pub(super) fn unknown_route(path: &str) -> ApiError {
     let remedy = match path.trim_start_matches(PREFIX).split('/').next().unwrap_or_default() {
-        "pull" => "download a model with `coel model pull`",
         "create" | "blobs" => "add a model with `coel model import`",
         "copy" => "give a model another name with `coel model alias`",
         "delete" => "remove a model with `coel model rm`",
@@ -91,8 +97,8 @@ pub(super) fn unknown_route(path: &str) -> ApiError {
         "embed" | "embeddings" => "it does not compute embeddings, so use another server for them",
         _ => {
             let message = format!(
-                "there is no {}: of Ollama's API, coel serves /api/chat, /api/generate, /api/tags, /api/show, /api/ps \
-                 and /api/version",
+                "there is no {}: of Ollama's API, coel serves /api/chat, /api/generate, /api/tags, /api/show, /api/ps, \
+                 /api/pull and /api/version",
                 shorten(path)
             );
             return ApiError::refused(StatusCode::NOT_FOUND, message);
@@ -112,12 +118,7 @@ async fn read<T: Send + 'static>(
 }
 
 async fn show(app: &App, request: Request) -> Result<Response, ApiError> {
-    let name = |body: &[u8]| {
-        let mut fields = Fields::parse(body)?;
-        // `name` is the older spelling.
-        Ok([fields.string("model")?, fields.string("name")?].into_iter().flatten().find(|name| !name.is_empty()))
-    };
-    let (name, _) = read(app, request, name).await?;
+    let (name, _) = read(app, request, |body| request::model_name(&mut Fields::parse(body)?)).await?;
     let catalog = Catalog::of(app);
     let found = catalog.find(name.as_deref());
     let found = found.map_err(|error| ApiError::from_service(&error, "model", || app.service.readiness()))?;
@@ -130,7 +131,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         Endpoint::Generate => (request::generate, "prompt"),
     };
     let (read, turn) = read(app, request, move |body| parse(body, rand::random())).await?;
-    let Read { mut asked, suffix, unloads, truncates } = read;
+    let Read { mut asked, options, suffix, unloads, truncates } = read;
     let target = answer::check(app, prompt_field, &mut asked).await?;
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "asked in Ollama's dialect");
 
@@ -160,7 +161,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         return Ok(Json(reply.without_answer(reason)).into_response());
     }
     let is_streamed = asked.stream;
-    let response = answer::respond(app, &target, (asked, turn), Box::new(reply), Framing::Lines).await?;
+    let response = answer::respond(app, &target, (asked, turn), options, Box::new(reply), Framing::Lines).await?;
     match unloads.then(|| Unload { service: app.service.clone(), model: target.id.clone() }) {
         Some(unload) if is_streamed => {
             let hold = move |_: &_| _ = &unload;

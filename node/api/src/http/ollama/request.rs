@@ -4,45 +4,20 @@ use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
 
-use super::context;
 use super::messages::{messages, refuse_images};
+use super::{context, options, template};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, quote};
 use crate::http::openai::tools::{self, Tools};
-use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, sampling};
-use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
-
-/// Options that configure Ollama's runner, or tune a sampler that is off. A node has its own settings.
-const RUNNER_OPTIONS: &[&str] = &[
-    "draft_num_predict",
-    "embedding_only",
-    "f16_kv",
-    "logits_all",
-    "low_vram",
-    "main_gpu",
-    "mirostat_eta",
-    "mirostat_tau",
-    "num_batch",
-    "num_ctx",
-    "num_gpu",
-    "num_keep",
-    "num_thread",
-    "numa",
-    "penalize_newline",
-    "use_mlock",
-    "use_mmap",
-    "vocab_only",
-];
-
-/// Options with a value that means "not set".
-const UNSET_OPTIONS: [(&str, f64); 5] =
-    [("seed", -1.0), ("repeat_penalty", 0.0), ("mirostat", 0.0), ("tfs_z", 1.0), ("typical_p", 1.0)];
+use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX};
+use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
 /// A request in Ollama's dialect.
 #[derive(Debug)]
 pub(super) struct Read {
     /// Without a prompt, the request only loads or unloads the model.
     pub asked: Asked,
+    pub options: SubmitOptions,
     /// The text after the gap that the model fills. The prompt is the text before it.
     pub suffix: Option<String>,
     /// Whether `keep_alive` is 0.
@@ -85,6 +60,7 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
     if is_raw && (system.is_some() || !messages.is_empty()) {
         return Err(ApiError::field("raw", "`raw` sends the prompt as it is: leave out `system` and `context`"));
     }
+    let template = template.filter(|text| !template::is_outline(text));
     // Editors send this template in place of `raw`.
     if template.as_ref().is_some_and(|template| template.replace(' ', "") != "{{.Prompt}}") {
         let message = "`template` is not supported: leave it out to use the model's chat template, or render the prompt \
@@ -111,25 +87,15 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
     Ok(Read { suffix: suffix.filter(|_| !is_raw), ..read })
 }
 
+/// The model of `/api/show` or `/api/pull`. `name` is the older spelling.
+pub(super) fn model_name(fields: &mut Fields) -> Result<Option<String>, ApiError> {
+    Ok([fields.string("model")?, fields.string("name")?].into_iter().flatten().find(|name| !name.is_empty()))
+}
+
 /// Reads the fields of both endpoints, and lists the rest as ignored.
 fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
-    let mut options = Fields::nested(fields.take("options").unwrap_or_else(|| json!({})), "options")?;
-    for (name, unset) in UNSET_OPTIONS {
-        if options.peek(name).as_f64() == Some(unset) {
-            options.ignore(&[name]);
-        }
-    }
-    options.ignore(RUNNER_OPTIONS);
-    let (mut params, mut sampling) = sampling::read(&mut options, seed)?;
-    // -1 is no limit, and -2 the end of the context.
-    if let Some(limit) = options.integer("num_predict", -2, sampling::MAX_TOKENS_MAX)?.filter(|limit| *limit > 0) {
-        params.max_tokens = Some(limit as usize);
-    }
-    // Penalties have no window here, but an empty one turns them off.
-    if options.integer("repeat_last_n", -1, i64::MAX)? == Some(0) {
-        sampling.repetition_penalty = Some(1.0);
-        (params.sampling.frequency_penalty, params.sampling.presence_penalty) = (0.0, 0.0);
-    }
+    let mut given = Fields::nested(fields.take("options").unwrap_or_else(|| json!({})), "options")?;
+    let (mut params, sampling, options) = options::read(&mut given, seed)?;
     let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
     params.logprobs = fields.boolean("logprobs")?.unwrap_or(false).then_some(top);
     let unloads = fields.take("keep_alive").map_or(Ok(false), |duration| is_zero(&duration))?;
@@ -147,9 +113,9 @@ fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
         stream: fields.boolean("stream")?.unwrap_or(true),
         include_usage: true,
         repeated: Map::new(),
-        ignored: [fields.finish(), options.finish()].concat(),
+        ignored: [fields.finish(), given.finish()].concat(),
     };
-    Ok(Read { asked, suffix: None, unloads, truncates })
+    Ok(Read { asked, options, suffix: None, unloads, truncates })
 }
 
 fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {

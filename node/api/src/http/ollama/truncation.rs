@@ -1,4 +1,4 @@
-//! Drops the oldest turns of a chat that outgrows the context, because Ollama's clients leave that to the server.
+//! Drops the oldest messages of a chat that outgrows the context, because Ollama's clients leave that to the server.
 
 use coel_model::text::chat::{Conversation, Message};
 
@@ -7,8 +7,8 @@ use crate::service::{ModelState, Prompt, Service, ServiceError};
 /// The reply gets a quarter of the context, but no more than this.
 const REPLY_TOKENS_MAX: usize = 2048;
 
-/// Drops as few turns as leave room for the reply, and returns the number of messages dropped. System messages and the last user
-/// turn always stay. A chat that cannot be counted is left for the service to refuse.
+/// Drops as few messages as leave room for the reply, and returns their number. System messages, the last user message and the
+/// last step after it always stay. A chat that cannot be counted is left for the service to refuse.
 ///
 /// # Errors
 /// The model had to be loaded to know its context, and could not be.
@@ -34,20 +34,14 @@ async fn fitting(
     chat: &Conversation,
     max_tokens: Option<usize>,
 ) -> Option<Vec<Message>> {
-    let first = chat.messages.iter().position(|message| message.role != "system").unwrap_or_default();
-    let turns = (first + 1..chat.messages.len()).filter(|at| chat.messages[*at].role == "user");
-    let starts: Vec<_> = [0].into_iter().chain(turns).collect();
+    let starts = starts(&chat.messages);
     let context = service.max_model_len(model)?;
     let limit = context - (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX));
-    let kept = |start: usize| -> Vec<Message> {
-        let (before, after) = chat.messages.split_at(start);
-        before.iter().filter(|message| message.role == "system").chain(after).cloned().collect()
-    };
     // A binary search that tries the whole chat first, since most fit.
     let (mut low, mut high, mut tried) = (0, starts.len() - 1, 0);
     while low < high {
         let (tools, variables) = (chat.tools.clone(), chat.variables.clone());
-        let prompt = Prompt::Chat(Conversation { messages: kept(starts[tried]), tools, variables });
+        let prompt = Prompt::Chat(Conversation { messages: kept(&chat.messages, starts[tried]), tools, variables });
         match service.count(model, prompt).await {
             Ok(tokens) if tokens <= limit => high = tried,
             Ok(_) => low = tried + 1,
@@ -55,5 +49,30 @@ async fn fitting(
         }
         tried = low.midpoint(high);
     }
-    (low > 0).then(|| kept(starts[low]))
+    (low > 0).then(|| kept(&chat.messages, starts[low]))
+}
+
+/// Where the chat can be cut: at its start, at a user message, or between two steps of a turn. A call keeps its results.
+fn starts(messages: &[Message]) -> Vec<usize> {
+    let first = messages.iter().position(|message| message.role != "system").unwrap_or_default();
+    let is_start = |&at: &usize| {
+        let follows_step = messages[at - 1].role != "user" && messages[at - 1].calls.is_empty();
+        match messages[at].role.as_str() {
+            "user" => true,
+            // A final one is continued, from the step before it.
+            "assistant" => follows_step && at + 1 < messages.len(),
+            // Some clients send results without their calls.
+            "tool" => follows_step && messages[at].call_id.is_none(),
+            _ => false,
+        }
+    };
+    [0].into_iter().chain((first + 1..messages.len()).filter(is_start)).collect()
+}
+
+/// The messages from `start` on, with the system messages and the user message of that turn. Ollama drops the latter too, but
+/// it states the task, and many templates require it.
+fn kept(messages: &[Message], start: usize) -> Vec<Message> {
+    let task = messages[..=start].iter().rposition(|message| message.role == "user");
+    let stays = |&(at, message): &(usize, &Message)| at >= start || Some(at) == task || message.role == "system";
+    messages.iter().enumerate().filter(stays).map(|(_, message)| message.clone()).collect()
 }

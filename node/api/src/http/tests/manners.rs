@@ -167,11 +167,13 @@ async fn pages_that_are_allowed_may_ask_and_others_may_not() {
     assert_eq!(before["access-control-allow-headers"], "authorization,content-type");
     let (_, asked) = asked_by(PAGE, &with(&["*"]).await).await;
     assert_eq!(asked[allowed], "*");
-    for origins in [&[][..], &["http://localhost:3001"]] {
+    let (before, asked) = asked_by(PAGE, &with(&["app://*", "http://localhost:*"]).await).await;
+    assert_eq!([&before[allowed], &asked[allowed]], [PAGE; 2]);
+    for origins in [&[][..], &["http://localhost:3001"], &["https://*"]] {
         let (before, asked) = asked_by(PAGE, &with(origins).await).await;
         assert!(before.get(allowed).is_none() && asked.get(allowed).is_none(), "{origins:?}");
     }
-    for bad in ["localhost:3000", "http://", "http://a/b", "", "http://a\nb"] {
+    for bad in ["localhost:3000", "http://", "http://a/b", "http://a/*", "localhost:*", "", "http://a\nb"] {
         assert!(Cors::new(&[bad.into()]).is_err(), "{bad}");
     }
 }

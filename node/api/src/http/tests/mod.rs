@@ -16,6 +16,7 @@ mod messages;
 mod models;
 mod ollama;
 mod page;
+mod pull;
 mod requests;
 mod responses;
 mod routes;
@@ -41,8 +42,8 @@ use tokio::task::JoinHandle;
 use super::connections::Limits;
 use super::{Auth, Options, Patience, serve_with};
 use crate::service::{
-    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Readiness,
-    RouteUsage, Service, ServiceError, TracedAnswer, Usage,
+    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
+    PullRefusal, Readiness, RouteUsage, Service, ServiceError, SubmitOptions, TracedAnswer, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -60,6 +61,12 @@ struct Script {
     /// Whether the channel stays open after the last event, until the receiver is dropped.
     holds: bool,
     asked: Mutex<Vec<GenerateRequest>>,
+    /// Those of the last request.
+    options: Mutex<SubmitOptions>,
+    /// What the next pull does. Without one, pulls are disabled.
+    pull: Mutex<Option<Result<Pull, PullRefusal>>>,
+    /// Listed after `models`.
+    pulled: Mutex<Vec<ModelInfo>>,
     /// Notified once the receiver of a held channel is dropped.
     cancelled: Arc<Notify>,
     overview: watch::Sender<Arc<Overview>>,
@@ -91,6 +98,9 @@ impl Default for Script {
             events: paris(None),
             holds: false,
             asked: Mutex::default(),
+            options: Mutex::default(),
+            pull: Mutex::default(),
+            pulled: Mutex::default(),
             cancelled: Arc::default(),
             overview: watch::Sender::default(),
             route: None,
@@ -118,7 +128,7 @@ impl Script {
 
 impl Service for Script {
     fn models(&self) -> Vec<ModelInfo> {
-        self.models.clone()
+        [self.models.clone(), self.pulled.lock().unwrap().clone()].concat()
     }
 
     fn default_model(&self) -> Option<String> {
@@ -203,6 +213,19 @@ impl Service for Script {
         let route = || Arc::new(self.route.clone().map(Into::into).unwrap_or_default());
         let traced = move |events| TracedAnswer { route: route(), ..TracedAnswer::from(events) };
         self.submit(request).map_ok(move |receivers| receivers.into_iter().map(traced).collect()).boxed()
+    }
+
+    fn submit_with(
+        &self,
+        request: GenerateRequest,
+        options: SubmitOptions,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        *self.options.lock().unwrap() = options;
+        self.submit_traced(request)
+    }
+
+    fn pull(&self, _name: &str) -> Result<Pull, PullRefusal> {
+        self.pull.lock().unwrap().take().unwrap_or(Err(PullRefusal::Disabled))
     }
 
     fn other_nodes(&self) -> Vec<NodeApi> {

@@ -35,7 +35,7 @@ fn writing(pieces: &[&str]) -> Script {
     Script::saying(steps.chain([Event::Finished { reason: FinishReason::Stop, usage: usage() }]).collect())
 }
 
-fn parse(stream: &str) -> Vec<Value> {
+pub(super) fn parse(stream: &str) -> Vec<Value> {
     assert!(stream.ends_with('\n'), "{stream}");
     stream.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -126,6 +126,89 @@ async fn options_format_and_think_reach_the_service() {
         json!({"suffix": "", "system": "", "template": "", "format": "", "context": [], "images": [], "raw": false});
     assert!(server.whole(GENERATE, text_body(zeros)).await.get("coel").is_none());
     assert_eq!(server.asked_chat().messages, [Message::user("The capital of France is")]);
+}
+
+#[tokio::test]
+async fn options_take_any_number_and_penalties_have_a_window() {
+    let server = Server::start(Script::default()).await;
+    for (name, given, expected) in [
+        ("temperature", json!(5), json!(5.0)),
+        ("temperature", json!(-1), json!(0.0)),
+        ("temperature", json!(1e300), json!(1000.0)),
+        ("top_p", json!(2), json!(1.0)),
+        ("min_p", json!(-1), json!(0.0)),
+        ("top_k", json!(40.5), json!(40)),
+        ("top_k", json!(-5), json!(0)),
+        ("repeat_penalty", json!(20), json!(20.0)),
+        ("repeat_penalty", json!(-1), json!(null)),
+        ("presence_penalty", json!(3), json!(3.0)),
+        ("frequency_penalty", json!(-3), json!(-3.0)),
+        ("num_predict", json!(-7), json!(null)),
+        ("num_predict", json!(1e30), json!(u32::MAX)),
+        ("stop", json!(vec!["x"; 200]), json!(200)),
+        ("repeat_last_n", json!(null), json!(64)),
+        ("repeat_last_n", json!(2), json!(2)),
+        ("repeat_last_n", json!(-1), json!(usize::MAX)),
+    ] {
+        server.whole(OLLAMA_CHAT, chat_body(json!({"options": {name: given}}))).await;
+        let GenerateRequest { params, sampling, .. } = server.asked();
+        let applied = json!({
+            "temperature": sampling.temperature, "top_p": sampling.top_p, "min_p": sampling.min_p, "top_k": sampling.top_k,
+            "repeat_penalty": sampling.repetition_penalty, "presence_penalty": params.sampling.presence_penalty,
+            "frequency_penalty": params.sampling.frequency_penalty, "num_predict": params.max_tokens,
+            "stop": params.stop.len(), "repeat_last_n": server.script.options.lock().unwrap().penalty_window,
+        });
+        assert_eq!(applied[name], expected, "{name} = {given}");
+    }
+    server.post(CHAT, &chat_body(json!({}))).await;
+    assert_eq!(server.script.options.lock().unwrap().penalty_window, None);
+}
+
+#[tokio::test]
+async fn the_template_has_a_marker_for_each_capability_and_can_be_sent_back() {
+    for (details, expected) in [
+        (ModelDetails::default(), [false; 3]),
+        (ModelDetails { chats: false, ..details() }, [false, true, false]),
+        (ModelDetails { reasons: true, infill: None, ..details() }, [true, false, true]),
+    ] {
+        let chats = details.chats;
+        let server = Server::start(Script { details: Some(details), ..Script::default() }).await;
+        let shown = server.whole("/api/show", json!({"model": "tiny"})).await;
+        for text in ["template", "modelfile"].map(|field| shown[field].as_str().unwrap()) {
+            assert_eq!(["{{ .Tools }}", ".Suffix", ".Think"].map(|marker| text.contains(marker)), expected, "{text}");
+        }
+        server.whole(GENERATE, text_body(json!({"template": shown["template"]}))).await;
+        assert_eq!(matches!(server.asked().prompt, Prompt::Chat(_)), chats);
+    }
+}
+
+#[tokio::test]
+async fn a_tool_loop_loses_its_oldest_steps_and_keeps_its_task() {
+    // Six messages fit. Each letter is a message: system, user, assistant, a call, two calls, or a numbered result.
+    let server = Server::start(Script { max_model_len: Some(8), ..Script::default() }).await;
+    let message = |letter: char| {
+        let (role, calls) = match letter {
+            's' => ("system", 0),
+            'u' | 'U' => ("user", 0),
+            'a' => ("assistant", 0),
+            'c' => ("assistant", 1),
+            'C' => ("assistant", 2),
+            _ => ("tool", 0),
+        };
+        let calls = vec![json!({"function": {"name": "read", "arguments": {}}}); calls];
+        json!({"role": role, "content": letter, "tool_calls": calls})
+    };
+    for (sent, kept) in [
+        ("suc1c2c3c4", "suc3c4"),
+        ("suaUc1c2c3", "sUc2c3"),
+        ("suC12C34c5", "suc5"),
+        ("uc1c2c3aU", "uc3aU"),
+        ("u1234567", "u34567"),
+        ("ssuc1C23a", "ssuC23a"),
+    ] {
+        server.whole(OLLAMA_CHAT, chat_body(json!({"messages": sent.chars().map(message).collect::<Value>()}))).await;
+        assert_eq!(server.asked_chat().messages.into_iter().map(|message| message.content).collect::<String>(), kept);
+    }
 }
 
 #[tokio::test]
@@ -301,7 +384,7 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
         (OLLAMA_CHAT, chat_body(json!({"format": "yaml"})), 400, "`format`"),
         (OLLAMA_CHAT, chat_body(json!({"think": "hard"})), 400, "`think`"),
         (OLLAMA_CHAT, chat_body(json!({"keep_alive": "5 days"})), 400, "`keep_alive`"),
-        (OLLAMA_CHAT, chat_body(json!({"options": {"top_p": 2}})), 400, "`options.top_p`"),
+        (OLLAMA_CHAT, chat_body(json!({"options": {"top_p": "high"}})), 400, "`options.top_p`"),
         (GENERATE, text_body(json!({"images": ["aGk="]})), 400, "text only"),
         (GENERATE, text_body(json!({"context": [1, 2, 3]})), 400, "`context`"),
         (GENERATE, text_body(json!({"context": [-1]})), 400, "`context`"),
@@ -309,7 +392,9 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
         (GENERATE, text_body(json!({"raw": true, "system": "Hi"})), 400, "`raw`"),
         (GENERATE, json!([]), 400, "JSON object"),
         ("/api/show", json!({"model": "llama3"}), 404, "tiny, owner/large"),
-        ("/api/pull", json!({}), 501, "coel model pull"),
+        ("/api/pull", json!({}), 400, "`model` is required"),
+        ("/api/pull", json!({"model": "owner/new"}), 403, "--api-pull"),
+        ("/api/create", json!({}), 501, "coel model import"),
         ("/api/embed", json!({}), 501, "embeddings"),
         ("/api/nothing", json!({}), 404, "/api/chat"),
         ("/api/tags", json!({}), 405, "POST"),
@@ -338,6 +423,7 @@ async fn an_untyped_body_is_read_unless_a_foreign_web_page_sent_it() {
             (OLLAMA_CHAT, Some(("origin", "http://localhost:3000")), 200),
             (OLLAMA_CHAT, Some(("origin", "https://example.com")), 415),
             (GENERATE, Some(("origin", "null")), 415),
+            ("/api/pull", Some(("origin", "https://example.com")), 415),
             (GENERATE, Some(("sec-fetch-site", "cross-site")), 415),
             (GENERATE, Some(("referer", "https://example.com/")), 415),
             (GENERATE, Some(("host", "example.com")), 403),

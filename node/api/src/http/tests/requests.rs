@@ -202,7 +202,7 @@ fn stop_is_one_string_or_up_to_sixteen() {
     for nothing in [json!([]), json!(""), json!([""])] {
         assert!(chat(json!({ "stop": nothing })).params.stop.is_empty());
     }
-    refused(json!({"stop": vec!["x"; 17]}), "stop", &["array of 17", "at most 16"]);
+    refused(json!({"stop": vec!["x"; 1025]}), "stop", &["array of 1025", "at most 1024"]);
     refused(json!({"stop": "x".repeat(1025)}), "stop", &["1025 bytes", "at most 1024"]);
 }
 

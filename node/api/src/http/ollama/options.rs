@@ -1,0 +1,93 @@
+//! Reads the `options` of a request. Pure.
+//!
+//! Ollama checks only their types (`Options.FromMap` in its `api/types.go`), so a number is clamped here, never refused.
+
+use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
+use coel_model::text::sequence::GenerateParams;
+
+use crate::http::error::ApiError;
+use crate::http::fields::{Fields, mistyped};
+use crate::http::openai::sampling;
+use crate::service::SubmitOptions;
+
+/// Ollama's default.
+const REPEAT_LAST_N: i64 = 64;
+
+/// Options that configure Ollama's runner, or tune a sampler that is off. A node has its own settings.
+const RUNNER_OPTIONS: &[&str] = &[
+    "draft_num_predict",
+    "embedding_only",
+    "f16_kv",
+    "logits_all",
+    "low_vram",
+    "main_gpu",
+    "mirostat_eta",
+    "mirostat_tau",
+    "num_batch",
+    "num_ctx",
+    "num_gpu",
+    "num_keep",
+    "num_thread",
+    "numa",
+    "penalize_newline",
+    "use_mlock",
+    "use_mmap",
+    "vocab_only",
+];
+
+/// Options with a value that means "not set".
+const UNSET_OPTIONS: [(&str, f64); 4] = [("seed", -1.0), ("mirostat", 0.0), ("tfs_z", 1.0), ("typical_p", 1.0)];
+
+/// Takes the options that are known, and leaves the others in `options`.
+pub(super) fn read(
+    options: &mut Fields,
+    seed: u64,
+) -> Result<(GenerateParams, SamplingPreferences, SubmitOptions), ApiError> {
+    const MAX: f32 = SamplingParams::MAGNITUDE_MAX;
+    for (name, unset) in UNSET_OPTIONS {
+        if options.peek(name).as_f64() == Some(unset) {
+            options.ignore(&[name]);
+        }
+    }
+    options.ignore(RUNNER_OPTIONS);
+    let repeat = clamped(options, "repeat_penalty", 0.0, MAX)?.filter(|penalty| *penalty > 0.0);
+    let preferences = SamplingPreferences {
+        temperature: clamped(options, "temperature", 0.0, MAX)?,
+        top_p: clamped(options, "top_p", 0.0, 1.0)?,
+        top_k: integer(options, "top_k")?.map(|count| count.max(0) as usize),
+        min_p: clamped(options, "min_p", 0.0, 1.0)?,
+        repetition_penalty: repeat.map(|penalty| penalty.max(MAX.recip())),
+    };
+    let frequency = clamped(options, "frequency_penalty", -MAX, MAX)?.unwrap_or_default();
+    let presence = clamped(options, "presence_penalty", -MAX, MAX)?.unwrap_or_default();
+
+    // `seed`, `stop`, and the names that the other APIs use.
+    let (mut params, other) = sampling::read(options, seed)?;
+    let mut preferences = other.or(preferences);
+    if let Some(limit) = integer(options, "num_predict")?.filter(|limit| *limit > 0) {
+        params.max_tokens = Some(limit as usize);
+    }
+    // A negative window is the whole context.
+    let window = usize::try_from(integer(options, "repeat_last_n")?.unwrap_or(REPEAT_LAST_N)).unwrap_or(usize::MAX);
+    if window == 0 {
+        // Without penalties, the engine returns only the top logits.
+        preferences.repetition_penalty = Some(1.0);
+    } else {
+        (params.sampling.frequency_penalty, params.sampling.presence_penalty) = (frequency, presence);
+    }
+    Ok((params, preferences, SubmitOptions { penalty_window: Some(window) }))
+}
+
+fn number(options: &mut Fields, name: &str) -> Result<Option<f64>, ApiError> {
+    let Some(value) = options.take(name) else { return Ok(None) };
+    value.as_f64().map(Some).ok_or_else(|| mistyped(&options.path(name), &value, "a number"))
+}
+
+fn clamped(options: &mut Fields, name: &str, min: f32, max: f32) -> Result<Option<f32>, ApiError> {
+    Ok(number(options, name)?.map(|value| (value as f32).clamp(min, max)))
+}
+
+/// Drops a fraction, as Ollama does.
+fn integer(options: &mut Fields, name: &str) -> Result<Option<i64>, ApiError> {
+    Ok(number(options, name)?.map(|value| (value as i64).min(sampling::MAX_TOKENS_MAX)))
+}

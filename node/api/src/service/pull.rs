@@ -1,0 +1,47 @@
+//! A download that a client has asked for.
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::{ModelInfo, ServiceError};
+
+/// A download of a model.
+#[non_exhaustive]
+pub struct Pull {
+    /// Resolves once the model is registered. Dropping it cancels the download.
+    pub outcome: BoxFuture<'static, Result<ModelInfo, ServiceError>>,
+    /// How far it is.
+    pub progress: watch::Receiver<PullProgress>,
+}
+
+impl Pull {
+    /// A download that runs while `outcome` is polled.
+    pub fn new(
+        outcome: BoxFuture<'static, Result<ModelInfo, ServiceError>>,
+        progress: watch::Receiver<PullProgress>,
+    ) -> Self {
+        Self { outcome, progress }
+    }
+}
+
+/// How far a [`Pull`] is.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PullProgress {
+    /// The current step, in words. Empty at the start.
+    pub step: String,
+    /// Bytes of weights that have arrived.
+    pub done_bytes: u64,
+    /// Bytes of all weights, or 0 until that is known.
+    pub total_bytes: u64,
+}
+
+/// Why a [`Pull`] was not started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PullRefusal {
+    /// Clients may not start downloads.
+    Disabled,
+    /// The name is not that of a repository on the Hugging Face Hub.
+    NotOnHub,
+}
