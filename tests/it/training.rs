@@ -49,7 +49,8 @@ async fn an_adapter_passes_the_gate_or_is_kept_and_then_changes_replies() {
     forced.printed();
     assert!(!forced.stderr.contains("step 12/12"), "it trained again: {forced:#?}");
     assert_eq!(report(&forced)["losses"], report(&refused)["losses"]);
-    assert!(fs::read_to_string(out.join("loss.svg")).unwrap().contains("<polyline"));
+    let plot = fs::read_to_string(out.join("loss.svg")).unwrap();
+    assert_eq!(plot.matches(r#"stroke-width="2" points="#).count(), 2, "a training and a validation curve: {plot}");
     for entry in fs::read_dir(&out).unwrap() {
         assert!(!String::from_utf8_lossy(&fs::read(entry.unwrap().path()).unwrap()).contains("Banana"));
     }

@@ -225,7 +225,7 @@ fn plot(figures: &[Figures]) -> String {
         line("at work", |figures| figures.loaded),
         line("periodic broadcast", |figures| figures.broadcast),
     ];
-    plot::svg("What a member sends to know all others", "members", "bytes a second", &lines)
+    plot::svg("What a member sends to know all others", "members", "bytes a second", &lines).unwrap()
 }
 
 #[test]
