@@ -10,6 +10,7 @@
 mod calls;
 mod constraint;
 mod gbnf;
+mod limits;
 mod preamble;
 mod reasoning;
 mod schema;
@@ -18,7 +19,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::thread;
 
-use llguidance::api::{GrammarInit, ParserLimits, TopLevelGrammar};
+use llguidance::api::{GrammarInit, TopLevelGrammar};
 use llguidance::toktrie::{ApproximateTokEnv, InferenceCapabilities, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Logger, Matcher, ParserFactory, panic_utils};
 use serde_json::Value;
@@ -70,7 +71,11 @@ impl GrammarError {
     /// What the compiler or the parser says.
     fn told(error: &str) -> Self {
         let error = error.trim_end().trim_end_matches("<non-verbose/>").trim_end();
-        Self(if error.starts_with("NoExtension") { "no text has it".into() } else { error.into() })
+        Self(if error.starts_with("NoExtension") {
+            "no text has it".into()
+        } else {
+            limits::explain(error).unwrap_or(error).into()
+        })
     }
 }
 
@@ -97,7 +102,13 @@ impl Form {
             [(self.length(), FORM_BYTES_MAX, "bytes"), (properties, PROPERTIES_MAX, "properties")]
         {
             if count > most {
-                return Err(GrammarError(format!("it has {count} {unit}, and the limit is {most}")));
+                let size = match self.count_choices() {
+                    Some(choices @ 2..) => {
+                        format!("its {choices} choices have {count} {unit} with quotes and separators")
+                    }
+                    _ => format!("it has {count} {unit}"),
+                };
+                return Err(GrammarError(format!("{size}, and the limit is {most}")));
             }
         }
         Ok(())
@@ -106,6 +117,20 @@ impl Form {
     /// One of these texts.
     pub fn choice<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
         Self::Lark(format!("start: {}", texts.into_iter().map(lark_string).collect::<Vec<_>>().join(" | ")))
+    }
+
+    /// The number of texts, if this is a [`choice`](Self::choice).
+    fn count_choices(&self) -> Option<usize> {
+        let Self::Lark(grammar) = self else { return None };
+        let (mut rest, mut count) = (grammar.strip_prefix("start: ")?, 1);
+        loop {
+            let mut texts = serde_json::Deserializer::from_str(rest).into_iter::<String>();
+            texts.next()?.ok()?;
+            match &rest[texts.byte_offset()..] {
+                "" => return Some(count),
+                more => (rest, count) = (more.strip_prefix(" | ")?, count + 1),
+            }
+        }
     }
 
     /// The schema keywords that an answer of this form may violate, by path: `schema.properties.tags.uniqueItems`, or
@@ -261,6 +286,10 @@ impl Grammars {
                 (TopLevelGrammar::from_json_schema(schema::rewrite(schema)?.schema), SCHEMA_WORK_FACTOR)
             }
             Form::Regex(regex) => (TopLevelGrammar::from_regex(regex), 1),
+            // As one terminal, the choices share a prefix tree in the lexer and take a single item of the parser.
+            Form::Lark(grammar) if form.count_choices().is_some() => {
+                (TopLevelGrammar::from_lark(grammar.replacen("start:", "start: CHOICE\nCHOICE:", 1)), 1)
+            }
             Form::Lark(grammar) if gbnf::is_gbnf(grammar) => {
                 (TopLevelGrammar::from_lark(gbnf::to_lark(grammar, &*self.tokens)?), GBNF_WORK_FACTOR)
             }
@@ -269,9 +298,7 @@ impl Grammars {
                 (TopLevelGrammar::from_lark(calls::grammar(tools, *several, style, &self.tokens)?), SCHEMA_WORK_FACTOR)
             }
         };
-        let mut limits = ParserLimits { verbose_errors: false, ..ParserLimits::default() };
-        limits.step_max_items *= work_factor;
-        limits.max_items_in_row *= work_factor;
+        let limits = limits::for_form(form.length(), work_factor);
         let (grammar, capabilities) = (GrammarInit::Serialized(grammar), InferenceCapabilities::default());
         // Schemas come from anywhere, and a fault of their compiler is theirs alone.
         let parser = || self.factory.create_parser_from_init_ext(grammar, Logger::new(0, 0), capabilities, limits);

@@ -5,6 +5,8 @@
 
 mod shape;
 
+use std::collections::HashMap;
+
 use serde_json::Value;
 
 use super::{GrammarError, Tokens, lark_string as literal, schema};
@@ -39,7 +41,7 @@ pub(super) fn grammar(
     style: Style,
     tokens: &Tokens,
 ) -> Result<String, GrammarError> {
-    let mut rules = Rules { style, tokens, text: ANY.into(), count: 0 };
+    let mut rules = Rules { style, tokens, text: ANY.into(), count: 0, schemas: HashMap::new() };
     let mut calls = Vec::new();
     for (tool, schema) in tools {
         let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
@@ -82,6 +84,8 @@ struct Rules<'a> {
     tokens: &'a Tokens,
     text: String,
     count: usize,
+    /// The name of each JSON rule, by its body. Many tools have equal schemas.
+    schemas: HashMap<String, String>,
 }
 
 impl Rules<'_> {
@@ -97,7 +101,10 @@ impl Rules<'_> {
     }
 
     fn json(&mut self, schema: &Value) -> String {
-        self.rule(&format!("%json {schema}"))
+        let body = format!("%json {schema}");
+        let name = self.schemas.get(&body).cloned().unwrap_or_else(|| self.rule(&body));
+        self.schemas.insert(body, name.clone());
+        name
     }
 
     fn may_be_native(&self) -> bool {

@@ -192,3 +192,33 @@ fn arguments_may_have_the_bounds_of_int64() {
         assert!(can_be(&form, &call("-9007199254740993")) && !can_be(&form, &call("9223372036854775808")));
     }
 }
+
+#[test]
+fn thousands_of_alternatives_are_served_in_every_form() {
+    let labels = |count: usize| (0..count).map(|index| format!("c{index}")).collect::<Vec<_>>();
+    let choice = |count| Form::choice(labels(count).iter().map(String::as_str));
+    let quoted = labels(2100).iter().map(|label| lark_string(label)).collect::<Vec<_>>().join(" | ");
+    let tools = labels(4096).into_iter().map(|name| (name, json!({}))).collect();
+    for (form, reply) in [
+        (choice(24_000), "c2099"),
+        (Form::Regex(labels(24_000).join("|")), "c2099"),
+        (Form::Json(json!({"enum": labels(24_000)})), "\"c2099\""),
+        (Form::Lark(format!("start: label \".\"\nlabel: {quoted}")), "c2099."),
+        (Form::Calls { tools, several: false }, "<tool_call>\n{\"name\": \"c2099\", \"arguments\": {}}\n</tool_call>"),
+    ] {
+        let constraint = grammars().constrain(&form).expect(reply);
+        assert!(admits(&constraint, reply) && !admits(&constraint, &reply.replace("2099", "99999")), "{reply}");
+    }
+    let odd = ["", "a", "ab", "\" | \"", "start:"];
+    assert!(odd.iter().all(|text| can_be(&Form::choice(odd), text)));
+    let error = choice(30_000).check_size().unwrap_err().to_string();
+    assert!(error.starts_with("its 30000 choices have ") && error.ends_with("the limit is 262144"), "{error}");
+}
+
+#[test]
+fn a_limit_of_the_parser_is_explained() {
+    let tools =
+        (0..4096).map(|index| (format!("f{index}"), json!({"properties": {format!("p{index}"): {}}}))).collect();
+    let error = grammars().constrain(&Form::Calls { tools, several: false }).err().unwrap().to_string();
+    assert_eq!(error, "it needs more than 65,000 grammar symbols; send fewer tools, properties or rules");
+}

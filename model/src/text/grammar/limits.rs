@@ -1,0 +1,42 @@
+//! How much work llguidance may spend on a form, and what a request is told when that is not enough.
+
+use llguidance::api::ParserLimits;
+
+const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same point of the reply; use fewer alternatives or \
+                             optional parts, and repetition instead of recursion";
+const TOO_COMPLEX: &str =
+    "it is too complex; use fewer alternatives, simpler patterns, or smaller bounds on lengths and repetitions";
+
+/// Parts of llguidance's messages about its limits, and what they mean for the author of a form.
+const CAUSES: [(&str, &str); 11] = [
+    ("Current row has ", TOO_AMBIGUOUS),
+    ("Too many items (limit", TOO_AMBIGUOUS),
+    ("too big (limit for this grammar", TOO_COMPLEX),
+    ("too many expressions constructed", TOO_COMPLEX),
+    ("too many states: ", TOO_COMPLEX),
+    ("fuel exhausted", TOO_COMPLEX),
+    ("lexer precomputation failed", TOO_COMPLEX),
+    ("schema too large", TOO_COMPLEX),
+    ("lark grammar too deeply nested", "its groups are nested too deeply; move some into rules of their own"),
+    ("grammar.symbols.len() <", "it needs more than 65,000 grammar symbols; send fewer tools, properties or rules"),
+    // The rest of such a message is a backtrace.
+    ("panic: ", "its compiler has failed"),
+];
+
+/// The limits for a form of `bytes`. A list of alternatives needs work in proportion to its length, so they grow with that.
+pub(super) fn for_form(bytes: usize, work_factor: usize) -> ParserLimits {
+    let usual = ParserLimits::default();
+    ParserLimits {
+        max_items_in_row: usual.max_items_in_row * work_factor + bytes / 2,
+        step_max_items: usual.step_max_items * work_factor + bytes,
+        initial_lexer_fuel: usual.initial_lexer_fuel + 32 * bytes as u64,
+        step_lexer_fuel: usual.step_lexer_fuel + 16 * bytes as u64,
+        verbose_errors: false,
+        ..usual
+    }
+}
+
+/// The cause of an error of llguidance, if that is one of its limits.
+pub(super) fn explain(error: &str) -> Option<&'static str> {
+    CAUSES.iter().find(|(part, _)| error.contains(part)).map(|(_, cause)| *cause)
+}
