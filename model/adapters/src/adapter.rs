@@ -76,7 +76,7 @@ impl std::fmt::Display for BaseModel {
     }
 }
 
-/// What is known about an adapter beside its weights. None of it affects the model's output.
+/// What is known about an adapter beside its weights. Only `chat_format` affects the model's output.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -92,6 +92,29 @@ pub struct Metadata {
     pub expert_tokens: BTreeMap<usize, Vec<u64>>,
     /// Figures from training, such as `validation_loss`. Values that are not finite are not stored.
     pub figures: BTreeMap<String, f64>,
+    /// Replaces the model's chat templates in requests for the adapter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chat_format: Option<ChatFormat>,
+}
+
+/// The chat templates that an adapter was trained with.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ChatFormat {
+    /// Jinja sources by name. One is called `default`.
+    pub templates: BTreeMap<String, String>,
+    /// The values of `bos_token` and the like, as far as the trainer saved them.
+    pub special_tokens: BTreeMap<String, String>,
+}
+
+impl ChatFormat {
+    pub(crate) const DEFAULT: &str = "default";
+
+    /// One template, with the model's special tokens.
+    pub fn new(template: String) -> Self {
+        Self { templates: [(Self::DEFAULT.into(), template)].into(), ..Self::default() }
+    }
 }
 
 /// A LoRA adapter for one model. A pipeline stage may hold only some of its layers.

@@ -25,7 +25,7 @@ mod target;
 #[cfg(test)]
 mod testing;
 
-pub use adapter::{Adapter, BaseModel, Metadata, check_family};
+pub use adapter::{Adapter, BaseModel, ChatFormat, Metadata, check_family};
 pub use error::AdapterError;
 pub use layer::{ExpertAdapter, LayerAdapter};
 pub use lora::{Lora, RANK_MAX};

@@ -153,6 +153,7 @@ fn metadata(inputs: &[(&Adapter, f32)]) -> Metadata {
     }
     Metadata {
         base_model_name: all().find_map(|metadata| metadata.base_model_name.clone()),
+        chat_format: all().find_map(|metadata| metadata.chat_format.clone()),
         tokens: all().fold(0, |sum, metadata| sum.saturating_add(metadata.tokens)),
         expert_tokens,
         ..Metadata::default()

@@ -6,8 +6,10 @@
 mod config;
 mod export;
 mod folder;
+mod foreign;
 mod import;
 mod names;
+mod templates;
 #[cfg(test)]
 mod tests;
 

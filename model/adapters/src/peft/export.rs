@@ -9,7 +9,7 @@ use std::{
 use coel_weights::config::ModelSpec;
 use serde_json::{Map, Value, json};
 
-use super::{ORIGIN_KEY, Origin, config::ORIENTED_SINCE, folder, names};
+use super::{ORIGIN_KEY, Origin, config::ORIENTED_SINCE, folder, names, templates};
 use crate::{Adapter, AdapterError, Lora, Target, error::invalid, lora::transposed};
 
 /// Writes the adapter to `dir`, which is created if needed. See [`check_destination`](super::check_destination).
@@ -28,8 +28,10 @@ pub fn export(adapter: &Adapter, spec: &ModelSpec, dir: &Path, overwrite: bool) 
     let scale = commonest(scales.filter(|scale| scale.is_normal()).map(f32::to_bits)).map_or(1.0, f32::from_bits);
 
     let config = format!("{:#}\n", config(adapter, spec, &modules, rank, scale));
-    let origin = Origin { base: adapter.base.clone(), metadata: adapter.metadata.storable() };
-    folder::write(dir, overwrite, config.as_bytes(), |file| write_weights(file, &modules, scale, &origin))
+    let mut origin = Origin { base: adapter.base.clone(), metadata: adapter.metadata.storable() };
+    let sources = origin.metadata.chat_format.as_mut().map(|format| std::mem::take(&mut format.templates));
+    let chat = templates::files(sources.unwrap_or_default())?;
+    folder::write(dir, overwrite, config.as_bytes(), &chat, |file| write_weights(file, &modules, scale, &origin))
 }
 
 /// A linear module, or one fused parameter of a layer's experts.

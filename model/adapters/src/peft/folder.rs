@@ -12,6 +12,7 @@ use coel_weights::{
     input::{fault, target},
 };
 
+use super::{foreign, templates};
 use crate::AdapterError;
 
 pub const CONFIG_FILE: &str = "adapter_config.json";
@@ -42,6 +43,7 @@ pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
         return Ok(dir);
     }
     if !is_dir {
+        foreign::check(path)?;
         let why = format!("there is no {CONFIG_FILE} beside this file; name the folder of a PEFT adapter, unpacked");
         return Err(unusable(path, why));
     }
@@ -53,7 +55,10 @@ pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
         [] if dir.join("config.json").exists() => {
             Err(unusable(path, format!("this is a model, not an adapter: it has no {CONFIG_FILE}")))
         }
-        [] => Err(unusable(path, format!("it has no {CONFIG_FILE}; name the folder of a PEFT adapter"))),
+        [] => {
+            foreign::check(&dir)?;
+            Err(unusable(path, format!("it has no {CONFIG_FILE}; name the folder of a PEFT adapter")))
+        }
         [only] => Ok(dir.join(only)),
         _ if names.iter().all(|name| step(name).is_some()) => {
             Ok(dir.join(names.iter().max_by_key(|name| step(name)).expect("there are several")))
@@ -74,6 +79,7 @@ pub(super) fn weights(path: &Path, dir: &Path) -> Result<PathBuf, AdapterError> 
                    save_pretrained(DIR, safe_serialization=True)";
         return Err(unusable(&dir.join(PICKLE_FILE), why));
     }
+    foreign::check(if is_named { path } else { dir })?;
     Ok(file)
 }
 
@@ -91,12 +97,13 @@ pub fn check_destination(dir: &Path, overwrite: bool) -> Result<(), AdapterError
     }
 }
 
-/// Puts both files into `dir`. They are complete and on disk before either appears under its name, and the folder never
-/// pairs the weights of one adapter with the configuration of another.
+/// Puts an adapter into `dir`. Each file is complete and on disk before it appears under its name, and the folder never
+/// pairs the weights of one adapter with the configuration or the chat templates of another.
 pub(super) fn write(
     dir: &Path,
     overwrite: bool,
     config: &[u8],
+    chat: &templates::Files,
     weights: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<(), AdapterError> {
     check_destination(dir, overwrite)?;
@@ -106,13 +113,27 @@ pub(super) fn write(
     let _ = folder.lock();
     check_destination(dir, overwrite)?;
 
+    let mut stale = templates::others(dir, chat);
+    if !dir.join(CONFIG_FILE).exists() {
+        // These are the user's, not those of an adapter that is being replaced.
+        stale.retain(|file| chat.contains_key(file));
+    }
+    if let Some(file) = stale.first().filter(|_| !overwrite) {
+        return Err(unusable(
+            &dir.join(file),
+            "the adapter has another chat template; move this file, or choose another folder",
+        ));
+    }
+
     let [new_weights, new_config] = [WEIGHTS_FILE, CONFIG_FILE].map(|name| format!(".{name}.new"));
     let replace = || {
         write_file(dir, &new_weights, weights)?;
         write_file(dir, &new_config, |file| file.write_all(config))?;
-        if fs::read(dir.join(CONFIG_FILE)).is_ok_and(|old| old != config) {
+        if fs::read(dir.join(CONFIG_FILE)).is_ok_and(|old| old != config || !stale.is_empty() || !chat.is_empty()) {
             fs::remove_file(dir.join(CONFIG_FILE))?;
         }
+        stale.iter().try_for_each(|file| fs::remove_file(dir.join(file)))?;
+        templates::write(dir, chat)?;
         fs::rename(dir.join(&new_weights), dir.join(WEIGHTS_FILE))?;
         fs::rename(dir.join(&new_config), dir.join(CONFIG_FILE))
     };

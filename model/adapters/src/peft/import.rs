@@ -10,6 +10,7 @@ use super::{
     config::Config,
     folder::{self, CONFIG_FILE, at, unusable},
     names::{self, Place},
+    templates,
 };
 use crate::{
     Adapter, AdapterError, Lora, Target,
@@ -23,10 +24,10 @@ use crate::{
 pub fn import(path: &Path, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
     crate::check_family(spec)?;
     let dir = folder::locate(path)?;
-    let config = Config::read(&dir.join(CONFIG_FILE))?;
     let file = folder::weights(path, &dir)?;
+    let config = Config::read(&dir.join(CONFIG_FILE))?;
     let bytes = WeightBytes::map(&file).map_err(at(&file))?;
-    let adapter = read(&file, bytes.as_slice(), &config, spec);
+    let adapter = read(&dir, &file, bytes.as_slice(), &config, spec);
     bytes.intact().map_err(|_| unusable(&file, "it became unreadable while it was being read"))?;
     adapter.map_err(|error| match (&error, &config.base_model_name) {
         (AdapterError::Shape { .. } | AdapterError::NoSuchTarget { .. }, Some(name)) => {
@@ -36,7 +37,7 @@ pub fn import(path: &Path, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
     })
 }
 
-fn read(file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
+fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
     let damaged = |error| match bytes.starts_with(b"version https://git-lfs") {
         true => unusable(file, "it is a Git LFS pointer, not the weights; run `git lfs pull`"),
         false => unusable(file, format!("it is incomplete or not a safetensors file ({error})")),
@@ -46,17 +47,21 @@ fn read(file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec) -> Result<
 
     let mut adapter = Adapter::new(spec);
     let origin = header.metadata().as_ref().and_then(|metadata| metadata.get(ORIGIN_KEY));
-    match origin.and_then(|origin| serde_json::from_str(origin).ok()) {
+    let configured = match origin.and_then(|origin| serde_json::from_str(origin).ok()) {
         Some(Origin { base, metadata }) => {
             base.check(spec)?;
             adapter.metadata = metadata;
+            // coel writes no tokenizer files, so any in the folder belong to an earlier adapter.
+            adapter.metadata.chat_format.take().unwrap_or_default()
         }
         None => {
             adapter.metadata.rank = config.rank;
             adapter.metadata.alpha = config.alpha as f32;
             adapter.metadata.base_model_name.clone_from(&config.base_model_name);
+            templates::configured(dir)?
         }
-    }
+    };
+    adapter.metadata.chat_format = templates::read(dir, configured)?;
 
     let modules = modules(&tensors)?;
     // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter does.

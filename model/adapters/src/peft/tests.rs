@@ -276,7 +276,10 @@ fn export_overwrites_only_on_request_and_only_on_success() {
 
     assert_refused(export(&second, &spec, &dir, false), "already holds an adapter");
     assert_refused(export(&Adapter::new(&spec), &spec, &dir, true), "no updates");
-    assert_refused(folder::write(&dir, true, b"{}", |_| Err(std::io::Error::other("no space"))), "no space");
+    assert_refused(
+        folder::write(&dir, true, b"{}", &BTreeMap::new(), |_| Err(std::io::Error::other("no space"))),
+        "no space",
+    );
     assert_eq!(import(&dir, &spec).unwrap(), first);
     assert_refused(import(&dir, &granite()), "it needs Qwen2MoeForCausalLM (2 layers, hidden size 8, 3 experts), not");
 
@@ -286,4 +289,49 @@ fn export_overwrites_only_on_request_and_only_on_success() {
 
     fs::write(root.path().join("config.json"), "{}").unwrap();
     assert_refused(export(&first, &spec, root.path(), true), "holds a model");
+}
+
+#[test]
+fn chat_templates_travel_with_their_adapter() {
+    let (spec, dir, out) = (qwen(), tempdir().unwrap(), tempdir().unwrap());
+    let (dir, out) = (dir.path(), out.path());
+    save(dir, &json!({}), &pair("self_attn.q_proj", [8, 8], 8));
+    let plain = import(dir, &spec).unwrap();
+    assert!(json!(plain.encode().0)["metadata"].get("chat_format").is_none(), "it would change the adapter's id");
+
+    let named = json!([{"name": "default", "template": "A"}, {"name": "tool_use", "template": "B"}]);
+    let config = json!({"chat_template": named, "eos_token": {"content": "<e>"}, "bos_token": null});
+    fs::write(dir.join("tokenizer_config.json"), config.to_string()).unwrap();
+    let own = import(dir, &spec).unwrap();
+    let expected = json!({"templates": {"default": "A", "tool_use": "B"}, "special_tokens": {"eos_token": "<e>"}});
+    assert_eq!(json!(own.metadata.chat_format), expected);
+
+    fs::write(out.join("chat_template.jinja"), "mine").unwrap();
+    assert_refused(export(&own, &spec, out, false), "another chat template");
+    export(&own, &spec, out, true).unwrap();
+    assert_eq!(import(out, &spec).unwrap(), own);
+
+    fs::write(dir.join("chat_template.jinja"), "C").unwrap();
+    assert_eq!(json!(import(dir, &spec).unwrap().metadata.chat_format)["templates"], json!({"default": "C"}));
+    export(&plain, &spec, dir, true).unwrap();
+    assert_eq!(import(dir, &spec).unwrap(), plain);
+    assert_refused(templates::files([("../a".into(), "A".into())].into()), "file name");
+}
+
+#[test]
+fn other_formats_are_refused_by_name() {
+    for (name, content, format) in [
+        ("adapters.safetensors", r#"{"model.layers.0.self_attn.q_proj.lora_a":"#, "MLX"),
+        (WEIGHTS_FILE, r#"{"layers.0.attn.q_proj.lora_a.weight":"#, "torchtune"),
+        ("style.safetensors", r#"{"lora_unet_mid.alpha":"#, "image models"),
+        ("tuned.gguf", "GGUF", "GGUF format"),
+        ("adapter_0.pt", "PK", "pickle"),
+    ] {
+        let dir = tempdir().unwrap();
+        for (file, content) in [(name, content), (CONFIG_FILE, "{}")] {
+            fs::write(dir.path().join(file), content).unwrap();
+            assert_refused(import(dir.path(), &qwen()), format);
+            assert_refused(import(&dir.path().join(name), &qwen()), format);
+        }
+    }
 }

@@ -36,6 +36,7 @@ fn version_1_is_pinned() {
     let mut adapter = Adapter::new(&testing::qwen());
     adapter.layers.insert(1, small_layer());
     adapter.metadata = Metadata {
+        chat_format: None,
         rank: 2,
         alpha: 4.0,
         base_model_name: Some("org/model".into()),
