@@ -29,6 +29,8 @@ pub mod budget;
 mod compat;
 pub mod gate;
 pub mod generation;
+#[doc(hidden)]
+pub mod internal;
 pub mod lossy;
 pub mod nn;
 pub mod offload;

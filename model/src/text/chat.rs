@@ -9,12 +9,14 @@
 //! - `jinja`: the environment that they run in. `tools`: what they do with tools, and the fallback for the rest.
 //! - `repairs`: chats in an order that a template refuses. `thinking`: turning reasoning off.
 //! - `markup`: what the templates of gpt-oss, Gemma 4 and DeepSeek need besides.
+//! - `replacement`: the templates of users and adapters.
 
 mod conversation;
 mod jinja;
 mod markup;
 mod repairs;
-mod sources;
+pub(crate) mod replacement;
+pub(crate) mod sources;
 mod thinking;
 mod tools;
 
@@ -31,6 +33,7 @@ use crate::text::markup::Markup;
 use crate::text::tokenizer::config::{CONFIG, ConfigError, Files, TokenizerConfig};
 use jinja::{Program, from_json};
 use repairs::Repairs;
+use sources::Source;
 use tools::ToolSupport;
 
 pub use conversation::{Conversation, Message, ToolCall};
@@ -45,9 +48,8 @@ const SELECTOR: &str = "chat_template";
 #[derive(Debug, thiserror::Error)]
 pub enum ChatError {
     #[error(
-        "the model has no chat template: add the chat_template.jinja of its instruction-tuned version to the \
-         model's folder (for a GGUF file, use that version's file), or ask for a completion of plain text instead of \
-         a chat"
+        "the model has no chat template: set one with `coel model template MODEL FILE` or --chat-template, such as the \
+         chat_template.jinja of its instruction-tuned version, or ask for a completion of plain text instead of a chat"
     )]
     NoTemplate,
     #[error(
@@ -57,10 +59,7 @@ pub enum ChatError {
     NoDefault(String),
     #[error("{file} cannot be read: {reason}; copy the file again from the model's source")]
     Malformed { file: &'static str, reason: String },
-    #[error(
-        "the chat template in {file} is not one that coel understands: {reason}; write another one to chat_template.jinja in the \
-         model's folder, which comes first"
-    )]
+    #[error("the chat template in {file} is not one that coel understands: {reason}")]
     Template { file: &'static str, reason: String },
     #[error("the list of messages is empty: send at least one")]
     NoMessages,
@@ -92,12 +91,20 @@ pub struct ChatTemplate {
     special_tokens: Vec<(String, String)>,
     /// That of the model's tokenizer.
     markup: Option<Markup>,
+    /// The model's templates as they were written, by name.
+    sources: BTreeMap<String, Source>,
 }
 
 struct Template {
     program: Program,
     /// Detected on first use.
     tools: OnceLock<ToolSupport>,
+}
+
+impl Template {
+    fn compile(source: &str) -> Result<Self, String> {
+        Ok(Self { program: Program::compile(source).map_err(|error| error.to_string())?, tools: OnceLock::new() })
+    }
 }
 
 impl ChatTemplate {
@@ -107,23 +114,19 @@ impl ChatTemplate {
     pub fn from_files(jinja: Option<&[u8]>, tokenizer_config: Option<&[u8]>) -> Result<Self, ChatError> {
         let files = [("chat_template.jinja", jinja), (CONFIG, tokenizer_config)];
         let files = files.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))).collect();
-        Self::load(&files, &TokenizerConfig::read(&files)?)
+        let chat = Self::load(&files, &TokenizerConfig::read(&files)?)?;
+        match (chat.templates.get(DEFAULT), chat.sources.get(DEFAULT)) {
+            (Some(Err(reason)), Some(Source { file, .. })) => Err(ChatError::Template { file, reason: reason.clone() }),
+            _ => Ok(chat),
+        }
     }
 
+    /// A template that does not compile fails when it is used, so that the model loads and can be given another.
     pub(crate) fn load(files: &Files, config: &TokenizerConfig) -> Result<Self, ChatError> {
-        let mut templates = BTreeMap::new();
-        for (name, source) in sources::find(files, config)? {
-            let template = match Program::compile(&source.text) {
-                Ok(program) => Ok(Template { program, tools: OnceLock::new() }),
-                Err(error) if name == DEFAULT => {
-                    return Err(ChatError::Template { file: source.file, reason: error.to_string() });
-                }
-                Err(error) => Err(format!("the template `{name}` in {} does not compile: {error}", source.file)),
-            };
-            templates.insert(name, template);
-        }
+        let sources = sources::find(files, config)?;
+        let templates = sources.iter().map(|(name, source)| (name.clone(), Template::compile(&source.text))).collect();
         let special_tokens = config.named().map(|(name, token)| (name.to_owned(), token.to_owned())).collect();
-        Ok(Self { templates, special_tokens, markup: None })
+        Ok(Self { templates, special_tokens, markup: None, sources })
     }
 
     /// Call it before the first rendering.
@@ -231,7 +234,10 @@ impl ChatTemplate {
             None => DEFAULT,
         };
         match self.templates.get(name) {
-            Some(template) => template.as_ref().map_err(|reason| ChatError::Failed(reason.clone())),
+            Some(template) => template.as_ref().map_err(|reason| {
+                let file = self.sources.get(name).map_or("the adapter", |source| source.file);
+                ChatError::Failed(format!("the template `{name}` in {file} does not compile: {reason}"))
+            }),
             None if self.templates.is_empty() => Err(ChatError::NoTemplate),
             None => {
                 let names = self.templates.keys().map(String::as_str).collect::<Vec<_>>().join(", ");

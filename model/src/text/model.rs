@@ -97,7 +97,7 @@ impl TextModel {
             warn_of_ignored(&json, sampling);
         }
         let tokenizer = Tokenizer::load(tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(ends);
-        let tokenizer = tokenizer.within(config.vocab_size)?;
+        let tokenizer = tokenizer.within(config.vocab_size)?.with_conventional_ends();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
         Ok(Self::new(tokenizer, chat, sampling))
     }

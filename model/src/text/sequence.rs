@@ -296,6 +296,15 @@ impl Sequence {
         structure + &self.filter(&output.text)
     }
 
+    /// The name of a token that is not shown, if a stop string contains it. An end-of-text token that is itself a stop string
+    /// ends the reply in the usual way.
+    fn name_in_stop(&self, token: u32) -> Option<String> {
+        let name = self.tokenizer.token_text(token);
+        let ends = self.tokenizer.is_eos(token) && !self.ignore_eos;
+        let is_wanted = !self.stops_suspended && self.stop.containing(&name).any(|stop| !ends || *stop != name);
+        is_wanted.then_some(name)
+    }
+
     fn check_open(&self) -> Result<(), SequenceError> {
         self.finish.map_or(Ok(()), |_| Err(SequenceError::Finished))
     }
@@ -308,12 +317,18 @@ impl Sequence {
         let ends = self.tokenizer.is_eos(token);
         // An ignored end-of-text token is not shown either, special or not.
         let marker = self.tokenizer.markers().filter(|_| self.reader.is_some()).and_then(|markers| markers.name(token));
+        let is_hidden = ends || marker.is_some() || self.tokenizer.is_special(token);
+        let mut text = String::new();
+        if is_hidden && let Some(name) = self.name_in_stop(token) {
+            let before = self.detokenizer.finish();
+            text = self.read(&before, None) + &self.stop.push_hidden(&name);
+        }
         let piece = match marker {
             Some(_) => self.detokenizer.finish(),
             None if ends => String::new(),
             None => self.detokenizer.push(token),
         };
-        let mut text = self.read(&piece, marker);
+        text.push_str(&self.read(&piece, marker));
         self.finish = if self.stop.found() || (ends && !self.ignore_eos) {
             Some(FinishReason::Stop)
         } else if self.tokens.len() >= self.tokens_max {

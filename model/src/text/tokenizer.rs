@@ -14,6 +14,7 @@
 pub(crate) mod config;
 mod decoder;
 mod detokenizer;
+mod ends;
 mod fragments;
 mod pieces;
 pub(crate) mod splice;
@@ -86,6 +87,8 @@ pub struct Tokenizer {
     names: Fragments,
     markers: Option<Markers>,
     eos: BTreeSet<u32>,
+    /// Tokens that end a generation because of their names.
+    conventional_ends: BTreeSet<u32>,
     /// How many leading spaces of a text are an artefact of the encoding, to be dropped when decoding.
     leading_spaces: usize,
 }
@@ -132,7 +135,24 @@ impl Tokenizer {
         let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token));
         let eos = eos.chain(markers.iter().flat_map(Markers::ends)).collect();
         let leading_spaces = decoder.leading_spaces();
-        Ok(Self { encoder, bytes, ends, special, special_names, names, markers, eos, leading_spaces })
+        let conventional_ends = BTreeSet::new();
+        Ok(Self {
+            encoder,
+            bytes,
+            ends,
+            special,
+            special_names,
+            names,
+            markers,
+            eos,
+            conventional_ends,
+            leading_spaces,
+        })
+    }
+
+    /// The token with exactly this name, if the model has it.
+    pub(crate) fn token_named(&self, name: &str) -> Option<u32> {
+        self.encoder.token_to_id(name).filter(|id| (*id as usize) < self.vocab_size())
     }
 
     /// The markup of the model's replies, if it has one.
@@ -241,14 +261,15 @@ impl Tokenizer {
         self.ends.len()
     }
 
-    /// The tokens that end a text, ascending. Empty where neither the tokenizer nor the model named one.
+    /// The tokens that end a text: those that the tokenizer or the model declares, ascending. In a
+    /// [`TextModel`](super::model::TextModel), conventional ones such as `<|file_sep|>` follow.
     pub fn eos_tokens(&self) -> impl Iterator<Item = u32> + '_ {
-        self.eos.iter().copied()
+        self.eos.iter().chain(self.conventional_ends.difference(&self.eos)).copied()
     }
 
     /// Whether `token` ends a text.
     pub fn is_eos(&self, token: u32) -> bool {
-        self.eos.contains(&token)
+        self.eos.contains(&token) || self.conventional_ends.contains(&token)
     }
 
     /// Whether `token` steers the model and is not shown.

@@ -10,6 +10,8 @@ use serde_json::Value;
 use super::{ChatError, DEFAULT};
 use crate::text::tokenizer::config::{CONFIG, Files, TokenizerConfig};
 
+/// The name, among a model's files, of a template that the user has set. Unless it is empty, it replaces all others.
+pub const USER_TEMPLATE: &str = "user_chat_template.jinja";
 const JINJA: &str = "chat_template.jinja";
 const LEGACY: &str = "chat_template.json";
 const ADDITIONAL: &str = "additional_chat_templates";
@@ -39,6 +41,9 @@ pub(super) fn find(files: &Files, config: &TokenizerConfig) -> Result<BTreeMap<S
         Ok(text) => Ok(Source { file, text: text.into_owned() }),
         Err(error) => Err(ChatError::Malformed { file, reason: error.to_string() }),
     };
+    if let Some(bytes) = files.get(USER_TEMPLATE).filter(|bytes| !bytes.is_empty()) {
+        return Ok([(DEFAULT.to_owned(), text(USER_TEMPLATE, bytes)?)].into());
+    }
     let mut sources = match (files.get(JINJA), &config.chat_template, files.get(LEGACY)) {
         (Some(bytes), ..) => BTreeMap::from([(DEFAULT.to_owned(), text(JINJA, bytes)?)]),
         (None, Some(value), _) => configured(CONFIG, value)?,

@@ -222,3 +222,31 @@ fn a_sentencepiece_reply_has_no_leading_space() {
     assert_eq!(two_words(sequence().starting_text()), "hi hi");
     assert_eq!(two_words(sequence()), " hi hi");
 }
+
+#[test]
+fn a_replacement_template_is_checked_and_brings_its_special_tokens() {
+    let model = text_model(fixture(), "old", &json!({"bos_token": "<|im_start|>", "eos_token": "<|im_end|>"}));
+    let render = |source: &str| {
+        let mut format = coel_adapters::ChatFormat::new(source.into());
+        format
+            .special_tokens
+            .extend([("bos_token".into(), "<unknown>".into()), ("eos_token".into(), "<|endoftext|>".into())]);
+        crate::internal::with_chat_format(&model, &format)
+            .map(|text| text.render(&vec![Message::user("Hi")].into()).unwrap())
+    };
+    assert_eq!(render("{{ bos_token + messages[0].content + eos_token }}").unwrap(), "<|im_start|>Hi<|endoftext|>");
+    for (source, cause) in [("{% if", "not valid Jinja"), ("chatml", "does not print"), ("{{ 1 | nope }}", "nope")] {
+        assert!(render(source).unwrap_err().contains(cause), "{source}");
+    }
+}
+
+#[test]
+fn a_users_template_replaces_one_that_does_not_compile() {
+    let render = |given: &str| {
+        let files =
+            Files::from([("chat_template.jinja", &b"{% if"[..]), (crate::internal::USER_TEMPLATE, given.as_bytes())]);
+        ChatTemplate::load(&files, &TokenizerConfig::default()).unwrap().render(&vec![Message::user("Hi")].into(), true)
+    };
+    assert_eq!(render("Q: {{ messages[0].content }}").unwrap(), "Q: Hi");
+    assert!(render("").unwrap_err().to_string().contains("does not compile"));
+}

@@ -3,6 +3,10 @@
 //! Owns the text that cannot be shown yet: the longest end of it that a stop string begins with. The answer
 //! is cut where the first stop string is complete, and of several that end there at the longest. That choice
 //! depends on the characters alone, so the pieces may be cut anywhere.
+//!
+//! A control token is never shown. Its name can be part of a match, but only as a whole.
+
+use std::ops::Range;
 
 /// Lets text through up to the first stop string.
 #[derive(Debug, Clone)]
@@ -11,13 +15,15 @@ pub(super) struct StopFilter {
     /// The end of the text, as far as a stop string may begin in it. Shorter than the longest stop string
     /// between calls.
     held: String,
+    /// Where `held` has the names of control tokens, ascending.
+    hidden: Vec<Range<usize>>,
     found: Option<String>,
 }
 
 impl StopFilter {
     /// `stops` holds no empty string.
     pub(super) fn new(stops: Vec<String>) -> Self {
-        Self { stops, held: String::new(), found: None }
+        Self { stops, held: String::new(), hidden: Vec::new(), found: None }
     }
 
     /// Whether a stop string has occurred: nothing passes any more.
@@ -30,34 +36,63 @@ impl StopFilter {
         self.found.as_deref()
     }
 
+    /// The stop strings that contain the name of a control token.
+    pub(super) fn containing<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
+        self.stops.iter().filter(move |stop| !name.is_empty() && stop.contains(name))
+    }
+
     /// Takes the next piece and returns what is certain to come before any stop string.
     pub(super) fn push(&mut self, piece: &str) -> String {
+        self.append(piece, piece.char_indices().map(|(at, character)| at + character.len_utf8()))
+    }
+
+    /// Like [`push`](Self::push), for the name of a control token.
+    pub(super) fn push_hidden(&mut self, name: &str) -> String {
+        self.hidden.push(self.held.len()..self.held.len() + name.len());
+        self.append(name, [name.len()])
+    }
+
+    /// `ends` are the offsets in `piece` at which a match may end.
+    fn append(&mut self, piece: &str, ends: impl IntoIterator<Item = usize>) -> String {
         if self.found() {
             return String::new();
         }
-        let mut searched = self.held.len();
+        let offset = self.held.len();
         self.held.push_str(piece);
-        while let Some(character) = self.held[searched..].chars().next() {
-            searched += character.len_utf8();
-            if let Some(start) = self.match_ending_at(searched) {
-                self.found = Some(self.held[start..searched].to_owned());
+        for end in ends.into_iter().map(|end| offset + end) {
+            if let Some(start) = self.match_ending_at(end) {
+                self.found = Some(self.held[start..end].to_owned());
                 self.held.truncate(start);
-                return std::mem::take(&mut self.held);
+                return self.finish();
             }
         }
-        let hidden = self.held.split_off(self.held.len() - self.beginning_length());
-        std::mem::replace(&mut self.held, hidden)
+        self.release(self.held.len() - self.beginning_length())
     }
 
     /// The text held back, when no more follows.
     pub(super) fn finish(&mut self) -> String {
-        std::mem::take(&mut self.held)
+        self.release(self.held.len())
+    }
+
+    /// Removes the first `length` bytes of `held`, and returns them without the control tokens.
+    fn release(&mut self, length: usize) -> String {
+        let rest = self.held.split_off(length);
+        let mut text = std::mem::replace(&mut self.held, rest);
+        let count = self.hidden.partition_point(|name| name.start < length);
+        self.hidden.drain(..count).rev().for_each(|name| text.replace_range(name, ""));
+        self.hidden.iter_mut().for_each(|name| *name = name.start - length..name.end - length);
+        text
+    }
+
+    /// Whether `held` has `text` just before `end`, without cutting a control token.
+    fn has_before(&self, end: usize, text: &[u8]) -> bool {
+        let is_cut = |name: &Range<usize>| (name.start + 1..name.end).contains(&(end - text.len()));
+        self.held.as_bytes()[..end].ends_with(text) && !self.hidden.iter().any(is_cut)
     }
 
     /// Where the longest stop string begins that ends at `end`.
     fn match_ending_at(&self, end: usize) -> Option<usize> {
-        let text = &self.held[..end];
-        let longest = self.stops.iter().filter(|stop| text.ends_with(stop.as_str())).map(String::len).max()?;
+        let longest = self.stops.iter().filter(|stop| self.has_before(end, stop.as_bytes())).map(String::len).max()?;
         Some(end - longest)
     }
 
@@ -68,7 +103,7 @@ impl StopFilter {
             let stop = stop.as_bytes();
             let longest = (stop.len() - 1).min(text.len());
             // A character that begins in a stop string begins in the text as well, so no character is cut.
-            (1..=longest).rev().find(|length| text.ends_with(&stop[..*length])).unwrap_or(0)
+            (1..=longest).rev().find(|length| self.has_before(text.len(), &stop[..*length])).unwrap_or(0)
         };
         self.stops.iter().map(begins).max().unwrap_or(0)
     }

@@ -265,3 +265,25 @@ proptest! {
         prop_assert_eq!(sequence.finish(), Some(finish));
     }
 }
+
+#[test]
+fn stop_strings_match_whole_control_tokens_without_showing_them() {
+    let tokens = fixture().encode("a\n<|im_start|>user b<|im_start|>", false).unwrap();
+    for (stop, text) in
+        [("<|im_start|>", "a\n"), ("\n<|im_start|>user", "a"), ("b<|im_start|>", "a\nuser "), ("\nuser", "a")]
+    {
+        check(stopping_at(&[stop]), &tokens, text, Some(FinishReason::Stop));
+    }
+    let params = GenerateParams {
+        max_tokens: Some(tokens.len()),
+        ..stopping_at(&["<|im_start|>usher", "start", ">", "|>user", "\n<"])
+    };
+    check(params, &tokens, "a\nuser b", Some(FinishReason::Length));
+
+    let tokens = [spelled("ab"), vec![EOS]].concat();
+    check(stopping_at(&["b<|im_end|>"]), &tokens, "a", Some(FinishReason::Stop));
+    for ignore_eos in [false, true] {
+        let steps = run(&mut sequence(GenerateParams { ignore_eos, ..stopping_at(&["<|im_end|>"]) }), &tokens);
+        assert_eq!((steps[2].finish, steps[2].stopped_by.is_some()), (Some(FinishReason::Stop), ignore_eos));
+    }
+}
