@@ -10,7 +10,10 @@ use std::{
 use coel_weights::input::{fault, json, target::is_clutter, text};
 use serde_json::{Value, json, value::RawValue};
 
-use super::{Dataset, Place, Problem, Record};
+use super::{
+    Dataset, Place, Problem, Record,
+    splits::{self, Kind, Role, Split},
+};
 
 /// A file is read whole.
 const FILE_BYTES_MAX: usize = 1 << 30;
@@ -25,18 +28,29 @@ const WRAPPERS: [&str; 5] = ["data", "examples", "records", "rows", "train"];
 
 impl Dataset {
     /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Faults are reported when a run opens.
+    ///
+    /// A folder's test split is left out. Its validation split is used as such, unless the job has other validation data.
     pub fn read(paths: &[PathBuf], other_uses: &[PathBuf]) -> Self {
         let other_uses: Vec<_> = other_uses.iter().filter_map(|path| path.canonicalize().ok()).collect();
         let mut dataset = Self::default();
         for path in paths {
             let before = dataset.records.len() + dataset.problems.len();
             match path.is_dir() {
-                true => dataset.read_folder(path, &other_uses, 0),
-                false => dataset.read_file(path),
+                true => dataset.read_folder(path, &other_uses),
+                false => {
+                    let split = kind(path).and_then(|kind| splits::named(path.file_name()?.as_ref(), kind));
+                    if paths.len() > 1 && split.is_some_and(|split| split != Split::Train) {
+                        dataset.named_splits.push(path.display().to_string());
+                    }
+                    dataset.read_file(path);
+                }
             }
             if dataset.records.len() + dataset.problems.len() == before {
-                let cause =
-                    if path.is_dir() { "it has no .jsonl, .json, .txt or .md file with data" } else { "it is empty" };
+                let cause = if path.is_dir() {
+                    "it has no .jsonl, .json, .txt or .md file with training data"
+                } else {
+                    "it is empty"
+                };
                 dataset.refuse(path, cause);
             }
         }
@@ -49,7 +63,23 @@ impl Dataset {
         self.problems.push(Problem { file: file.into(), place: None, cause });
     }
 
-    fn read_folder(&mut self, folder: &Path, other_uses: &[PathBuf], depth: usize) {
+    fn read_folder(&mut self, folder: &Path, other_uses: &[PathBuf]) {
+        let mut files = Vec::new();
+        self.list(folder, other_uses, 0, &mut files);
+        let relative: Vec<_> =
+            files.iter().map(|(path, kind)| (path.strip_prefix(folder).unwrap_or(path), *kind)).collect();
+        for ((path, _), role) in files.iter().zip(splits::roles(&relative)) {
+            match role {
+                Role::Training => self.read_file(path),
+                Role::Validation => self.validation.get_or_insert_default().read_file(path),
+                Role::LeftOut(why) => self.skipped.push((path.display().to_string(), why)),
+            }
+        }
+        self.validation.take_if(|split| split.records.is_empty() && split.problems.is_empty());
+    }
+
+    /// Adds the JSON and text files below `folder` to `files`.
+    fn list(&mut self, folder: &Path, other_uses: &[PathBuf], depth: usize, files: &mut Vec<(PathBuf, Kind)>) {
         if depth > DEPTH_MAX {
             return self.refuse(folder, &format!("it is more than {DEPTH_MAX} folders deep"));
         }
@@ -65,10 +95,10 @@ impl Dataset {
             if is_hidden || is_output(&path) || path.canonicalize().is_ok_and(|path| other_uses.contains(&path)) {
                 continue;
             }
-            match path.is_dir() {
-                true => self.read_folder(&path, other_uses, depth + 1),
-                false if has_extension(&path, &JSON) || has_extension(&path, &TEXT) => self.read_file(&path),
-                false => self.skipped.push(path.display().to_string()),
+            match kind(&path) {
+                _ if path.is_dir() => self.list(&path, other_uses, depth + 1, files),
+                Some(kind) => files.push((path, kind)),
+                None => self.skipped.push((path.display().to_string(), "not JSON or text")),
             }
         }
     }
@@ -131,6 +161,11 @@ impl Dataset {
 fn is_output(folder: &Path) -> bool {
     let has = |name: &str| folder.join(name).is_file();
     has(coel_adapters::peft::CONFIG_FILE) || (has("lock") && has("loss.svg"))
+}
+
+fn kind(path: &Path) -> Option<Kind> {
+    let kinds: [(&[&str], _); 3] = [(&JSON, Kind::Json), (&["txt", "text"], Kind::Text), (&TEXT, Kind::Page)];
+    kinds.into_iter().find(|(extensions, _)| has_extension(path, extensions)).map(|(_, kind)| kind)
 }
 
 fn has_extension(path: &Path, extensions: &[&str]) -> bool {

@@ -1,10 +1,15 @@
 //! Training data: from users' files to tokens.
 //!
 //! `files` finds records, `record` recognizes their shape, and `tokens` turns them into [`Example`]s. A fault does not end
-//! any of these steps: it becomes a [`Problem`], so that all of them are reported at once.
+//! any of these steps: it becomes a [`Problem`], so that all of them are reported at once. `overview` shows the user what
+//! was read and what was left out.
 
+mod fields;
 mod files;
+pub(crate) mod overview;
+mod padding;
 mod record;
+mod splits;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -20,11 +25,30 @@ pub(crate) use tokens::{Encoder, windows};
 pub struct Dataset {
     pub(crate) records: Vec<Record>,
     pub(crate) problems: Vec<Problem>,
-    /// Files in a folder that are not training data, by their extension.
-    pub(crate) skipped: Vec<String>,
+    /// The files of folders that are not used, each with the reason.
+    pub(crate) skipped: Vec<(String, &'static str)>,
+    /// Files that were given directly, though their names are those of held-out splits.
+    named_splits: Vec<String>,
+    /// The validation splits of its folders.
+    validation: Option<Box<Dataset>>,
 }
 
 impl Dataset {
+    /// The validation data for this dataset: what was `given`, or else its own split.
+    pub(crate) fn take_validation(&mut self, given: Option<Self>) -> Option<Self> {
+        let own = self.validation.take().map(|split| *split);
+        let Some(mut given) = given else { return own };
+        let given = given.validation.take().map_or(given, |split| *split);
+        let unused = own.iter().flat_map(Self::files).filter(|file| given.files().all(|used| used != *file));
+        self.skipped.extend(unused.map(|(file, _)| (file.to_owned(), "replaced by --validation")));
+        Some(given)
+    }
+
+    /// Each file with its number of records.
+    fn files(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.records.chunk_by(|a, b| a.file == b.file).map(|records| (&*records[0].file, records.len()))
+    }
+
     /// Identifies the records, whatever files and encodings they came from.
     pub(crate) fn hash(&self) -> String {
         let mut hasher = blake3::Hasher::new();

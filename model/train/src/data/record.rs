@@ -1,4 +1,4 @@
-//! Recognizes the shape of a record. Messages are read as the chat API reads them, and unknown keys are ignored.
+//! Recognizes the shape of a record. Messages are read as the chat API reads them, and other fields are reported as left out.
 
 use coel_model::text::{
     answer::parse_arguments,
@@ -6,8 +6,13 @@ use coel_model::text::{
 };
 use serde_json::{Map, Value, json};
 
+use super::{
+    fields::{Fields, LeftOut},
+    padding,
+};
+
 /// Keys of a prompt and of its answer. All but the first pair stand for a chat.
-const PAIRS: [(&str, &str); 7] = [
+const PAIRS: [(&str, &str); 9] = [
     ("prompt", "completion"),
     ("instruction", "output"),
     ("instruction", "response"),
@@ -15,7 +20,15 @@ const PAIRS: [(&str, &str); 7] = [
     ("question", "answer"),
     ("question", "response"),
     ("input", "output"),
+    ("query", "response"),
+    ("problem", "solution"),
 ];
+const REASONING: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
+/// Keys of what follows the prompt of a pair.
+const CONTEXT: [&str; 3] = ["input", "context", "contexts"];
+
+/// Messages, each with whether to train on it.
+type Turns = Vec<(Message, bool)>;
 
 /// What a record holds.
 pub(super) enum Content {
@@ -26,6 +39,8 @@ pub(super) enum Content {
         completion: String,
     },
     Text(String),
+    /// An example of what the model should not write.
+    Undesirable,
 }
 
 /// How to read a pair of strings.
@@ -36,33 +51,31 @@ pub(super) struct Reading {
     pub chat: bool,
 }
 
-pub(super) fn parse(record: &Value, reading: Reading) -> Result<Content, String> {
-    let list =
-        ["messages", "conversations", "conversation"].into_iter().find_map(|key| Some((key, field(record, key)?)));
-    if let Some((key, list)) = list.or(record.is_array().then_some(("messages", record))) {
-        return chat(record, messages(list, key)?);
+pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Result<Content, String> {
+    // Unpaired preference data, as LLaMA-Factory and TRL store it.
+    if value["kto_tag"] == false || value["label"] == false && !value["completion"].is_null() {
+        left_out.borrow_mut().insert("all fields, where `label` or `kto_tag` is false".into());
+        return Ok(Content::Undesirable);
     }
-    if let Some(keys) = PAIRS.into_iter().find(|(one, other)| field(record, one).and(field(record, other)).is_some()) {
-        return pair(record, keys, reading);
+    let record = Fields::new(value, left_out);
+    let list = record.first(&["messages", "conversations", "conversation"], Some);
+    if let Some((key, list)) = list.or(value.is_array().then_some(("messages", value))) {
+        let chat = Chat::new(&record)?;
+        let turns = chat.messages(list, key)?;
+        return chat.finish(turns);
     }
-    if let Some(value) = field(record, "text") {
-        return Ok(Content::Text(filled(text(value, "text")?, "text")?));
+    if let Some(keys) = PAIRS.into_iter().find(|(one, other)| record.peek(one).and(record.peek(other)).is_some()) {
+        return pair(&record, keys, reading);
     }
-    let Some(fields) = record.as_object() else {
+    if let Some((key, value)) = record.first(&["text"], Some) {
+        return Ok(Content::Text(filled(column(value, key)?, key)?));
+    }
+    let Some(fields) = value.as_object() else {
         return Err(r#"a record must be an object, such as {"messages": [...]} or {"text": "..."}"#.into());
     };
-    let keys: Vec<_> = fields.keys().filter(|key| field(record, key).is_some()).take(8).map(String::as_str).collect();
+    let keys: Vec<_> = fields.keys().filter(|key| record.peek(key).is_some()).take(8).map(String::as_str).collect();
     let found = if keys.is_empty() { "nothing".into() } else { format!("only `{}`", keys.join("`, `")) };
     Err(format!("expected `messages`, `prompt` and `completion`, or `text`, but found {found}"))
-}
-
-/// Exports write null for a column that a row lacks.
-fn field<'a>(object: &'a Value, key: &str) -> Option<&'a Value> {
-    object.get(key).filter(|value| !value.is_null())
-}
-
-fn string(object: &Value, key: &str) -> Option<String> {
-    object[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
 fn filled(text: String, path: &str) -> Result<String, String> {
@@ -74,115 +87,249 @@ fn unquoted(value: &Value) -> Value {
     value.as_str().and_then(|json| serde_json::from_str(json).ok()).unwrap_or_else(|| value.clone())
 }
 
-fn pair(record: &Value, (prompt_key, answer_key): (&str, &str), reading: Reading) -> Result<Content, String> {
-    let is_list = |key: &str| field(&record[key][0], "role").or(field(&record[key][0], "from")).is_some();
+/// A field without the nulls of an export. A string of JSON has none but its author's.
+fn unpadded(record: &Fields, key: &str, value: &Value) -> Value {
+    let clean = padding::without_nulls(value);
+    if clean != *value {
+        record.leave_out(format!("null values in `{key}`"));
+    }
+    unquoted(&clean)
+}
+
+fn is_messages(value: &Value) -> bool {
+    value[0]["role"].is_string() || value[0]["from"].is_string()
+}
+
+fn pair(record: &Fields, keys: (&'static str, &'static str), reading: Reading) -> Result<Content, String> {
+    let (prompt_key, answer_key) = keys;
+    let (asked, answered) = (record.take(prompt_key), record.take(answer_key));
+    let is_raw = keys == PAIRS[0];
+    let is_chat = is_messages(asked) || is_messages(answered) || reading.chat || !is_raw && reading.has_template;
     let prompt = || -> Result<String, String> {
-        let prompt = text(&record[prompt_key], prompt_key)?;
-        let context = ["input", "context"].into_iter().filter(|key| *key != prompt_key && prompt_key != "prompt");
-        let context = context.filter_map(|key| string(record, key));
-        Ok([prompt].into_iter().chain(context).collect::<Vec<_>>().join("\n\n"))
+        let mut prompt = column(asked, prompt_key)?;
+        // A raw prompt ends exactly where its completion begins.
+        for key in CONTEXT.into_iter().filter(|key| *key != prompt_key && (is_chat || !is_raw)) {
+            let Some((_, context)) = record.first(&[key], |value| (!is_messages(value)).then(|| passages(value)))
+            else {
+                continue;
+            };
+            // A `prompt` column is often made from the others.
+            if !(context.is_empty() || prompt_key == "prompt" && prompt.contains(&context)) {
+                prompt.extend(["\n\n", &context]);
+            }
+        }
+        Ok(prompt)
     };
-    let answer = || filled(text(&record[answer_key], answer_key)?, answer_key);
-    let is_raw = (prompt_key, answer_key) == PAIRS[0];
-    if !(is_list(prompt_key) || is_list(answer_key) || reading.chat || !is_raw && reading.has_template) {
+    let answer = || filled(column(answered, answer_key)?, answer_key);
+    if !is_chat {
         let prompt = if is_raw { prompt()? } else { prompt()? + "\n" };
         return Ok(Content::Completion { prompt, completion: answer()? });
     }
-    let mut turns = match is_list(prompt_key) {
-        true => messages(&record[prompt_key], prompt_key)?.into_iter().map(|(message, _)| (message, false)).collect(),
-        false => vec![(Message::user(filled(prompt()?, prompt_key)?), false)],
+    let chat = Chat::new(record)?;
+    let mut turns = match record.first(&CONTEXT, |value| (is_messages(value) && value != asked).then_some(value)) {
+        Some((key, earlier)) => chat.messages(earlier, key)?,
+        None => Vec::new(),
     };
-    match is_list(answer_key) {
-        true => turns.extend(messages(&record[answer_key], answer_key)?),
+    match is_messages(asked) {
+        true => turns.extend(chat.messages(asked, prompt_key)?),
+        false => turns.push((Message::user(filled(prompt()?, prompt_key)?), false)),
+    }
+    turns.iter_mut().for_each(|(_, is_trained)| *is_trained = false);
+    match is_messages(answered) {
+        true => turns.extend(chat.messages(answered, answer_key)?),
         false => turns.push((Message::new("assistant", answer()?), true)),
     }
-    chat(record, turns)
+    chat.finish(turns)
 }
 
-/// `turns` are messages, each with whether to train on it.
-fn chat(record: &Value, mut turns: Vec<(Message, bool)>) -> Result<Content, String> {
-    let has_system = turns.first().is_some_and(|(first, _)| first.role == "system");
-    if let Some(system) = string(record, "system").or_else(|| string(record, "system_prompt")).filter(|_| !has_system) {
-        turns.insert(0, (Message::new("system", system), false));
+/// The context of a prompt. Each passage of a list is a paragraph, and other data is written as JSON.
+fn passages(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) if !items.iter().any(|item| item.is_number() || item.is_array()) => {
+            items.iter().map(passages).filter(|text| !text.is_empty()).collect::<Vec<_>>().join("\n\n")
+        }
+        other => padding::without_nulls(other).to_string(),
     }
-    // A greeting that opens a chat answers no prompt.
-    let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].1).collect();
-    if trained.is_empty() {
-        return Err("there is no assistant message to train on".into());
+}
+
+/// A record that is read as a chat.
+struct Chat<'a> {
+    record: &'a Fields<'a>,
+    /// In OpenAI's form.
+    tools: Vec<Value>,
+}
+
+impl<'a> Chat<'a> {
+    fn new(record: &'a Fields<'a>) -> Result<Self, String> {
+        let tool = |tool: Value| {
+            if tool["function"].is_object() { tool } else { json!({ "type": "function", "function": tool }) }
+        };
+        let tools = match record.filled(&["tools", "functions"]).map(|(key, tools)| unpadded(record, key, tools)) {
+            None => Vec::new(),
+            Some(Value::Array(tools)) => tools.iter().map(unquoted).map(tool).collect(),
+            Some(_) => return Err("`tools` must be a list".into()),
+        };
+        Ok(Self { record, tools })
     }
-    let tools = match field(record, "tools").or(field(record, "functions")).filter(|tools| **tools != "").map(unquoted)
-    {
-        None => Vec::new(),
-        Some(Value::Array(tools)) => tools.into_iter().map(tool).collect(),
-        Some(_) => return Err("`tools` must be a list".into()),
-    };
-    let variables = record["chat_template_kwargs"].as_object().cloned().unwrap_or_default();
-    let messages = turns.into_iter().map(|(message, _)| message).collect();
-    Ok(Content::Chat(Conversation { messages, tools, variables }, trained))
-}
 
-/// In OpenAI's form.
-fn tool(tool: Value) -> Value {
-    if tool["function"].is_object() { tool } else { json!({ "type": "function", "function": tool }) }
-}
-
-fn messages(list: &Value, key: &str) -> Result<Vec<(Message, bool)>, String> {
-    let Value::Array(items) = unquoted(list) else { return Err(format!("`{key}` must be a list of messages")) };
-    items.iter().enumerate().map(|(index, item)| message(item, &format!("{key}[{index}]"))).collect()
-}
-
-fn message(item: &Value, path: &str) -> Result<(Message, bool), String> {
-    let Some(name) = string(item, "role").or_else(|| string(item, "from")) else {
-        return Err(format!(r#"`{path}` has no role; write a message as {{"role": "user", "content": "..."}}"#));
-    };
-    let name = name.trim().to_lowercase();
-    let role = match name.as_str() {
-        "system" | "developer" => "system",
-        "user" | "human" => "user",
-        "assistant" | "gpt" | "chatgpt" | "model" | "bot" | "ai" | "function_call" => "assistant",
-        "tool" | "function" | "observation" | "ipython" => "tool",
-        _ => return Err(format!("`{path}` has the role `{name}`; expected system, user, assistant or tool")),
-    };
-    let content = ["content", "value", "parts"].into_iter().find_map(|key| Some((key, field(item, key)?)));
-    let mut message = Message {
-        name: string(item, "name"),
-        reasoning: ["reasoning_content", "reasoning", "thinking"].into_iter().find_map(|key| string(item, key)),
-        call_id: string(item, "tool_call_id"),
-        ..Message::new(role, "")
-    };
-    let mut calls = field(item, "tool_calls").or(field(item, "function_call")).map(unquoted);
-    match content {
-        Some((_, value)) if name == "function_call" => calls = Some(unquoted(value)),
-        Some((_, value)) if role == "tool" && value.is_object() => message.content = value.to_string(),
-        Some((key, value)) => message.content = text(value, &format!("{path}.{key}"))?,
-        None if matches!(role, "assistant" | "tool") => {}
-        None => return Err(format!("`{path}` has no content")),
+    /// Adds what the record has beside its `turns`.
+    fn finish(self, mut turns: Turns) -> Result<Content, String> {
+        let record = self.record;
+        let has_system = |turns: &Turns| turns.first().is_some_and(|(first, _)| first.role == "system");
+        let start = usize::from(has_system(&turns));
+        turns.splice(start..start, self.history()?);
+        if !has_system(&turns)
+            && let Some((key, system)) = record.filled(&["system", "system_prompt"])
+        {
+            turns.insert(0, (Message::new("system", column(system, key)?), false));
+        }
+        // A greeting that opens a chat answers no prompt.
+        let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].1).collect();
+        let &last = trained.last().ok_or("there is no assistant message to train on")?;
+        if turns.len() > last + 1 {
+            record.leave_out("messages after the last trained reply");
+            turns.truncate(last + 1);
+        }
+        let reply = &mut turns[last].0;
+        if reply.reasoning.is_none() && !reply.content.contains("</think>") {
+            reply.reasoning = record.string(&REASONING);
+        }
+        let field = |key| record.filled(&[key]).map(|(key, value)| unpadded(record, key, value));
+        let mut variables = match field("chat_template_kwargs") {
+            None => Map::new(),
+            Some(Value::Object(variables)) => variables,
+            Some(_) => return Err("`chat_template_kwargs` must be an object".into()),
+        };
+        variables.extend(field("documents").map(|documents| ("documents".to_owned(), documents)));
+        let messages = turns.into_iter().map(|(message, _)| message).collect();
+        Ok(Content::Chat(Conversation { messages, tools: self.tools, variables }, trained))
     }
-    let calls = match calls {
-        Some(Value::Array(calls)) => calls,
-        other => Vec::from_iter(other),
-    };
-    message.calls = calls.iter().map(|one| call(one, path)).collect::<Result<_, _>>()?;
-    let is_trained = role == "assistant" && item["weight"].as_f64() != Some(0.0);
-    if is_trained && message.content.trim().is_empty() && message.calls.is_empty() {
-        return Err(format!("`{path}` is an assistant message without content or tool calls"));
+
+    /// The earlier turns: messages, or pairs of a prompt and its reply. Their replies are trained too.
+    fn history(&self) -> Result<Turns, String> {
+        let list = |value| Some(unquoted(value)).filter(Value::is_array);
+        let Some((key, history)) = self.record.first(&["history", "chat_history"], list) else { return Ok(Vec::new()) };
+        if is_messages(&history) {
+            return self.messages(&history, key);
+        }
+        let mut turns = Vec::new();
+        for (index, pair) in history.as_array().into_iter().flatten().enumerate() {
+            let path = format!("{key}[{index}]");
+            let Some([prompt, reply]) = pair.as_array().map(Vec::as_slice) else {
+                return Err(format!(
+                    r#"`{path}` must be a pair such as ["prompt", "reply"], or a message with a role"#
+                ));
+            };
+            let reply = text(reply, &path)?;
+            let is_trained = !reply.trim().is_empty();
+            turns
+                .extend([(Message::user(text(prompt, &path)?), false), (Message::new("assistant", reply), is_trained)]);
+        }
+        Ok(turns)
     }
-    Ok((message, is_trained))
+
+    fn messages(&self, list: &Value, key: &str) -> Result<Turns, String> {
+        let Value::Array(items) = unquoted(list) else { return Err(format!("`{key}` must be a list of messages")) };
+        let read =
+            |(index, item)| self.message(&self.record.nested(item, &format!("{key}[]")), &format!("{key}[{index}]"));
+        items.iter().enumerate().map(read).collect()
+    }
+
+    fn message(&self, item: &Fields, path: &str) -> Result<(Message, bool), String> {
+        let Some(name) = item.string(&["role", "from"]) else {
+            return Err(format!(r#"`{path}` has no role; write a message as {{"role": "user", "content": "..."}}"#));
+        };
+        let name = name.trim().to_lowercase();
+        let role = match name.as_str() {
+            "system" | "developer" => "system",
+            "user" | "human" => "user",
+            "assistant" | "gpt" | "chatgpt" | "model" | "bot" | "ai" | "function_call" => "assistant",
+            "tool" | "function" | "observation" | "ipython" => "tool",
+            _ => return Err(format!("`{path}` has the role `{name}`; expected system, user, assistant or tool")),
+        };
+        let mut message = Message {
+            name: item.string(&["name"]),
+            reasoning: item.string(&REASONING),
+            call_id: item.string(&["tool_call_id"]),
+            ..Message::new(role, "")
+        };
+        let mut calls = item.filled(&["tool_calls", "function_call"]);
+        match item.first(&["content", "value", "parts"], Some) {
+            Some(content) if name == "function_call" => calls = Some(content),
+            Some((key, value)) if role == "tool" && value.is_object() => {
+                message.content = unpadded(item, key, value).to_string()
+            }
+            Some((key, Value::Array(parts))) => {
+                let thoughts: String = parts.iter().filter_map(thought).collect();
+                message.reasoning = message.reasoning.or((!thoughts.is_empty()).then_some(thoughts));
+                let others = parts.iter().filter(|part| thought(part).is_none()).cloned().collect();
+                message.content = text(&others, &format!("{path}.{key}"))?;
+            }
+            Some((key, value)) => message.content = text(value, &format!("{path}.{key}"))?,
+            None if matches!(role, "assistant" | "tool") => {}
+            None => return Err(format!("`{path}` has no content")),
+        }
+        if let Some((key, given)) = calls {
+            let calls = unquoted(given);
+            for call in calls.as_array().map_or(std::slice::from_ref(&calls), Vec::as_slice) {
+                message.calls.push(self.call(&item.nested(call, &format!("{key}[]")), given.is_string(), path)?);
+            }
+        }
+        // Other weights are not applied, and so count as left out.
+        let flag = |value: &Value| {
+            value.as_bool().or(value.as_f64().filter(|weight| [0.0, 1.0].contains(weight)).map(|weight| weight > 0.0))
+        };
+        let is_trained = item.first(&["weight", "train", "training", "loss"], flag).is_none_or(|(_, flag)| flag)
+            && role == "assistant";
+        if is_trained && message.content.trim().is_empty() && message.calls.is_empty() {
+            return Err(format!("`{path}` is an assistant message without content or tool calls"));
+        }
+        Ok((message, is_trained))
+    }
+
+    /// A call that `was_quoted` as a string of JSON has no padding.
+    fn call(&self, call: &Fields, was_quoted: bool, path: &str) -> Result<ToolCall, String> {
+        call.take("type");
+        let inner = call.filled(&["function"]).map(|(key, function)| call.nested(function, key));
+        let function = inner.as_ref().unwrap_or(call);
+        let name = function.string(&["name"]).ok_or_else(|| format!("a tool call of `{path}` has no name"))?;
+        let arguments = match function.first(&["arguments", "parameters", "args"], Some).map(|(_, value)| value) {
+            None => Map::new().into(),
+            Some(Value::String(json)) if json.trim().is_empty() => Map::new().into(),
+            Some(Value::String(json)) => parse_arguments(json)
+                .ok()
+                .filter(Value::is_object)
+                .ok_or_else(|| format!("the arguments of the call of `{name}` in `{path}` are not a JSON object"))?,
+            Some(given) if was_quoted => given.clone(),
+            Some(given) => {
+                let tool = self.tools.iter().find(|tool| tool["function"]["name"] == name).unwrap_or(&Value::Null);
+                let arguments = padding::arguments(given, &tool["function"]["parameters"]);
+                if arguments != *given {
+                    call.leave_out("null arguments that their tool does not declare as nullable");
+                }
+                arguments
+            }
+        };
+        Ok(ToolCall { id: call.string(&["id"]).unwrap_or_default(), name, arguments })
+    }
 }
 
-fn call(call: &Value, path: &str) -> Result<ToolCall, String> {
-    let function = field(call, "function").unwrap_or(call);
-    let name = string(function, "name").ok_or_else(|| format!("a tool call of `{path}` has no name"))?;
-    let arguments = match &function["arguments"] {
-        Value::Null => Map::new().into(),
-        Value::String(json) if json.trim().is_empty() => Map::new().into(),
-        Value::String(json) => parse_arguments(json)
-            .ok()
-            .filter(Value::is_object)
-            .ok_or_else(|| format!("the arguments of the call of `{name}` in `{path}` are not a JSON object"))?,
-        other => other.clone(),
-    };
-    Ok(ToolCall { id: string(call, "id").unwrap_or_default(), name, arguments })
+/// The text of a content part, if that is reasoning.
+fn thought(part: &Value) -> Option<&str> {
+    let is_thought = part["type"] == "thinking" || part["type"] == "reasoning" || part["thought"] == true;
+    ["thinking", "reasoning", "text"].into_iter().find_map(|key| part[key].as_str()).filter(|_| is_thought)
+}
+
+/// Like [`text`], for a field of the record itself. There, a list of strings is a list of lines.
+fn column(value: &Value, key: &str) -> Result<String, String> {
+    match value.as_array().and_then(|items| items.iter().map(Value::as_str).collect::<Option<Vec<_>>>()) {
+        Some(lines) => {
+            Ok(lines.iter().map(|line| line.strip_suffix('\n').unwrap_or(line)).collect::<Vec<_>>().join("\n"))
+        }
+        None => text(value, key),
+    }
 }
 
 /// A string, a number as a spreadsheet exports it, or text parts.

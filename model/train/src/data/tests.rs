@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use coel_model::text::{chat::Message, model::TextModel};
 use coel_weights::config::ModelSpec;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::{Overlong, Settings};
@@ -38,13 +39,12 @@ fn encode(text: &TextModel, settings: &Settings, dataset: &Dataset) -> (Vec<Exam
 fn shown(text: &TextModel, record: &str) -> String {
     let (examples, problems) = encode(text, &Settings::default(), &read("data.jsonl", record));
     assert_eq!(problems, [""; 0], "{record}");
-    let token = |example: &Example, position: usize| {
-        let open = if example.trained.iter().any(|range| range.start == position) { "«" } else { "" };
-        let close = if example.trained.iter().any(|range| range.end == position + 1) { "»" } else { "" };
-        format!("{open}{}{close}", text.tokenizer.token_text(example.tokens[position]))
-    };
-    let show = |example: &Example| (0..example.tokens.len()).map(|position| token(example, position)).collect();
-    examples.iter().map(show).collect::<Vec<String>>().join(" | ")
+    examples.iter().map(|example| overview::marked(example, &text.tokenizer)).collect::<Vec<_>>().join(" | ")
+}
+
+/// [`shown`] on one line, with a period for the end of a turn.
+fn brief(text: &TextModel, record: &str) -> String {
+    shown(text, record).replace("<|im_start|>", "").replace("<|im_end|>", ".").replace('\n', " ")
 }
 
 #[test]
@@ -76,9 +76,6 @@ fn only_the_assistants_turns_are_targets() {
         {"role": "user", "content": "C"}, {"role": "assistant", "content": "D", "weight": 0},
         {"role": "user", "content": "E"}, {"role": "assistant", "content": "F"}]}"#;
     let text = text_model(None);
-    let brief = |text: &TextModel, record| {
-        shown(text, record).replace("<|im_start|>", "").replace("<|im_end|>", ".").replace('\n', " ")
-    };
     assert_eq!(brief(&text, record), "system S. user A. assistant «B.» user C. assistant D. user E. assistant «F.»");
 
     // This template opens the reasoning in the prompt and drops it from the history, so each turn needs its own example.
@@ -120,7 +117,7 @@ fn content_never_becomes_a_control_token() {
 #[test]
 fn every_way_of_saving_records_gives_the_same_ones() {
     let lines = format!("{CHAT}\n{CHAT}\n");
-    let pretty = serde_json::to_string_pretty(&serde_json::from_str::<serde_json::Value>(CHAT).unwrap()).unwrap();
+    let pretty = serde_json::to_string_pretty(&serde_json::from_str::<Value>(CHAT).unwrap()).unwrap();
     let utf16 = format!("\u{feff}{lines}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let variants: [(&str, Vec<u8>); 9] = [
         ("a.jsonl", format!("```jsonl\n{lines}```\n").into()),
@@ -205,4 +202,114 @@ fn long_examples_are_never_cut_silently() {
     assert!(notes.is_empty() && windows.iter().all(|window| window.tokens.len() <= 24));
     let targets = windows.iter().flat_map(|window| window.targets().map(|position| window.tokens[position]));
     assert_eq!(text.tokenizer.decode(&[windows[0].tokens[0]].into_iter().chain(targets).collect::<Vec<_>>()), words);
+}
+
+#[test]
+fn earlier_turns_and_context_reach_the_model() {
+    let text = text_model(None);
+    let turns = json!([{"role": "user", "content": "A"}, {"role": "assistant", "content": "B"}]);
+    let masked = json!([{"role": "user", "content": "A"}, {"role": "assistant", "content": "B", "train": false}]);
+    for (key, value, expected) in [
+        ("history", json!([["A", "B"]]), "user A. assistant «B.» user Q"),
+        ("history", turns.to_string().into(), "user A. assistant «B.» user Q"),
+        ("history", masked, "user A. assistant B. user Q"),
+        ("context", turns, "user A. assistant B. user Q"),
+        ("context", json!(["A", null, {"title": "B", "url": null}]), r#"user Q  A  {"title":"B"}"#),
+        ("input", json!([3, 1]), "user Q  [3,1]"),
+    ] {
+        let record = json!({"system": "S", "instruction": "Q", "output": "Z", key: value});
+        assert_eq!(brief(&text, &record.to_string()), format!("system S. {expected}. assistant «Z.»"));
+    }
+}
+
+#[test]
+fn reasoning_is_trained_once_whatever_the_template_does_with_it() {
+    let chat = |reply: Value| json!({"messages": [{"role": "user", "content": "A"}, reply]});
+    let records = [
+        chat(json!({"role": "assistant", "content": "B R", "reasoning_content": "R"})),
+        chat(json!({"role": "assistant", "content": "<think>\nR\n</think>\n\nB R"})),
+        chat(json!({"role": "assistant", "content": [{"type": "thinking", "thinking": "R"}, {"text": "B R"}]})),
+        json!({"question": "A", "reasoning": "R", "answer": "B R"}),
+    ];
+    for content in [
+        "m.content",
+        "m.content.split('</think>')[-1]",
+        "('<think></think>' if m.role == 'assistant' else '') + m.content.split('</think>')[-1]",
+        r"('<think>\n' + m.thinking + '\n</think>\n\n' if m.thinking else '') + m.content",
+    ] {
+        let template = "{% for m in messages %}{{ m.role }}:{{ CONTENT }}<|im_end|>{% endfor %}assistant:";
+        let text = text_model(Some(&template.replace("CONTENT", content)));
+        for record in &records {
+            assert_eq!(brief(&text, &record.to_string()), "user:A.assistant:«<think> R </think>  B R.»", "{content}");
+        }
+    }
+}
+
+#[test]
+fn the_nulls_of_an_export_are_not_learned_and_intended_ones_are() {
+    let text = text_model(None);
+    let show = |properties: &Value, arguments: Value| {
+        let reply = json!({"role": "assistant", "tool_calls": [{"name": "f", "arguments": arguments}]});
+        let tool = json!({"name": "f", "parameters": {"properties": properties}});
+        shown(&text, &json!({"tools": [tool], "messages": [{"role": "user", "content": "A"}, reply]}).to_string())
+    };
+    let nullable = json!({"anyOf": [{"type": "string"}, {"type": "null"}], "default": null});
+    let clean = json!({"a": {"type": "array"}, "b": nullable});
+    let padded = json!({"a": {"type": "array", "default": null}, "b": nullable, "c": null});
+    let shown = show(&padded, json!({"a": [{"x": 1, "y": null}], "b": null, "c": null}));
+    assert_eq!(shown, show(&clean, r#"{"a": [{"x": 1}], "b": null}"#.into()));
+    assert_eq!(shown.matches("default").count(), 1, "{shown}");
+    assert!(show(&clean, r#"{"c": null}"#.into()).contains(r#"{"c":null}"#));
+}
+
+#[test]
+fn every_field_that_the_model_does_not_see_is_listed() {
+    let text = text_model(None);
+    let records = json!([
+        {"id": 1, "empty": null, "documents": [{"text": "D"}], "messages": [
+            {"role": "user", "content": "A", "name": "N"},
+            {"role": "assistant", "content": "B", "weight": 0.5, "reasoning": "R"},
+            {"role": "user", "content": "C"}]},
+        {"id": 2, "prompt": "A", "completion": "B", "system": "S"},
+        {"prompt": "A", "completion": "bad", "label": false},
+    ]);
+    let mut encoder = Encoder::new(&text, &Settings::default(), 2048);
+    assert_eq!(encoder.encode(&read("a.json", records.to_string()), "training").len(), 2);
+    let expected = "Fields left out:
+  `documents`, which the chat template does not use (1 record)
+  `id` (2 records)
+  `messages[].weight` (1 record)
+  `system` (1 record)
+  all fields, where `label` or `kto_tag` is false (1 record)
+  messages after the last trained reply (1 record)
+  the `name` of messages, which the chat template does not use (1 record)";
+    assert_eq!(overview::fields(&encoder.left_out).unwrap(), expected);
+}
+
+#[test]
+fn the_splits_of_a_folder_are_kept_apart() {
+    // The files for training, for validation, and those left out.
+    for expected in [
+        ["train.jsonl", "valid.jsonl", "README.md all.jsonl dataset_info.json eval.jsonl test.jsonl"],
+        ["data/train-00000-of-00001.json", "data/my_eval.json", "Test/0.json"],
+        ["contest.jsonl", "", "contest_test.jsonl"],
+        ["wiki.train.txt", "wiki.dev.txt", "wiki.test.txt"],
+        ["blood_test.jsonl", "", ""],
+        ["more.jsonl train.jsonl", "", ""],
+        ["README.md dev/setup.md test.txt testing.md training.md", "", ""],
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        for path in expected.iter().flat_map(|names| names.split_whitespace()).map(|name| dir.path().join(name)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, CHAT).unwrap();
+        }
+        let mut training = Dataset::read(&[dir.path().into()], &[]);
+        let validation = training.take_validation(None).unwrap_or_default();
+        let found: [Vec<&str>; 3] = [
+            training.files().map(|(file, _)| file).collect(),
+            validation.files().map(|(file, _)| file).collect(),
+            training.skipped.iter().map(|(file, _)| file.as_str()).collect(),
+        ];
+        assert_eq!(found.map(|files| files.join(" ").replace(&format!("{}/", dir.path().display()), "")), expected);
+    }
 }

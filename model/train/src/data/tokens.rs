@@ -3,14 +3,20 @@
 //! The tokens before an assistant's turn are exactly those that serving computes for the messages before it. Control tokens
 //! come from the chat template alone, never from a record's content.
 
-use coel_model::text::{
-    chat::{ChatError, Conversation},
-    model::TextModel,
+use std::collections::BTreeMap;
+
+use coel_model::{
+    internal::without_breaks,
+    text::{
+        chat::{ChatError, Conversation, Message},
+        model::TextModel,
+    },
 };
 use serde_json::Value;
 
 use super::{
     Dataset, Example, Problem,
+    fields::LeftOut,
     record::{self, Content, Reading},
 };
 use crate::{Overlong, Settings};
@@ -30,6 +36,8 @@ pub(crate) struct Encoder<'a> {
     reading: Reading,
     pub problems: Vec<Problem>,
     pub notes: Vec<String>,
+    /// What the model does not see, with the number of records that have it.
+    pub left_out: BTreeMap<String, usize>,
 }
 
 impl<'a> Encoder<'a> {
@@ -41,6 +49,7 @@ impl<'a> Encoder<'a> {
             reading: Reading { has_template: text.chat.is_present(), chat: settings.chat },
             problems: Vec::new(),
             notes: Vec::new(),
+            left_out: BTreeMap::new(),
         }
     }
 
@@ -51,15 +60,22 @@ impl<'a> Encoder<'a> {
         for record in &dataset.records {
             spelled += usize::from(self.text.tokenizer.plain(&record.json) != record.json);
             let value: Value = serde_json::from_str(&record.json).unwrap_or_default();
-            let encoded = record::parse(&value, self.reading).and_then(|content| {
+            let left_out = LeftOut::default();
+            let encoded = record::parse(&value, self.reading, &left_out).and_then(|content| {
                 let examples = match content {
                     Content::Text(text) => return self.document(&text, dataset.records.len()),
-                    Content::Chat(conversation, trained) => self.chat(&conversation, &trained)?,
+                    Content::Undesirable => Vec::new(),
+                    Content::Chat(conversation, trained) => {
+                        let examples = self.chat(&conversation, &trained)?;
+                        left_out.borrow_mut().extend(self.unrendered(&conversation, &trained, &examples));
+                        examples
+                    }
                     Content::Completion { prompt, completion } => vec![self.completion(&prompt, &completion)?],
                 };
                 overlong += usize::from(examples.iter().any(|example| example.tokens.len() > self.length_max));
                 Ok(vec![self.limited(examples)?])
             });
+            left_out.into_inner().into_iter().for_each(|what| *self.left_out.entry(what).or_default() += 1);
             match encoded {
                 Ok(encoded) => groups.extend(encoded.into_iter().filter(|group| !group.is_empty())),
                 Err(cause) => {
@@ -78,9 +94,8 @@ impl<'a> Encoder<'a> {
                  chats as `messages`, not with a template applied."
             ));
         }
-        if let Some(first) = dataset.skipped.first() {
-            let count = dataset.skipped.len();
-            self.notes.push(format!("Skipped files that are not JSON or text: {count}, such as {first}."));
+        for file in &dataset.named_splits {
+            self.notes.push(format!("{file} is named like a held-out split, but is used as {what} data. Give its folder instead to keep the splits apart."));
         }
         groups
     }
@@ -164,6 +179,63 @@ impl<'a> Encoder<'a> {
         Ok(examples)
     }
 
+    /// The fields of a chat that have no effect on its `examples`.
+    fn unrendered(&self, conversation: &Conversation, trained: &[usize], examples: &[Example]) -> Vec<String> {
+        let mut unused = Vec::new();
+        let mut try_without = |what: &str, remove: &dyn Fn(&mut Conversation)| {
+            let mut without = conversation.clone();
+            remove(&mut without);
+            if without != *conversation && self.chat(&without, trained).is_ok_and(|others| others == examples) {
+                unused.push(format!("{what}, which the chat template does not use"));
+            }
+        };
+        try_without("the `name` of messages", &|chat| chat.messages.iter_mut().for_each(|message| message.name = None));
+        try_without("the ids of tool calls", &|chat| {
+            for message in &mut chat.messages {
+                message.call_id = None;
+                message.calls.iter_mut().for_each(|call| call.id.clear());
+            }
+        });
+        try_without("the text beside tool calls", &|chat| {
+            chat.messages
+                .iter_mut()
+                .filter(|message| !message.calls.is_empty())
+                .for_each(|message| message.content.clear());
+        });
+        for (what, is_trained) in
+            [("reasoning while thinking is off", true), ("the reasoning of untrained turns", false)]
+        {
+            try_without(what, &|chat| {
+                let turns =
+                    chat.messages.iter_mut().enumerate().filter(|(index, _)| trained.contains(index) == is_trained);
+                turns.for_each(|(_, message)| message.reasoning = None);
+            });
+        }
+        for name in conversation.variables.keys() {
+            try_without(&format!("`{name}`"), &|chat| drop(chat.variables.remove(name)));
+        }
+        unused
+    }
+
+    /// `reply` with the reasoning of its `message`. Many templates drop that from a finished turn, or do not know of it. It is then
+    /// written between the tags that serving reads for every model, unless the `prompt` has turned thinking off.
+    fn with_reasoning(&self, prompt: &str, reply: String, message: &Message) -> String {
+        let (open, close) = (THINK[0], THINK[1].trim());
+        let (inline, answer) = message.content.split_once(close).unwrap_or(("", &message.content));
+        let reasoning = message.reasoning.as_deref().unwrap_or(inline.trim_start().trim_start_matches(open)).trim();
+        let shown = without_breaks(&reply);
+        // The reply ends with its answer and the template's own text, either of which may repeat a short reasoning.
+        let before_answer = &shown[..shown.rfind(answer.trim()).unwrap_or(shown.len())];
+        if before_answer.contains(reasoning) || prompt.trim_end().ends_with(close) {
+            return reply;
+        }
+        let opening = if prompt.trim_end().ends_with(open) { String::new() } else { format!("{open}\n") };
+        let rest = [open, close]
+            .iter()
+            .fold(reply.trim_start(), |rest, tag| rest.strip_prefix(tag).unwrap_or(rest).trim_start());
+        [opening.as_str(), &self.text.tokenizer.plain(reasoning), THINK[1], rest].concat()
+    }
+
     /// The prompt for message `index`, and the tokens that the model would generate for it, with the one that ends the turn.
     fn turn(&self, conversation: &Conversation, index: usize) -> Result<(Vec<u32>, Vec<u32>), String> {
         let tokenizer = &self.text.tokenizer;
@@ -187,7 +259,8 @@ impl<'a> Encoder<'a> {
             _ => (prompt.as_str(), String::new()),
         };
         if let Some(rest) = whole.strip_prefix(before) {
-            let mut reply = self.continuation(&prompt, &format!("{thought}{rest}"))?;
+            let mut reply =
+                self.continuation(&prompt, &self.with_reasoning(&prompt, format!("{thought}{rest}"), message))?;
             if let Some(end) = reply.iter().position(|token| tokenizer.is_eos(*token)) {
                 reply.truncate(end + 1);
                 return Ok((self.tokens(&prompt, false)?, reply));
@@ -199,7 +272,7 @@ impl<'a> Encoder<'a> {
         }
         let content = message.content.strip_prefix(THINK[0]).filter(|_| prompt.trim_end().ends_with(THINK[0]));
         let content = tokenizer.plain(content.map_or(message.content.as_str(), str::trim_start));
-        let mut reply = self.continuation(&prompt, &(thought + &content))?;
+        let mut reply = self.continuation(&prompt, &self.with_reasoning(&prompt, thought + &content, message))?;
         reply.extend(self.tokens(&whole, false)?.into_iter().rfind(|token| tokenizer.is_eos(*token)).or(self.end()));
         Ok((self.tokens(&prompt, false)?, reply))
     }

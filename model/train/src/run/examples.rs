@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Error,
-    data::{Encoder, Example},
+    data::{Encoder, Example, overview},
     general,
     plan::{self, Purpose},
 };
@@ -30,18 +30,21 @@ pub(super) struct Examples {
     pub general: Vec<Example>,
 }
 
+/// What encoding has to tell the user.
+pub(super) struct Remarks {
+    pub notes: Vec<String>,
+    /// The paragraph of the overview that lists the fields left out.
+    pub left_out: Option<String>,
+}
+
 impl Examples {
-    /// Also returns notes for the user. Fails with every problem of the data.
-    pub fn encode(
-        job: &Job,
-        history: &History,
-        text: &TextModel,
-        context: usize,
-    ) -> Result<(Self, Vec<String>), Error> {
+    /// Fails with every problem of the data.
+    pub fn encode(job: &Job, history: &History, text: &TextModel, context: usize) -> Result<(Self, Remarks), Error> {
         let settings = &job.settings;
         let mut encoder = Encoder::new(text, settings, context);
         let training = encoder.encode(&job.data, "training");
         let validation = job.validation.as_ref().map(|dataset| encoder.encode(dataset, "validation"));
+        let left_out = overview::fields(&encoder.left_out);
         let earlier = history.found.iter().filter(|_| settings.replay > 0);
         let earlier = earlier.flat_map(|(name, dataset)| encoder.encode_earlier(dataset, name.ends_with(CHAT)));
         let earlier: Vec<_> = earlier.collect();
@@ -86,7 +89,7 @@ impl Examples {
         };
         let (general, note) = general::gate(&encoder, job.general_text.as_deref(), length_max)?;
         notes.extend(note);
-        Ok((Self { training, validation, replay, anchors, anchors_per_step, general }, notes))
+        Ok((Self { training, validation, replay, anchors, anchors_per_step, general }, Remarks { notes, left_out }))
     }
 
     /// The most rows in any sequence.

@@ -18,9 +18,12 @@ use std::{
     time::Duration,
 };
 
-use coel_adapters::Adapter;
+use coel_adapters::{Adapter, ChatFormat};
 use coel_autodiff::Routing;
-use coel_model::text::model::TextModel;
+use coel_model::{
+    internal::{template_source, with_chat_format},
+    text::model::TextModel,
+};
 use coel_weights::{
     config::ModelSpec,
     input::{fault, target},
@@ -29,11 +32,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::replay::examples_folder;
-use self::{checkpoint::Reader, examples::Examples, replay::History};
+use self::{
+    checkpoint::Reader,
+    examples::{Examples, Remarks},
+    replay::History,
+};
 use crate::{
     Dataset, Error, Report, Settings,
+    data::overview,
     pipeline::ROWS_PREFERRED,
-    stage::{LayerState, Rows},
+    stage::{LayerState, Rows, encode},
 };
 
 /// [`Progress`], then a [`LayerState`] for each layer.
@@ -48,10 +56,12 @@ const PLOT: &str = "loss.svg";
 pub struct Job {
     pub settings: Settings,
     pub data: Dataset,
-    /// `None` holds out a part of `data`.
+    /// `None` uses the validation split of `data`, or else holds out a part of it.
     pub validation: Option<Dataset>,
     /// The adapter to continue.
     pub from: Option<Adapter>,
+    /// Replaces the chat templates of the model and of `from`. It is saved with the adapter.
+    pub chat_format: Option<ChatFormat>,
     /// Where to look for the examples of `from`, besides the run's own [`examples_folder`].
     pub replay_folders: Vec<PathBuf>,
     /// Replaces the bundled text on which perplexity is measured.
@@ -112,6 +122,7 @@ pub struct Run {
     /// For each anchor; empty until the run is prepared.
     references: Vec<Rows>,
     notes: Vec<String>,
+    overview: Vec<String>,
     /// As in the checkpoint, if `is_saved`.
     progress: Progress,
     is_saved: bool,
@@ -121,16 +132,22 @@ impl Run {
     /// Checks and tokenizes the data, and finds a saved run in `dir`. Needs no weights.
     ///
     /// A saved run with other data or settings is an error if it is unfinished, and is replaced otherwise.
-    pub fn open(dir: &Path, job: Job, spec: &ModelSpec, text: &TextModel) -> Result<Self, Error> {
+    pub fn open(dir: &Path, mut job: Job, spec: &ModelSpec, text: &TextModel) -> Result<Self, Error> {
         job.settings.validate().map_err(Error::Invalid)?;
         coel_adapters::check_family(spec)?;
         job.from.iter().try_for_each(|from| from.check(spec))?;
         if job.general_text.is_some() && job.general_text == job.kl_text {
             return Err(Error::Invalid("--general-text must not be the text that --kl-text trains on".into()));
         }
+        job.validation = job.data.take_validation(job.validation.take());
+        job.chat_format = chat_format(&job, text);
+        let replaced = job.chat_format.as_ref().map(|format| with_chat_format(text, format)).transpose();
+        let replaced = replaced.map_err(|why| Error::Invalid(format!("the chat template cannot be used: {why}")))?;
+        let text = replaced.as_ref().unwrap_or(text);
         let folders = [vec![examples_folder(dir)], job.replay_folders.clone()].concat();
         let history = job.from.as_ref().map(|from| History::find(from, &folders)).unwrap_or_default();
-        let (examples, mut notes) = Examples::encode(&job, &history, text, spec.config().max_position_embeddings)?;
+        let (examples, Remarks { mut notes, left_out }) =
+            Examples::encode(&job, &history, text, spec.config().max_position_embeddings)?;
         if job.from.is_some() && job.settings.replay > 0 && (history.missing > 0 || history.found.is_empty()) {
             let which = if history.found.is_empty() { "The" } else { "Some of the" };
             notes.push(format!(
@@ -140,10 +157,14 @@ impl Run {
         }
         let progress = Progress { identity: identity(&job), ..Progress::default() };
         let (dir, _lock, spec, references) = (dir.to_owned(), lock(dir)?, spec.clone(), Vec::new());
-        let mut run = Self { dir, _lock, job, spec, history, examples, references, notes, progress, is_saved: false };
+        let overview = overview::files(&job.data, job.validation.as_ref());
+        let mut run =
+            Self { dir, _lock, job, spec, history, examples, references, notes, overview, progress, is_saved: false };
         if !run.job.restart && run.dir.join(CHECKPOINT).exists() {
             run.resume()?;
         }
+        run.overview.extend(run.examples.training.first().and_then(|first| overview::example(first, &text.tokenizer)));
+        run.overview.extend(left_out);
         Ok(run)
     }
 
@@ -158,6 +179,12 @@ impl Run {
             return Err(Error::Changed { step: saved.report.losses.len(), steps: saved.report.steps, changes });
         }
         Ok(())
+    }
+
+    /// Paragraphs to show before training: the files, one example as the model sees it, and the fields that were left out. They
+    /// quote the data, so escape them for a terminal.
+    pub fn overview(&self) -> &[String] {
+        &self.overview
     }
 
     /// Warnings about the data.
@@ -203,6 +230,7 @@ impl Run {
             metadata.figures.extend(replay::marks(from));
         }
         (metadata.rank, metadata.alpha) = (self.job.settings.rank, self.job.settings.alpha());
+        metadata.chat_format.clone_from(&self.job.chat_format);
         metadata.base_model_name = Some(self.job.model_name.clone());
         metadata.tokens = metadata.tokens.saturating_add(report.rows);
         for (layer, routing) in routing.iter().enumerate().filter(|(_, routing)| !routing.rows.is_empty()) {
@@ -251,6 +279,14 @@ fn lock(dir: &Path) -> Result<File, Error> {
     }
 }
 
+/// The templates to train with, unless they are the checkpoint's. One that the user has set for the model may change later, so the
+/// adapter keeps a copy.
+fn chat_format(job: &Job, text: &TextModel) -> Option<ChatFormat> {
+    let of_user =
+        template_source(&text.chat).filter(|(_, is_users)| *is_users).map(|(source, _)| ChatFormat::new(source.into()));
+    job.chat_format.clone().or_else(|| job.from.as_ref()?.metadata.chat_format.clone()).or(of_user)
+}
+
 fn identity(job: &Job) -> BTreeMap<String, String> {
     let hash = |bytes: &[u8]| blake3::hash(bytes).to_string();
     let text = |text: &Option<String>| text.as_ref().map(|text| hash(text.as_bytes()));
@@ -264,7 +300,9 @@ fn identity(job: &Job) -> BTreeMap<String, String> {
         ("the general text", text(&job.general_text)),
         ("the KL text", text(&job.kl_text)),
     ];
-    let inputs = inputs.into_iter().map(|(name, value)| (name.to_owned(), value.unwrap_or_default()));
+    // Absent without a template, as in the checkpoints of earlier releases.
+    let template = job.chat_format.as_ref().map(|format| ("the chat template", Some(hash(&encode(format)))));
+    let inputs = inputs.into_iter().chain(template).map(|(name, value)| (name.to_owned(), value.unwrap_or_default()));
     let Ok(Value::Object(settings)) = serde_json::to_value(&job.settings) else {
         unreachable!("settings are a struct")
     };
@@ -278,5 +316,6 @@ fn changes(before: &BTreeMap<String, String>, now: &BTreeMap<String, String>) ->
         Some(before) if name.starts_with("--") => format!("{name} was {before} and is now {value}"),
         _ => format!("{name} has changed"),
     });
-    described.collect::<Vec<_>>().join(", and ")
+    let removed = before.keys().filter(|name| !now.contains_key(*name)).map(|name| format!("{name} has changed"));
+    described.chain(removed).collect::<Vec<_>>().join(", and ")
 }

@@ -165,3 +165,23 @@ fn a_worker_refuses_inconsistent_requests_and_what_exceeds_its_memory() {
     assert!(worker.call(forward(None, 2, 512)).is_ok());
     assert!(worker.call(Request::Backward { gradient: Rows(vec![0.0; 5]) }).is_err());
 }
+
+#[test]
+fn the_overview_shows_the_splits_and_the_template_of_the_adapter_to_continue() {
+    let (model, dir) = (model(), tempfile::tempdir().unwrap());
+    let data = dir.path().join("data");
+    fs::create_dir(&data).unwrap();
+    for name in ["train", "valid", "test"] {
+        let record = format!(r#"{{"id": 1, "question": "Q", "answer": "{name}"}}"#);
+        fs::write(data.join(format!("{name}.jsonl")), record).unwrap();
+    }
+    let mut from = Adapter::new(&model.spec);
+    from.metadata.chat_format = Some(ChatFormat::new("{{ messages[0].content }}\n:".into()));
+    let job = Job { data: Dataset::read(std::slice::from_ref(&data), &[]), from: Some(from), ..Job::default() };
+    let run = Run::open(&dir.path().join("work"), job, &model.spec, &model.text).unwrap();
+    let shown = run.overview().join("\n").replace(&format!("{}/", data.display()), "");
+    let files = "Training data:\n  train.jsonl (1 record)\nValidation data:\n  valid.jsonl (1 record)\n\
+                 Files left out:\n  test.jsonl (test split)\n";
+    let rest = "\n  | Q\n  | :«train<|im_end|>»\nFields left out:\n  `id` (2 records)";
+    assert!(shown.starts_with(files) && shown.ends_with(rest), "{shown}");
+}

@@ -1,0 +1,58 @@
+//! What the user sees of the data before training. Each function returns paragraphs: a heading and indented lines.
+
+use std::collections::BTreeMap;
+
+use coel_model::text::tokenizer::Tokenizer;
+
+use super::{Dataset, Example};
+
+/// The files that are used, and those that are not.
+pub(crate) fn files(training: &Dataset, validation: Option<&Dataset>) -> Vec<String> {
+    let used = |(file, count): (&str, usize)| format!("{file} ({})", records(count));
+    let mut skipped: Vec<_> =
+        training.skipped.iter().chain(validation.iter().flat_map(|dataset| &dataset.skipped)).collect();
+    // A file of a folder may also have been given directly.
+    let read: BTreeMap<_, _> = training.files().collect();
+    skipped.retain(|(file, _)| !read.contains_key(file.as_str()));
+    let paragraphs = [
+        paragraph("Training data:", training.files().map(used)),
+        match validation {
+            Some(dataset) => paragraph("Validation data:", dataset.files().map(used)),
+            None => Some("Validation data: held out from the training data.".into()),
+        },
+        paragraph("Files left out:", skipped.iter().map(|(file, why)| format!("{file} ({why})"))),
+    ];
+    paragraphs.into_iter().flatten().collect()
+}
+
+/// `left_out` has the number of records that lose each field.
+pub(crate) fn fields(left_out: &BTreeMap<String, usize>) -> Option<String> {
+    paragraph("Fields left out:", left_out.iter().map(|(what, count)| format!("{what} ({})", records(*count))))
+}
+
+pub(crate) fn example(example: &Example, tokenizer: &Tokenizer) -> Option<String> {
+    let heading =
+        format!("One example as the model sees it ({} tokens; it learns those between « and »):", example.tokens.len());
+    paragraph(&heading, marked(example, tokenizer).split('\n').map(|line| format!("| {line}")))
+}
+
+/// The text of all tokens, with the targets in «».
+pub(super) fn marked(example: &Example, tokenizer: &Tokenizer) -> String {
+    let (mut bytes, mut position) = (Vec::new(), 0);
+    for (end, mark) in example.trained.iter().flat_map(|range| [(range.start, "«"), (range.end, "»")]) {
+        example.tokens[position..end].iter().for_each(|token| bytes.extend_from_slice(tokenizer.token_bytes(*token)));
+        bytes.extend_from_slice(mark.as_bytes());
+        position = end;
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// `None` without any lines.
+fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> Option<String> {
+    let lines: Vec<_> = lines.map(|line| line.replace('\n', "\\n")).collect();
+    (!lines.is_empty()).then(|| format!("{heading}\n  {}", lines.join("\n  ")))
+}
+
+fn records(count: usize) -> String {
+    format!("{count} record{}", if count == 1 { "" } else { "s" })
+}
