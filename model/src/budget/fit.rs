@@ -4,6 +4,8 @@
 //! [`Needs::fit_device`] and [`HostFit`] where a device has memory of its own. The invariant: what is granted adds up to no
 //! more than the budget.
 
+use super::size::{rounded_down, rounded_up};
+
 /// What a model takes, bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Needs {
@@ -47,8 +49,9 @@ pub struct HostFit {
 /// Not even what must be in a device's memory fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{budget} bytes of GPU memory are not enough: at least {least} are needed (trunk {trunk}, KV cache {kv}, buffers \
-     {buffers}); raise --vram, shorten the context, or lower the trunk's precision (--trunk q4)"
+    "{} of GPU memory is not enough: at least {} is needed (trunk {}, KV cache {}, buffers {}); raise --vram, shorten \
+     the context, or lower the trunk's precision (--trunk q4)",
+    rounded_down(.budget), rounded_up(.least), rounded_up(.trunk), rounded_up(.kv), rounded_up(.buffers)
 )]
 pub struct DeviceTooSmall {
     pub budget: u64,
@@ -62,9 +65,11 @@ pub struct DeviceTooSmall {
 /// Not even what must be in memory fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{budget} bytes of memory are not enough: at least {least} are needed (trunk {trunk}, KV cache {kv}, {}{rest} for \
-     everything else); raise --memory, or lower the precision if possible (--precision)",
-    if *.experts == 0 { String::new() } else { format!("a cache of {} experts of {}, ", .experts, .expert) }
+    "{} of memory is not enough: at least {} is needed (trunk {}, KV cache {}, {}{} for everything else); raise \
+     --memory, or lower the precision if possible (--precision)",
+    rounded_down(.budget), rounded_up(.least), rounded_up(.trunk), rounded_up(.kv),
+    if *.experts == 0 { String::new() } else { format!("a cache of {} experts of {}, ", .experts, rounded_up(.expert)) },
+    rounded_up(.rest)
 )]
 pub struct TooSmall {
     pub budget: u64,
@@ -183,9 +188,11 @@ mod tests {
         let tied = Needs { embedding: 0, ..NEEDS };
         assert_eq!(tied.fit(152), Ok(Fit::DiskOffload { experts: 32, embedding_on_disk: false }));
         assert_eq!(tied.fit(151).unwrap_err().least, 152);
-        assert!(short.to_string().contains("KV cache 10, a cache of 4 experts of 8, 10 for"), "{short}");
+        assert!(short.to_string().contains("KV cache 10 B, a cache of 4 experts of 8 B, 10 B for"), "{short}");
         let dense = Needs { experts: 0, expert: 0, experts_least: 0, ..tied };
         assert_eq!(dense.fit(120), Ok(Fit::All));
-        assert!(dense.fit(119).unwrap_err().to_string().contains("KV cache 10, 10 for"));
+        assert!(dense.fit(119).unwrap_err().to_string().contains("KV cache 10 B, 10 B for"));
+        let close = TooSmall { budget: 1_288_490_188, least: 1_288_490_189, ..short }.to_string();
+        assert!(close.starts_with("1.2 GiB of memory is not enough: at least 1.3 GiB is needed"), "{close}");
     }
 }

@@ -5,5 +5,6 @@
 
 pub mod fit;
 pub mod gpu;
+pub(crate) mod size;
 
 pub use coel_common::{footprint, inventory};

@@ -27,6 +27,8 @@ use std::collections::HashMap;
 use coel_kernels::DeviceExpert;
 use coel_weights::{layout::ExpertId, memory::ReadError, slices::Precision};
 
+use crate::budget::size::{rounded_down, rounded_up};
+
 mod cache;
 pub(crate) mod cpu;
 pub(crate) mod disk;
@@ -46,7 +48,7 @@ pub enum OffloadError {
     Read { id: ExpertId, why: ReadError },
     #[error("cannot allocate memory to read {id}: {why}")]
     Memory { id: ExpertId, why: String },
-    #[error("{id} takes {bytes} bytes in memory, and experts on disk may take {budget}")]
+    #[error("{id} takes {} in memory, and experts on disk may take {}", rounded_up(.bytes), rounded_down(.budget))]
     TooSmall { id: ExpertId, bytes: u64, budget: u64 },
     #[error("reading threads cannot be started: {why}")]
     Start { why: String },

@@ -20,6 +20,7 @@ use crate::{
         footprint::Footprint,
         gpu::GpuMemory,
         inventory::Inventory,
+        size::{rounded_down, rounded_up},
     },
     nn::adapter::RowAdapter,
     serve::{
@@ -66,18 +67,21 @@ pub enum LocalError {
     )]
     NoDevice,
     #[error(
-        "a KV cache of {tokens} tokens takes {bytes} bytes, and this process may take {machine}; ask for fewer tokens"
+        "a KV cache of {tokens} tokens takes {}, and this process may take {}; ask for fewer tokens",
+        rounded_up(.bytes), rounded_down(.machine)
     )]
     Pool { tokens: usize, bytes: u64, machine: u64 },
     #[error(
-        "not all experts fit into {budget} bytes of memory, and those of a checkpoint can be read from disk only as they \
-         are there; slice it first (coel model slice), or compute with --precision exact"
+        "not all experts fit into {} of memory, and those of a checkpoint can be read from disk only as they \
+         are there; slice it first (coel model slice), or compute with --precision exact",
+        rounded_down(.budget)
     )]
     NotSliced { budget: u64 },
     #[error(
-        "{budget} bytes of memory are not enough to slice this checkpoint while loading, which takes {least}, and \
+        "{} of memory is not enough to slice this checkpoint while loading, which takes {}, and \
          slices made while loading cannot be offloaded to disk; raise --memory, slice it first (coel model slice), \
-         or compute with --precision exact"
+         or compute with --precision exact",
+        rounded_down(.budget), rounded_up(.least)
     )]
     Slicing { budget: u64, least: u64 },
 }
