@@ -14,8 +14,9 @@ import sys
 import threading
 import time
 import urllib.parse
-import urllib.request
 from statistics import median
+
+import harness
 
 BASE = sys.argv[1].rstrip("/")
 QUESTION = [{"role": "user", "content": "What is the capital of France?"}]
@@ -25,8 +26,7 @@ ENDLESS = {**STORY, "logit_bias": {str(token): -100 for token in range(3)}}
 
 
 def post(path, body):
-    head = {"Content-Type": "application/json"}
-    return urllib.request.urlopen(urllib.request.Request(BASE + path, json.dumps(body).encode(), head))
+    return harness.post(BASE + path, body)
 
 
 def timed(action):
@@ -53,8 +53,7 @@ def ask_and_never_read():
 
 
 def metric(name):
-    with urllib.request.urlopen(BASE + "/metrics") as page:
-        return next(int(line.split()[1]) for line in page.read().decode().splitlines() if line.startswith(name + " "))
+    return int(harness.metrics(BASE)[name])
 
 
 def beside_unread():

@@ -13,21 +13,17 @@ import json
 import math
 import random
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
-from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+
+from harness import LOOPBACK, Node, cleanup, metrics, post
 
 GOLDEN = Path(__file__).parents[2] / "model/fixture/golden"
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-LIMIT_S = 600
 TEXTS = ["prose", "code", "log"]
 TIMED = ["--wire int6", "--wire int6 --prune 0.04", "--wire int6 --fuse 1 --prune 0.04"]
 EVALUATED = [
@@ -62,7 +58,8 @@ def rounded_bytes(curve: list[tuple[float, int]], nats: float) -> float:
     return most + (least - most) * math.log(nats / low) / math.log(high / low)
 
 
-def divergence(options: argparse.Namespace, folder: Path) -> None:
+def divergence(options: argparse.Namespace, stack: ExitStack) -> None:
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     for name, text in texts(options).items():
         (folder / name).write_text(text)
         records = []
@@ -85,90 +82,51 @@ def divergence(options: argparse.Namespace, folder: Path) -> None:
             print(f"  {label:30} KL {nats:.2e} {size:6} bytes/token, {saved:.0%} fewer at equal KL; {rows}", flush=True)
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + LIMIT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit("timed out")
-        time.sleep(0.3)
+def call_bytes(node: Node) -> float:
+    counts = metrics(node.api)
+    return counts["coel_expert_calls_sent_bytes_total"] + counts["coel_expert_calls_received_bytes_total"]
 
 
-class Node:
-    def __init__(self, options: argparse.Namespace, stack: ExitStack, data: Path, port: int) -> None:
-        self.coel, self.stack, self.data, self.api = options.coel, stack, str(data), f"127.0.0.1:{port + 80}"
-        self.flags = ["--listen", f"/ip4/127.0.0.1/tcp/{port}", "--api", self.api, "--mdns", "false", "--device", "cpu"]
-        self.flags += ["--precision", options.precision, "--trunk", options.precision, "--kv-tokens", "4096"]
-        self.flags += ["--split", "experts", "--shed", "false", "--priority", "normal", "--data", self.data]
-
-    def start(self, *how: str) -> None:
-        command = [self.coel, *how, *self.flags]
-        self.process = self.stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
-        self.stack.callback(self.process.kill)
-        until(lambda: self.process.poll() is not None or self.status())
-        if self.process.poll() is not None:
-            sys.exit(f"a node did not start: {' '.join(command)}")
-
-    def ask(self, *command: str) -> str:
-        done = subprocess.run([self.coel, *command, "--data", self.data], capture_output=True, text=True, check=False)
-        return done.stdout.strip()
-
-    def status(self) -> Any:
-        return json.loads(self.ask("status", "--json") or "null")
-
-    def is_ready(self) -> bool:
-        return bool(self.status()["readiness"]["ready"])
-
-    def call_bytes(self) -> float:
-        with HTTP.open(f"http://{self.api}/metrics") as reply:
-            lines = [line.split() for line in reply if line.startswith(b"coel_expert_calls_")]
-        return sum(float(value) for name, value in lines if name.endswith(b"_bytes_total"))
-
-    def prefill(self, prompt: str) -> str:
-        body = json.dumps({"prompt": prompt, "max_tokens": 1, "temperature": 0}).encode()
-        request = urllib.request.Request(
-            f"http://{self.api}/v1/completions", body, {"Content-Type": "application/json"}
-        )
-        before, start = self.call_bytes(), time.monotonic()
-        with HTTP.open(request) as reply:
-            usage = json.load(reply)["usage"]
-        seconds, tokens, counts = time.monotonic() - start, usage["prompt_tokens"], usage["coel"]
-        size = (self.call_bytes() - before) / tokens
-        rows = ", ".join(f"{counts.get(f'rows_{name}', 0)} {name}" for name in ["remote", "fused", "pruned"])
-        return f"{tokens} tokens in {seconds:.2f} s, {size:.0f} bytes/token; {rows}"
+def prefill(node: Node, prompt: str) -> str:
+    before, start = call_bytes(node), time.monotonic()
+    with post(f"{node.api}/v1/completions", {"prompt": prompt, "max_tokens": 1, "temperature": 0}) as reply:
+        usage = json.load(reply)["usage"]
+    seconds, tokens, counts = time.monotonic() - start, usage["prompt_tokens"], usage["coel"]
+    size = (call_bytes(node) - before) / tokens
+    rows = ", ".join(f"{counts.get(f'rows_{name}', 0)} {name}" for name in ["remote", "fused", "pruned"])
+    return f"{tokens} tokens in {seconds:.2f} s, {size:.0f} bytes/token; {rows}"
 
 
-def links(options: argparse.Namespace, folder: Path) -> None:
+def links(options: argparse.Namespace, stack: ExitStack) -> None:
     if len(subprocess.run(["ip", "-oneline", "link"], check=True, capture_output=True).stdout.splitlines()) > 1:
         sys.exit("run this in a network namespace of its own: it slows the loopback device down")
     subprocess.run(["ip", "link", "set", "lo", "up", "mtu", "1500"], check=True)
-    with ExitStack() as stack:
-        host, home = Node(options, stack, folder / "host", 4600), Node(options, stack, folder / "home", 4601)
-        if options.data:
-            shutil.copytree(options.data, host.data)
-            host.start("up", "--memory", "8GiB")
-        else:
-            host.start("up", "--new")
-            subprocess.run([options.coel, "model", "import", options.model, "--data", host.data], check=True)
-        until(host.is_ready)
-        ledger = host.status()["own"]["ledger"]
-        memory = ledger["trunk_bytes"] + ledger["kv_bytes_reserved"] + ledger["buffer_bytes"] + (1 << 16)
-        how = ["join", host.ask("invite"), "--memory", str(memory)]
-        for setting in options.settings or TIMED:
-            home.start(*how, *setting.split())
-            until(home.is_ready)
-            print(setting)
-            home.prefill("Warm up.")
-            for rate in options.rates:
-                limit = ["tbf", "rate", f"{rate}mbit", "burst", "16kb", "limit", "4mb"]
-                subprocess.run(["tc", "qdisc", "add", "dev", "lo", "root", *limit], check=True)
-                for name, text in texts(options).items():
-                    # The first line keeps the prompt out of the prefix cache.
-                    result = home.prefill(f"{rate}\n{text}")
-                    print(f"  {rate:4} Mbit/s {name:6} {result}", flush=True)
-                subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], check=True)
-            home.process.terminate()
-            home.process.wait()
-            how = ["up", "--reset", "fuse", "--reset", "prune"]
+    flags = [*LOOPBACK, "--device", "cpu", "--precision", options.precision, "--trunk", options.precision]
+    flags += ["--kv-tokens", "4096", "--split", "experts", "--shed", "false", "--priority", "normal"]
+    host, home = Node(stack, [options.coel], *flags), Node(stack, [options.coel], *flags)
+    if options.data:
+        shutil.copytree(options.data, host.data)
+        host.start("up", "--memory", "8GiB")
+    else:
+        host.start("up", "--new")
+        host.run("model", "import", options.model)
+    host.until_ready()
+    how = ["join", host.run("invite"), "--memory", host.memory_without_experts()]
+    for setting in options.settings or TIMED:
+        home.start(*how, *setting.split())
+        home.until_ready()
+        print(setting)
+        prefill(home, "Warm up.")
+        for rate in options.rates:
+            limit = ["tbf", "rate", f"{rate}mbit", "burst", "16kb", "limit", "4mb"]
+            subprocess.run(["tc", "qdisc", "add", "dev", "lo", "root", *limit], check=True)
+            for name, text in texts(options).items():
+                # The first line keeps the prompt out of the prefix cache.
+                result = prefill(home, f"{rate}\n{text}")
+                print(f"  {rate:4} Mbit/s {name:6} {result}", flush=True)
+            subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], check=True)
+        home.stop()
+        how = ["up", "--reset", "fuse", "--reset", "prune"]
 
 
 def main() -> None:
@@ -188,9 +146,8 @@ def main() -> None:
         "--data", help="the data folder of a lone node that has imported the model; the host starts on a copy"
     )
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    with tempfile.TemporaryDirectory() as folder:
-        {"divergence": divergence, "links": links}[options.what](options, Path(folder))
+    with cleanup() as stack:
+        {"divergence": divergence, "links": links}[options.what](options, stack)
 
 
 main()

@@ -6,15 +6,14 @@ Each node has a network namespace of its own, on one bridge. With `blocked`, nod
 measurement begins: they are connected over QUIC alone. With `renumber`, all move at once, so only mDNS can find them. Needs `ip`, `ss` and `iptables`.
 """
 
-import json
 import random
 import re
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from contextlib import ExitStack
+
+import harness
 
 WHAT, TRANSPORT, RUNS, *COEL = sys.argv[1:]
 TCP, QUIC = "/ip4/0.0.0.0/tcp/4600", "/ip4/0.0.0.0/udp/4600/quic-v1"
@@ -26,34 +25,22 @@ def run(*command):
     return subprocess.run(command, capture_output=True, text=True).stdout.strip()
 
 
-class Node:
+class Machine(harness.Node):
     def __init__(self, number, stack):
-        self.number, self.stack, self.data = number, stack, stack.enter_context(tempfile.TemporaryDirectory())
-        pid = self.spawn("unshare", "--net", "sleep", "infinity").pid
+        super().__init__(stack, COEL, "--listen", LISTEN, "--device", "cpu", "--mdns", str(WHAT == "renumber").lower())
+        self.number = number
+        pid = harness.spawn(stack, "unshare", "--net", "sleep", "infinity").pid
         time.sleep(0.3)
         self.inside = ["nsenter", f"--net=/proc/{pid}/ns/net"]
         run("sh", "-c", f"ip link add v{pid} type veth peer name eth0 netns {pid}; ip link set v{pid} master lan up")
         stack.callback(run, "ip", "link", "del", f"v{pid}")
         self.shell(f"ip addr add 10.0.0.{number}/24 dev eth0; ip link set eth0 up; ip link set lo up")
 
-    def spawn(self, *command):
-        process = self.stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-        self.stack.callback(process.kill)
-        return process
-
     def shell(self, line):
         return run(*self.inside, "sh", "-c", line)
 
-    def start(self, *how):
-        flags = ["--data", self.data, "--listen", LISTEN, "--device", "cpu", "--mdns", str(WHAT == "renumber").lower()]
-        self.process = self.spawn(*self.inside, *COEL, *how, *flags)
-
-    def ask(self, *command):
-        return run(*COEL, *command, "--data", self.data)
-
     def peers(self):
-        nodes = json.loads(self.ask("status", "--json") or "{}").get("nodes", [])
-        return [node for node in nodes if node["liveness"] != "self"]
+        return [node for node in self.status()["nodes"] if node["liveness"] != "self"]
 
     def knows(self, count):
         """Whether so many peers are up, with their load and their budgets."""
@@ -66,27 +53,23 @@ class Node:
 
 def until(nodes, condition):
     """Seconds until it has held for each of them."""
-    begun = time.monotonic()
-    for node in nodes:
-        while not condition(node) and time.monotonic() < begun + LIMIT_S:
-            time.sleep(0.02)
-    return time.monotonic() - begun
+    return sum(harness.until(WHAT, lambda: condition(node), 0.02, LIMIT_S) for node in nodes)
 
 
 def measure(stack):
-    nodes = first, second, third = [Node(number, stack) for number in (1, 2, 3)]
+    nodes = first, second, third = [Machine(number, stack) for number in (1, 2, 3)]
     blocked = [third] if TRANSPORT == "blocked" else []
     for node in blocked:
         node.shell("iptables -A INPUT -p tcp -j REJECT --reject-with tcp-reset")
-    first.start("up", "--new")
-    until([first], lambda node: node.ask("invite"))
-    invite = first.ask("invite")
-    second.start("join", invite)
+    first.start("up", "--new", under=first.inside)
+    invite = first.run("invite")
+    second.start("join", invite, under=second.inside)
     until([first, second], lambda node: node.knows(1))
-    third.start("join", invite)
-    joined = until(nodes, lambda node: node.knows(2))
+    begun = time.monotonic()
+    third.start("join", invite, under=third.inside)
+    until(nodes, lambda node: node.knows(2))
     if WHAT == "join":
-        return [joined]
+        return [time.monotonic() - begun]
     time.sleep(SETTLE_S + random.random())
     for node in blocked:
         node.shell("iptables -F")
@@ -111,7 +94,7 @@ def measure(stack):
 run("sh", "-c", "ip link add lan type bridge; ip link set lan up")
 runs = []
 for _ in range(int(RUNS)):
-    with ExitStack() as stack:
+    with harness.cleanup() as stack:
         runs.append(measure(stack))
 for figures in zip(*runs):
     unit = "bytes/s" if WHAT == "idle" else "s"

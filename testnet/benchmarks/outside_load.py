@@ -9,77 +9,39 @@ Each round decodes without load, then with it, then with the loaded host suspend
 Finally another process takes a quarter of the machine's memory. Needs two cores and `taskset`.
 """
 
-import json
 import os
 import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
-import urllib.request
 from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import pairwise
 from typing import Any
 
+from harness import LOOPBACK, Node, cleanup, events, metrics, spawn, until
+
 CHECKPOINT, ROUNDS, *COEL = sys.argv[1:]
 FIRST_CORE, LAST_CORE = min(os.sched_getaffinity(0)), max(os.sched_getaffinity(0))
-WINDOW_S, LIMIT_S, POLL_S = 5, 600, 0.05
-FLAGS = ["--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false", "--device", "cpu"]
+WINDOW_S, POLL_S = 5, 0.05
+FLAGS = [*LOOPBACK, "--device", "cpu", "--shed", "false", "--split", "experts"]
 FLAGS += ["--precision", "q4", "--trunk", "q8", "--kv-tokens", "512"]
 REQUEST = {"prompt": "The history of the bicycle begins", "max_tokens": 96, "temperature": 0, "stream": True}
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 TAKE_MEMORY = "import sys; taken = b'x' * int(sys.argv[1]); print(flush=True); sys.stdin.read()"
 
 
-def spawn(stack: ExitStack, core: int | None, *command: str, **options: Any) -> subprocess.Popen[bytes]:
-    pinned = [] if core is None else ["taskset", "-c", str(core)]
-    process = stack.enter_context(subprocess.Popen([*pinned, *command], **options))
-    stack.callback(process.kill)
-    return process
+def on_core(core: int) -> list[str]:
+    return ["taskset", "-c", str(core)]
 
 
-def until(condition: Callable[[], object], poll_s: float = 0.5) -> None:
-    deadline = time.monotonic() + LIMIT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit("timed out")
-        time.sleep(poll_s)
+def rows_served(node: Node) -> float:
+    return metrics(node.api)["coel_rows_served_total"]
 
 
-class Node:
-    def __init__(self, stack: ExitStack, name: str, core: int | None, *how: str) -> None:
-        self.stack, self.name, self.data = stack, name, stack.enter_context(tempfile.TemporaryDirectory())
-        self.start(core, *how)
-
-    def start(self, core: int | None, *how: str) -> None:
-        command = [*COEL, *how, *FLAGS, "--name", self.name, "--data", self.data]
-        env = os.environ | {"COEL_SHED": "false", "COEL_SPLIT": "experts"}
-        self.process = spawn(self.stack, core, *command, env=env, stderr=subprocess.DEVNULL)
-        until(lambda: self.process.poll() is not None or self.status(), POLL_S)
-        if self.process.poll() is not None:
-            sys.exit(f"{self.name} did not start: {' '.join(command)}")
-        self.api: str = self.status()["api"]
-
-    def ask(self, *command: str) -> str:
-        done = subprocess.run([*COEL, *command, "--data", self.data], capture_output=True, text=True, check=False)
-        return done.stdout.strip()
-
-    def status(self) -> Any:
-        return json.loads(self.ask("status", "--json") or "null")
-
-    def is_ready(self, replicas: int) -> bool:
-        status = self.status()
-        return bool(status["readiness"]["ready"] and status["replicas_min"] >= replicas)
-
-    def rows_served(self) -> float:
-        with HTTP.open(f"{self.api}/metrics") as reply:
-            return next(float(line.split()[1]) for line in reply if line.startswith(b"coel_rows_served_total "))
-
-    def view_of(self, other: "Node") -> Any:
-        return next(node for node in self.status()["nodes"] if node["name"] == other.name)
+def loaded_host(seen_by: Node) -> Any:
+    return next(node for node in seen_by.status()["nodes"] if node["name"] == "loaded")
 
 
 class Decoder(threading.Thread):
@@ -92,15 +54,13 @@ class Decoder(threading.Thread):
         self.replies: list[str] = []
 
     def run(self) -> None:
-        body, headers = json.dumps(REQUEST).encode(), {"Content-Type": "application/json"}
         while not self.is_done:
             self.times.append([])
             text = ""
-            with HTTP.open(urllib.request.Request(f"{self.api}/v1/completions", body, headers)) as reply:
-                for line in reply:
-                    if line.startswith(b"data: {") and (piece := json.loads(line[6:])["choices"][0]["text"]):
-                        self.times[-1].append(time.monotonic())
-                        text += piece
+            for event in events(f"{self.api}/v1/completions", REQUEST):
+                if piece := event["choices"][0]["text"]:
+                    self.times[-1].append(time.monotonic())
+                    text += piece
             self.replies.append(text)
 
     def measure(self) -> float:
@@ -115,30 +75,27 @@ class Decoder(threading.Thread):
 
 def saturate(stack: ExitStack) -> None:
     for _ in range(4):
-        spawn(stack, LAST_CORE, "sh", "-c", "while :; do :; done")
+        spawn(stack, *on_core(LAST_CORE), "sh", "-c", "while :; do :; done")
 
 
-def seconds_until_seen(peers: list[Node], host: Node, condition: Callable[[Any], object]) -> float:
-    start = time.monotonic()
-    until(lambda: all(condition(peer.view_of(host)) for peer in peers), POLL_S)
-    return time.monotonic() - start
+def seconds_until_seen(peers: list[Node], condition: Callable[[Any], object]) -> float:
+    return until("peers to see the load change", lambda: all(condition(loaded_host(peer)) for peer in peers), POLL_S)
 
 
 def assemble(stack: ExitStack) -> tuple[Node, Node, Node]:
-    idle = Node(stack, "idle", None, "up", "--new")
-    subprocess.run([*COEL, "model", "import", CHECKPOINT, "--data", idle.data], check=True, stdout=subprocess.DEVNULL)
-    until(lambda: idle.is_ready(1))
-    ledger = idle.status()["own"]["ledger"]
-    fixed_bytes = ledger["trunk_bytes"] + ledger["kv_bytes_reserved"] + ledger["buffer_bytes"]
+    home, idle, loaded = (Node(stack, COEL, *FLAGS, "--name", name) for name in ["home", "idle", "loaded"])
+    idle.start("up", "--new")
+    idle.run("model", "import", CHECKPOINT)
+    idle.until_ready()
+    memory = idle.memory_without_experts()
     # The import used every core. A node counts its threads when it starts.
-    idle.process.terminate()
-    idle.process.wait()
-    idle.start(FIRST_CORE, "up")
-    until(lambda: idle.is_ready(1))
-    loaded = Node(stack, "loaded", LAST_CORE, "join", idle.ask("invite"))
-    until(lambda: loaded.is_ready(2))
-    home = Node(stack, "home", FIRST_CORE, "join", idle.ask("invite"), "--memory", str(fixed_bytes + (1 << 16)))
-    until(lambda: home.is_ready(2))
+    idle.stop()
+    idle.start("up", under=on_core(FIRST_CORE))
+    idle.until_ready()
+    loaded.start("join", idle.run("invite"), under=on_core(LAST_CORE))
+    loaded.until_ready(2)
+    home.start("join", idle.run("invite"), "--memory", memory, under=on_core(FIRST_CORE))
+    home.until_ready(2)
     print("experts:", {node["name"]: node["experts"] for node in home.status()["nodes"]}, flush=True)
     return home, idle, loaded
 
@@ -148,14 +105,14 @@ def measure_round(home: Node, idle: Node, loaded: Node, decoder: Decoder) -> dic
     with ExitStack() as loops:
         saturate(loops)
         first = decoder.measure()
-        before = idle.rows_served(), loaded.rows_served()
+        before = rows_served(idle), rows_served(loaded)
         later = decoder.measure()
-        idle_rows, loaded_rows = idle.rows_served() - before[0], loaded.rows_served() - before[1]
+        idle_rows, loaded_rows = rows_served(idle) - before[0], rows_served(loaded) - before[1]
         loaded.process.send_signal(signal.SIGSTOP)
-        until(lambda: home.view_of(loaded)["liveness"] == "down")
+        until("the host to go down", lambda: loaded_host(home)["liveness"] == "down")
         without = decoder.measure()
     loaded.process.send_signal(signal.SIGCONT)
-    until(lambda: (view := home.view_of(loaded))["liveness"] == "up" and view["compute_headroom"] > 0.7)
+    until("its return", lambda: (view := loaded_host(home))["liveness"] == "up" and view["compute_headroom"] > 0.7)
     return {
         "tokens/s without load": unloaded,
         f"tokens/s in the first {WINDOW_S} s of load": first,
@@ -167,24 +124,24 @@ def measure_round(home: Node, idle: Node, loaded: Node, decoder: Decoder) -> dic
     }
 
 
-def measure_visibility(peers: list[Node], loaded: Node) -> dict[str, float]:
+def measure_visibility(peers: list[Node]) -> dict[str, float]:
     with ExitStack() as loops:
         saturate(loops)
-        begun = seconds_until_seen(peers, loaded, lambda view: view["compute_headroom"] < 0.4)
-    ended = seconds_until_seen(peers, loaded, lambda view: view["compute_headroom"] > 0.9)
+        begun = seconds_until_seen(peers, lambda view: view["compute_headroom"] < 0.4)
+    ended = seconds_until_seen(peers, lambda view: view["compute_headroom"] > 0.9)
     return {"seconds until both peers see CPU load": begun, "seconds until both see it end": ended}
 
 
-def measure_memory(peers: list[Node], loaded: Node) -> dict[str, float]:
-    before = peers[0].view_of(loaded)["memory_headroom"]
+def measure_memory(peers: list[Node]) -> dict[str, float]:
+    before = loaded_host(peers[0])["memory_headroom"]
     quarter = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE") // 4
     with ExitStack() as stack:
         command = [sys.executable, "-c", TAKE_MEMORY, str(quarter)]
-        taker = spawn(stack, LAST_CORE, *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        taker = spawn(stack, *on_core(LAST_CORE), *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert taker.stdout and taker.stdout.readline()
         start, seen = time.monotonic(), []
         while time.monotonic() < start + WINDOW_S:
-            headroom = max(peer.view_of(loaded)["memory_headroom"] for peer in peers)
+            headroom = max(loaded_host(peer)["memory_headroom"] for peer in peers)
             seen.append((time.monotonic() - start, headroom))
             time.sleep(POLL_S)
     final = seen[-1][1]
@@ -199,18 +156,18 @@ def report(runs: list[dict[str, float]]) -> None:
 
 
 def main() -> None:
-    with ExitStack() as stack:
+    with cleanup() as stack:
         home, idle, loaded = assemble(stack)
         os.sched_setaffinity(0, {FIRST_CORE})
         decoder = Decoder(home.api)
         decoder.start()
-        until(lambda: decoder.replies or not decoder.is_alive())
+        until("a reply", lambda: decoder.replies or not decoder.is_alive())
         report([measure_round(home, idle, loaded, decoder) for _ in range(int(ROUNDS))])
         decoder.is_done = True
         decoder.join()
         print(f"{len(decoder.replies)} replies, {len(set(decoder.replies))} distinct")
-        report([measure_visibility([home, idle], loaded) for _ in range(int(ROUNDS))])
-        report([measure_memory([home, idle], loaded)])
+        report([measure_visibility([home, idle]) for _ in range(int(ROUNDS))])
+        report([measure_memory([home, idle])])
 
 
 main()

@@ -9,8 +9,9 @@ import is over. Prints one line for each tenth of it, and the most there was.
 """
 import subprocess
 import sys
-import tempfile
 import time
+
+from harness import LOOPBACK, Node, cleanup, spawn
 
 COEL, MODEL = sys.argv[1:3]
 MEMORY = sys.argv[3] if len(sys.argv) > 3 else "32GiB"
@@ -23,23 +24,17 @@ def resident_mb(pid):
 
 
 def main():
-    with tempfile.TemporaryDirectory() as data:
-        flags = ["--api", "127.0.0.1:0", "--memory", MEMORY, "--listen", "/ip4/127.0.0.1/tcp/0"]
-        node = subprocess.Popen([COEL, "up", "--new", "--data", data, *flags], stderr=subprocess.DEVNULL)
-        try:
-            while subprocess.run([COEL, "status", "--data", data], capture_output=True).returncode:
-                time.sleep(0.1)
-            before, start, timeline = resident_mb(node.pid), time.monotonic(), []
-            command = [COEL, "model", "import", MODEL, "--data", data]
-            importing = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            while importing.poll() is None:
-                timeline.append((time.monotonic() - start, resident_mb(node.pid)))
-                time.sleep(0.25)
-            if importing.returncode:
-                sys.exit("the import failed; run it by hand to see why")
-        finally:
-            node.terminate()
-            node.wait()
+    with cleanup() as stack:
+        node = Node(stack, [COEL], *LOOPBACK, "--memory", MEMORY)
+        node.start("up", "--new")
+        before, start, timeline = resident_mb(node.process.pid), time.monotonic(), []
+        command = node.command("model", "import", MODEL)
+        importing = spawn(stack, *command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        while importing.poll() is None:
+            timeline.append((time.monotonic() - start, resident_mb(node.process.pid)))
+            time.sleep(0.25)
+        if importing.returncode:
+            sys.exit("the import failed; run it by hand to see why")
     print(f"resident before the import: {before:.0f} MB; seconds and MB during it:")
     for tenth in range(10):
         part = timeline[len(timeline) * tenth // 10 : max(len(timeline) * (tenth + 1) // 10, 1)]

@@ -7,13 +7,13 @@ Each node has room for BUDGET percent of the experts of the bundled model, which
 rounds; each may have arguments, as in "coel-testnet --quality high". Bytes are those that the nodes count themselves, of calls and of replies; an answer of one token, whose prompt is known by then, is subtracted.
 """
 import json
-import re
 import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from statistics import median
+
+from harness import metrics, post
 
 TOKENS = 128
 PROMPTS = ["The story of the", "A river begins", "The capital of France", "In the year 1900", "She said that", "Iron is"]
@@ -22,16 +22,14 @@ ENDLESS = {"logit_bias": {str(token): -100 for token in range(3)}, "ignore_eos":
 
 
 def counted(nodes):
-    text = "".join(urllib.request.urlopen(node["api"] + "/metrics").read().decode() for node in nodes)
-    count = lambda name: sum(float(value) for value in re.findall(rf"^coel_{name}_total (\S+)$", text, re.M))
+    pages = [metrics(node["api"]) for node in nodes]
+    count = lambda name: sum(page[f"coel_{name}_total"] for page in pages)
     return [count(name) for name in ["expert_calls_sent_bytes", "expert_calls_received_bytes", "rows_remote"]]
 
 
 def write(node, prompt, tokens):
-    body = json.dumps({"prompt": prompt, "max_tokens": tokens, **ENDLESS}).encode()
-    request = urllib.request.Request(node["api"] + "/v1/completions", body, {"Content-Type": "application/json"})
     since = time.perf_counter()
-    with urllib.request.urlopen(request) as reply:
+    with post(node["api"] + "/v1/completions", {"prompt": prompt, "max_tokens": tokens, **ENDLESS}) as reply:
         written = json.load(reply)["usage"]["completion_tokens"]
     assert written == tokens, f"{written} tokens instead of {tokens}"
     return time.perf_counter() - since
