@@ -2,6 +2,9 @@
 
 use llguidance::api::ParserLimits;
 
+/// The time for a row of the parser is quadratic in its items.
+const MORE_ROW_ITEMS_MAX: usize = 6000;
+
 const TOO_AMBIGUOUS: &str = "too many of its alternatives are open at the same point of the reply; use fewer alternatives or \
                              optional parts, and repetition instead of recursion";
 const TOO_COMPLEX: &str =
@@ -27,7 +30,7 @@ const CAUSES: [(&str, &str); 11] = [
 pub(super) fn for_form(bytes: usize, work_factor: usize) -> ParserLimits {
     let usual = ParserLimits::default();
     ParserLimits {
-        max_items_in_row: usual.max_items_in_row * work_factor + bytes / 2,
+        max_items_in_row: usual.max_items_in_row * work_factor + (bytes / 2).min(MORE_ROW_ITEMS_MAX),
         step_max_items: usual.step_max_items * work_factor + bytes,
         initial_lexer_fuel: usual.initial_lexer_fuel + 32 * bytes as u64,
         step_lexer_fuel: usual.step_lexer_fuel + 16 * bytes as u64,

@@ -217,8 +217,7 @@ fn thousands_of_alternatives_are_served_in_every_form() {
 
 #[test]
 fn a_limit_of_the_parser_is_explained() {
-    let tools =
-        (0..4096).map(|index| (format!("f{index}"), json!({"properties": {format!("p{index}"): {}}}))).collect();
-    let error = grammars().constrain(&Form::Calls { tools, several: false }).err().unwrap().to_string();
+    let form = Form::Lark(format!("start: {}\na: \"x\"", "a? ".repeat(70_000)));
+    let error = grammars().constrain(&form).err().unwrap().to_string();
     assert_eq!(error, "it needs more than 65,000 grammar symbols; send fewer tools, properties or rules");
 }
