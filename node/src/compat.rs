@@ -3,6 +3,9 @@
 #![allow(deprecated)]
 
 pub(crate) mod in_config;
+pub(crate) mod in_weights;
+pub(crate) mod tasks;
+pub(crate) mod views;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

@@ -1,12 +1,14 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
-pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings};
+pub use crate::compat::convert::{gather, state_hash, views};
+pub use crate::log::folder::recover::Recovery;
+pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
 
 use crate::log::Log;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The whole replicated state, whichever model `log` is limited to. It is published after the views of the same entry.
+/// The replicated state, or the part of the model that `log` is limited to. Parts are published before the whole.
 pub fn mesh_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
-    log.published().state.clone()
+    log.published().part(log.model())
 }

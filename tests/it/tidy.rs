@@ -263,6 +263,27 @@ fn compat_modules_are_only_re_exported() {
 }
 
 #[test]
+fn core_code_does_not_read_the_released_views() {
+    let views = ["State", "Extensions", "Replicated", "Recovery", "gather", "views"];
+    let readers =
+        ["MeshFacts", "MeshContext", ".extensions()", ".replicated()", "log().state()", "view.state()", "view.facts()"];
+    for (path, text) in sources("node") {
+        let name = path.strip_prefix(root()).unwrap().to_string_lossy();
+        if name.contains(COMPAT) || name.contains("tests") || name.ends_with("lib.rs") {
+            continue;
+        }
+        let code = code(&text);
+        for prefix in ["coel_store::", "coel_store::state::", "coel_store::internal::"] {
+            for named in code.split(prefix).skip(1).flat_map(heads) {
+                let is_core = prefix.contains(INTERNAL) && named == "Recovery";
+                assert!(is_core || !views.contains(&named.as_str()), "{name} imports {prefix}{named}");
+            }
+        }
+        assert_eq!(readers.iter().find(|reader| code.contains(**reader)), None, "{name}");
+    }
+}
+
+#[test]
 fn the_workspace_is_these_crates() {
     let manifest: Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members = manifest["workspace"]["members"].as_array().unwrap();

@@ -1,4 +1,7 @@
-//! Deprecated names of release 4994005, re-exported by `coel-node`.
+//! Released planner inputs, and the deprecated names of release 4994005 that `coel-node` re-exports.
+
+pub(crate) mod facts;
+pub(crate) mod models;
 
 use std::time::Instant;
 

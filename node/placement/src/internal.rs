@@ -2,5 +2,52 @@
 
 pub use crate::admission::requeue;
 pub use crate::budget::trunk_sources::best_trunk;
+pub use crate::facts::inputs::PlanFacts;
 pub use crate::leader::unavailable::unavailable;
+pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
+
+use std::time::Instant;
+
+use coel_common::trace::RouteTrace;
+use coel_store::internal::MeshState;
+use coel_store::{Split, Update};
+
+use crate::models::{ModelPlanner, Step};
+use crate::{Decisions, Effect, Leader, PipelinePlan, Proposal, RoutingBase, RoutingTracker, RoutingWindow};
+
+// As methods of released types, these would be released too.
+
+pub fn plan_model(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Decisions {
+    leader.decide(facts, now)
+}
+
+pub fn plan_members(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
+    leader.decide_membership(facts, now)
+}
+
+pub fn plan_residency(planner: &mut ModelPlanner, facts: &ResidencyFacts, now: Instant) -> Step {
+    planner.decide(facts, now)
+}
+
+pub fn proposal(
+    facts: &PlanFacts,
+    trace: Option<&RouteTrace>,
+    answers: Option<f64>,
+    split: Option<Split>,
+) -> Result<(Proposal, PipelinePlan), String> {
+    Proposal::plan(facts, trace, answers, split)
+}
+
+pub fn routing_base(state: &MeshState) -> Option<RoutingBase> {
+    Some(RoutingBase::of(state.default?, state.default_record()))
+}
+
+pub fn routing_update(
+    tracker: &mut RoutingTracker,
+    facts: &PlanFacts,
+    windows: &[&RoutingWindow],
+    now: Instant,
+) -> Option<Update> {
+    tracker.propose(facts, windows, now)
+}

@@ -1,6 +1,6 @@
 //! The leader's duties as a state machine: who may lose a vote, which members to wait for, and what to propose next.
 //!
-//! Every node runs a [`Leader`]; only the leader's does anything. [`Leader::handle`] takes facts and the time and returns effects, so
+//! Every node runs a [`Leader`]; only the leader's does anything. [`Leader::decide`] takes facts and the time and returns effects, so
 //! a driver gathers facts, proposes, and decides nothing. Invariants: the same facts at the same times give the same effects; a plan is
 //! proposed with the epoch that it saw; nothing is proposed while what it would be made from is incomplete.
 
@@ -26,8 +26,7 @@ use self::staging::Staging;
 use self::target::Target;
 use self::unavailable::{Unavailable, unavailable};
 use crate::cost::report::HomeReport;
-use crate::facts::context::MeshContext;
-use crate::facts::inputs::MeshFacts;
+use crate::facts::inputs::PlanFacts;
 use crate::facts::since::Since;
 
 /// A voter that is down this long gives its vote to a learner, if there is one.
@@ -120,46 +119,30 @@ pub struct Leader {
 
 impl Leader {
     /// Takes note of the facts and says what is to be done now. To be called when facts change, and now and then on the leader.
-    pub fn handle(&mut self, facts: &MeshFacts, now: Instant) -> Vec<Effect> {
-        self.handle_during_upgrade(facts, &BTreeSet::new(), now)
-    }
-
-    /// Like [`Self::handle`], where the members in `incompatible` are running another release. `facts` lists them as down,
-    /// but they keep their votes and their experts for as long as that lasts.
-    pub fn handle_during_upgrade(
-        &mut self,
-        facts: &MeshFacts,
-        incompatible: &BTreeSet<NodeId>,
-        now: Instant,
-    ) -> Vec<Effect> {
-        self.step(facts, &MeshContext { incompatible: incompatible.clone(), ..MeshContext::default() }, now).effects
-    }
-
-    /// Like [`Self::handle`], with the mesh's settings and outside load, and with the cause of each placement change.
-    pub fn step(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Decisions {
-        let membership = self.step_membership(facts, context, now);
-        self.mute_since.update(&context.mute(facts), now);
+    pub(crate) fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
+        let membership = self.decide_membership(facts, now);
+        self.mute_since.update(&facts.mute(), now);
         let (mut effects, mut moves, mut update) = (Vec::new(), Vec::new(), None);
         let mut report = LeaderReport::default();
         if facts.leads() {
-            let mut unavailable = unavailable(facts, context, &self.down_since, now);
+            let mut unavailable = unavailable(facts, &self.down_since, now);
             unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
-            self.restart.observe(facts, context, &unavailable.gone, now);
+            self.restart.observe(facts, &unavailable.gone, now);
             report = self.report.clone();
             let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
             self.moved.retain(|at| now < *at + HOUR);
             let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORTS_TAKEN_EVERY);
             let is_due = is_first || is_due && self.moved.len() < MOVES_PER_HOUR;
-            self.note_slowed(context, now);
+            self.note_slowed(facts, now);
             if is_due {
                 self.take_reports(facts, now);
             }
             // A leader that has left still counts votes until another one leads, and plans no more.
             if facts.state.members.contains_key(&facts.node) {
-                let mut considered = considered(facts, context, &unavailable);
-                match self.staging.step(facts, context, &unavailable, &self.reports, self.restart.stages(), now) {
+                let mut considered = considered(facts, &unavailable);
+                match self.staging.step(facts, &unavailable, &self.reports, self.restart.stages(), now) {
                     Step::Experts => {
-                        if let Some((effect, begun)) = self.place(facts, context, unavailable, &mut report, now) {
+                        if let Some((effect, begun)) = self.place(facts, unavailable, &mut report, now) {
                             effects.push(effect);
                             moves = begun;
                         }
@@ -190,8 +173,8 @@ impl Leader {
 
     /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
     /// models, one `Leader` does these, and each loaded model has another for its placement.
-    pub fn step_membership(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Vec<Effect> {
-        let incompatible = &context.incompatible;
+    pub(crate) fn decide_membership(&mut self, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
+        let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up(), now);
         self.down_since.update(&(&facts.down() - incompatible), now);
         let awaited = facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
@@ -208,9 +191,9 @@ impl Leader {
         self.awaited_since.longer_than(AWAITED_FOR, now).into_iter().map(Effect::Forget).chain([voters]).collect()
     }
 
-    fn note_slowed(&mut self, context: &MeshContext, now: Instant) {
-        let loaded = context.compute.iter().filter(|(_, left)| **left < SLOWED_BELOW).map(|(node, _)| node);
-        let busy = context.allowances.iter().filter(|(_, allowance)| allowance.busy).map(|(node, _)| node);
+    fn note_slowed(&mut self, facts: &PlanFacts, now: Instant) {
+        let loaded = facts.compute.iter().filter(|(_, left)| **left < SLOWED_BELOW).map(|(node, _)| node);
+        let busy = facts.allowances.iter().filter(|(_, allowance)| allowance.busy).map(|(node, _)| node);
         let paging = self.target.iter().flat_map(|target| {
             target.plan.paged_bytes.keys().filter(|node| !target.full.paged_bytes.contains_key(node))
         });
@@ -219,7 +202,7 @@ impl Leader {
     }
 
     /// Plans with the homes' latest reports from now on, if they are news.
-    fn take_reports(&mut self, facts: &MeshFacts, now: Instant) {
+    fn take_reports(&mut self, facts: &PlanFacts, now: Instant) {
         let mut reports = BTreeMap::clone(&facts.reports);
         // A loaded node looks slow and distant. Shedding deals with that, and the plan for the full budgets must not.
         for &slowed in self.slowed.keys() {
@@ -247,17 +230,17 @@ impl Leader {
 }
 
 /// The record that the deployed plan stands for the present offers, unless the log has it or an offer is still to come.
-fn considered(facts: &MeshFacts, context: &MeshContext, unavailable: &Unavailable) -> Option<Update> {
+fn considered(facts: &PlanFacts, unavailable: &Unavailable) -> Option<Update> {
     let (_, model) = facts.served()?;
-    let deployment = context.extensions.deployment(model.id);
-    facts.placement_of(model.id).filter(|_| deployment.pending.is_none())?;
-    context.candidates(facts, model, &unavailable.all(), facts.state.precisions)?;
-    let (out, down) = (&unavailable.gone | &context.without_share(facts), facts.down());
+    let deployment = facts.state.deployment(model.id);
+    facts.state.placement_of(model.id).filter(|_| deployment.pending.is_none())?;
+    facts.candidates(model, &unavailable.all(), facts.state.precision().bounds)?;
+    let (out, down) = (&unavailable.gone | &facts.without_share(), facts.down());
     let offered = |node: &NodeId| match down.contains(node) {
         true => deployment.considered.get(node).copied(),
         false => facts
             .offer(*node)
-            .filter(|offer| offer.trunk.is_some() || context.stage_offers.contains_key(node))
+            .filter(|offer| offer.trunk.is_some() || facts.stage_offers.contains_key(node))
             .map(|offer| offer.memory_bytes),
     };
     let members = facts.state.members.keys().filter(|node| !out.contains(node));

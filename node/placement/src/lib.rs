@@ -56,6 +56,7 @@ mod usage;
 
 pub use admission::{Admission, Counts, Duty, Residence, Ticket, Turn};
 pub use budget::speed_report::SpeedReport;
+pub use compat::facts::{MeshContext, MeshFacts, can_hold, can_spare, model_to_serve};
 pub use cost::evidence::Evidence;
 pub use cost::queueing::Load;
 pub use cost::report::{HomeReport, WayReport};
@@ -65,11 +66,8 @@ pub use experts::assign::assign_precisions;
 pub use experts::loss::ExpectedLoss;
 pub use experts::planner::{Shortfall, plan};
 pub use experts::safe_step::next_safe_step;
-pub use facts::context::MeshContext;
 pub use facts::governor::{Allowance, Governor};
-pub use facts::inputs::{
-    Liveness, MemberFacts, MeshFacts, ModelFacts, Unplaceable, can_hold, can_spare, model_to_serve,
-};
+pub use facts::inputs::{Liveness, MemberFacts, ModelFacts, Unplaceable};
 pub use facts::since::Since;
 pub use leader::flips::Flips;
 pub use leader::unavailable::{Unavailable, restore_coverage};

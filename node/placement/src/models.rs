@@ -14,7 +14,7 @@
 
 mod demand;
 mod division;
-mod facts;
+pub(crate) mod facts;
 mod needs;
 mod node_budget;
 pub(crate) mod outlook;
@@ -23,8 +23,9 @@ mod planner;
 mod round;
 mod shortage;
 
+pub use crate::compat::models::Facts;
 pub use demand::Demand;
-pub use facts::{Facts, NodeFacts};
+pub use facts::NodeFacts;
 pub use node_budget::NodeBudget;
 pub use planner::{ModelPlanner, Step};
 pub use shortage::{Shortage, Unloadable};

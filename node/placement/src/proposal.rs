@@ -19,8 +19,7 @@ use self::prefill::Prefill;
 use crate::budget::ModelSizes;
 use crate::cost::predict::Prediction;
 use crate::cost::tradeoffs::Outlook;
-use crate::facts::context::MeshContext;
-use crate::facts::inputs::{MeshFacts, evidence, why_unobtainable};
+use crate::facts::inputs::{PlanFacts, evidence, why_unobtainable};
 use crate::plan::{Current, assignment, fetch_bytes};
 use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
@@ -123,57 +122,30 @@ impl Proposal {
         asked.clone().map(|home| home.answer_s).sum::<f64>() / asked.count() as f64
     }
 
-    /// Plans with the members that are up. Placements are judged by the tokens of the `trace`, if there is one, and for so many `answers` at a
-    /// time, or as many as there were lately.
-    ///
-    /// # Errors
-    /// Why there is nothing to plan with yet, in words; or that the trace is another model's.
-    pub fn of(facts: &MeshFacts, trace: Option<&RouteTrace>, answers: Option<f64>) -> Result<Self, String> {
-        Self::with_context(facts, &MeshContext::default(), trace, answers)
-    }
-
-    /// Like [`Self::of`], with the mesh's settings, live routing counts and outside load.
-    ///
-    /// # Errors
-    /// As for [`Self::of`].
-    pub fn with_context(
-        facts: &MeshFacts,
-        context: &MeshContext,
-        trace: Option<&RouteTrace>,
-        answers: Option<f64>,
-    ) -> Result<Self, String> {
-        Self::with_stages(facts, context, trace, answers, None).map(|(proposal, _)| proposal)
-    }
-
-    /// Like [`Self::with_context`], with the stages and routes. `split` replaces the mesh's setting.
-    ///
-    /// # Errors
-    /// As for [`Self::of`].
-    pub fn with_stages(
-        facts: &MeshFacts,
-        context: &MeshContext,
+    /// Plans with the members that are up. Placements are judged by the tokens of the `trace`, and for so many `answers` at a time,
+    /// or else by recent traffic. `split` replaces the mesh's setting.
+    pub(crate) fn plan(
+        facts: &PlanFacts,
         trace: Option<&RouteTrace>,
         answers: Option<f64>,
         split: Option<Split>,
     ) -> Result<(Self, PipelinePlan), String> {
-        let (registered, model) = facts.served().ok_or(NO_MODEL)?;
-        let split = split.unwrap_or(context.extensions.split);
-        let whole =
-            || Self::without_stages(facts, context, trace, answers).map(|whole| (whole, PipelinePlan::whole(split)));
-        if !context.has_stages() || split == Split::Experts {
+        let (_, model) = facts.served().ok_or(NO_MODEL)?;
+        let split = split.unwrap_or(facts.state.settings.split);
+        let whole = || Self::without_stages(facts, trace, answers).map(|whole| (whole, PipelinePlan::whole(split)));
+        if !facts.has_stages() || split == Split::Experts {
             return whole();
         }
         trace.map(|trace| traffic_of(trace, &model.sizes)).transpose()?;
-        let resources = context.resources(facts, model, &facts.down(), facts.state.precisions).ok_or(NO_BUDGETS)?;
-        let loss = context.expected_loss(model.id, registered, &facts.state);
-        let mut input = context.stage_input(facts, model, &resources, &loss, &facts.reports);
+        let resources = facts.resources(model, &facts.down(), facts.state.precision().bounds).ok_or(NO_BUDGETS)?;
+        let loss = facts.expected_loss();
+        let mut input = facts.stage_input(model, &resources, &loss, &facts.reports);
         input.split = split;
-        match input.clone().levelled().decide_under(&context.pressure(&resources.devices)).map(|decision| decision.mode)
-        {
+        match input.clone().levelled().decide_under(&facts.pressure(&resources.devices)).map(|decision| decision.mode) {
             Ok(Mode::Whole) => whole(),
             Ok(Mode::Staged(plan)) => {
-                let stages = context.extensions.deployment(model.id).stages.clone();
-                let replicas = facts.placement_of(model.id).map(|placed| assignment(&placed.replicas));
+                let stages = facts.state.deployment(model.id).stages.clone();
+                let replicas = facts.state.placement_of(model.id).map(|placed| assignment(&placed.replicas));
                 let name = |node| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
                 let deployed = Layout::new(stages, replicas.unwrap_or_default());
                 let (mut staged, pipeline) = pipeline::describe(&input, &plan, &deployed, name);
@@ -191,24 +163,19 @@ impl Proposal {
             Err(no_chain) => {
                 let (whole, pipeline) = whole()?;
                 let problem = whole.problem.filter(|_| !whole.homes.is_empty());
-                let problem = problem.or_else(|| Some(context.explain(model, no_chain.to_string())));
+                let problem = problem.or_else(|| Some(facts.explain(model, no_chain.to_string())));
                 Ok((Self { problem, ..whole }, pipeline))
             }
         }
     }
 
-    fn without_stages(
-        facts: &MeshFacts,
-        context: &MeshContext,
-        trace: Option<&RouteTrace>,
-        answers: Option<f64>,
-    ) -> Result<Self, String> {
+    fn without_stages(facts: &PlanFacts, trace: Option<&RouteTrace>, answers: Option<f64>) -> Result<Self, String> {
         let (registered, model) = facts.served().ok_or(NO_MODEL)?;
         let gone = facts.down();
-        let candidates = context.candidates(facts, model, &gone, facts.state.precisions).ok_or(NO_BUDGETS)?;
-        let experts = context.plannable(model.id, facts.experts(model, &gone), &facts.state);
+        let candidates = facts.candidates(model, &gone, facts.state.precision().bounds).ok_or(NO_BUDGETS)?;
+        let experts = facts.plannable(facts.experts(model, &gone));
         let nothing = Current::new();
-        let placement = facts.placement_of(model.id);
+        let placement = facts.state.placement_of(model.id);
         let current = placement.map_or(&nothing, |placement| &placement.replicas);
         let holders = current.values().flat_map(BTreeMap::keys).copied();
         let homes = facts.trunk_bytes(model, holders.chain(candidates.iter().map(|candidate| candidate.node)));
@@ -226,7 +193,7 @@ impl Proposal {
             None => JudgedBy::ImportedText,
         };
         let name = |node: NodeId| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
-        let loss = context.expected_loss(model.id, registered, &facts.state);
+        let loss = facts.expected_loss();
         let input = PlannerInput {
             experts: &experts,
             candidates: &candidates,
@@ -234,12 +201,12 @@ impl Proposal {
             loss: &loss,
             evidence: &evidence,
             homes: &homes,
-            preference: facts.state.preference,
-            replicas: context.extensions.replicas(),
+            preference: facts.state.precision().preference,
+            replicas: facts.state.settings.replicas(),
         };
-        let mut proposal = Self::under_load(&input, &context.loads(facts, model, &candidates), name, judged_by);
+        let mut proposal = Self::under_load(&input, &facts.loads(model, &candidates), name, judged_by);
         let measured = homes.keys().filter_map(|&node| {
-            let speed = context.speed(facts, model, Slot::new(node, 0), &facts.reports);
+            let speed = facts.speed(model, Slot::new(node, 0), &facts.reports);
             let trunk = facts.offer(node).and_then(|offer| offer.trunk).unwrap_or(Precision::Exact);
             speed.is_measured.then_some((node, (speed, trunk)))
         });
@@ -252,7 +219,7 @@ impl Proposal {
         if proposal.problem.is_some() {
             proposal.problem = why_unobtainable(model, &experts, &candidates)
                 .or(proposal.problem)
-                .map(|why| context.explain(model, why));
+                .map(|why| facts.explain(model, why));
         }
         Ok(proposal)
     }

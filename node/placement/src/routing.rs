@@ -13,7 +13,8 @@ mod tracker;
 use std::collections::BTreeMap;
 
 use coel_common::routed::RoutedRows;
-use coel_store::{Extensions, Model, ModelId};
+use coel_store::ModelId;
+use coel_store::internal::ModelRecord;
 use serde::{Deserialize, Serialize};
 
 pub use tracker::RoutingTracker;
@@ -59,17 +60,17 @@ pub struct RoutingWindow {
 }
 
 impl RoutingBase {
-    /// The base of the model `id`, which was `registered` so.
-    pub fn new(id: ModelId, registered: &Model, extensions: &Extensions) -> Self {
-        let committed = extensions.routing_checkpoints.get(&id).or(extensions.routing.get(&id));
+    /// The base of the model `id`.
+    pub(crate) fn of(id: ModelId, record: &ModelRecord) -> Self {
+        let registered = &record.registration;
+        let committed = record.routing_checkpoint.as_deref().or(record.routing.as_deref());
         let counts = committed.filter(|counts| same_shape(counts, &registered.popularity));
         let counts = counts.unwrap_or(&registered.popularity);
-        let energy = extensions.details.get(&id).map(|details| &details.gate_energy);
         Self {
             id: BaseId(id, hash(counts)),
             shares: normalized(counts),
             imported: normalized(&registered.popularity),
-            gates: energy.and_then(|energy| mean_gates(energy, &registered.popularity)),
+            gates: mean_gates(&record.details.gate_energy, &registered.popularity),
         }
     }
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coel_store::internal::MeshState;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobId, Blobs, Extensions, Manifest, ModelId};
+use coel_store::{BlobId, Blobs, Manifest, ModelId};
 
 use super::registry::{ModelRegistry, held_manifest};
 
@@ -20,10 +21,10 @@ pub(crate) struct UsedBlobs {
 }
 
 impl UsedBlobs {
-    /// The blobs of `models`, whose adapters `extensions` lists. Reads files.
+    /// The blobs of `models`, whose adapters `state` lists. Reads files.
     pub fn of(
         models: impl IntoIterator<Item = ModelId>,
-        extensions: &Extensions,
+        state: &MeshState,
         blobs: &Blobs,
         registry: Option<&ModelRegistry>,
     ) -> Self {
@@ -34,7 +35,7 @@ impl UsedBlobs {
                 Some(manifest) => used.ids.extend(manifest.blobs().map(|blob| blob.id)),
                 None => used.unknown = Some(model),
             }
-            for version in extensions.deployment(model).adapters.values().flatten() {
+            for version in state.deployment(model).adapters.values().flatten() {
                 used.ids.insert(version.manifest);
                 match adapter_layers(version.manifest, blobs) {
                     Some(layers) => used.ids.extend(layers),

@@ -11,10 +11,9 @@ use std::sync::{Arc, OnceLock};
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::{ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
+use coel_store::internal::MeshState;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{
-    BlobEntry, BlobId, Blobs, CHUNK_BYTES, Extensions, Manifest, Model, ModelId, Precision, replace_file,
-};
+use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelId, Precision, replace_file};
 use tokio::sync::{Mutex, watch};
 
 use crate::budget::ModelSizes;
@@ -96,7 +95,7 @@ pub struct ModelRegistry {
     /// The extra files that each entry was built with. Importing a model again can change them.
     extra_files: Arc<Mutex<BTreeMap<ModelId, ExtraFiles>>>,
     /// Where the log publishes the extra files, once it is open.
-    extensions: Arc<OnceLock<watch::Receiver<Arc<Extensions>>>>,
+    state: Arc<OnceLock<watch::Receiver<Arc<MeshState>>>>,
     /// Held while a model's files are read, so that its tokenizer is built once.
     reading: Arc<Mutex<BTreeMap<ModelId, Arc<Mutex<()>>>>>,
     data_dir: Option<PathBuf>,
@@ -110,7 +109,7 @@ impl ModelRegistry {
             blobs,
             models: Arc::default(),
             extra_files: Arc::default(),
-            extensions: Arc::default(),
+            state: Arc::default(),
             reading: Arc::default(),
             data_dir: None,
         }
@@ -123,8 +122,8 @@ impl ModelRegistry {
     }
 
     /// Takes the extra files of registered models from this log. Only the first call has an effect.
-    pub(crate) fn follow(&self, extensions: watch::Receiver<Arc<Extensions>>) {
-        self.extensions.get_or_init(|| extensions);
+    pub(crate) fn follow(&self, state: watch::Receiver<Arc<MeshState>>) {
+        self.state.get_or_init(|| state);
     }
 
     /// The model, if it is known already.
@@ -192,9 +191,8 @@ impl ModelRegistry {
         registered: &Model,
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
-        let extensions = self.extensions.get().map(|extensions| extensions.borrow().clone()).unwrap_or_default();
-        let none = ExtraFiles::new();
-        let extra = extensions.details.get(&id).map_or(&none, |details| &details.files);
+        let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
+        let extra = &state.record(id).details.files;
         self.obtain_with(id, registered, extra, sources).await
     }
 

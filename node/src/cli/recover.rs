@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::path::Path;
 
-use coel_store::{LogEnd, NodeId, Recovery, State, drop_ballast};
+use coel_store::internal::MeshState;
+use coel_store::internal::Recovery;
+use coel_store::{LogEnd, NodeId, drop_ballast};
 
 use super::{Failure, console};
 use crate::base::ids;
@@ -36,10 +38,10 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
 }
 
 /// What would be done with the mesh in `state`.
-fn description(state: &State, node: NodeId, last: LogEnd) -> String {
+fn description(state: &MeshState, node: NodeId, last: LogEnd) -> String {
     let others = state.members.iter().filter(|(other, _)| **other != node);
     let others: Vec<_> = others.map(|(id, member)| format!("{} (node {id})", member.name)).collect();
-    let models: Vec<_> = state.models.values().map(|model| model.name.as_str()).collect();
+    let models: Vec<_> = state.registrations().map(|(_, model)| model.name.as_str()).collect();
     let list = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     format!(
         "Mesh {} continues as a new mesh, with this node (node {node}) as its only member.\n\

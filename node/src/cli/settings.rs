@@ -2,7 +2,8 @@
 
 use std::io::Write;
 
-use coel_store::{Bounds, Extensions, Preference};
+use coel_store::internal::REPLICAS_MAX;
+use coel_store::{Bounds, Preference};
 use serde::Serialize;
 use serde_json::json;
 
@@ -108,6 +109,6 @@ async fn send(scope: Scope<'_>, request: SettingsRequest) -> Result<MeshSettings
 }
 
 fn replica_count(text: &str) -> Result<u8, String> {
-    let count = text.parse().ok().filter(|count| (1..=Extensions::REPLICAS_MAX).contains(count));
-    count.ok_or_else(|| format!("the number of replicas must be between 1 and {}", Extensions::REPLICAS_MAX))
+    let count = text.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count));
+    count.ok_or_else(|| format!("the number of replicas must be between 1 and {}", REPLICAS_MAX))
 }

@@ -76,7 +76,7 @@ pub(super) async fn handle(
         AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await?),
         AdapterRequest::Model => {
             let config = registry.meta.manifest.file("config.json").ok_or("the model has no config.json")?;
-            let sources = node.view.sources(&node.view.state(), registry.meta.id, None);
+            let sources = node.view.blob_sources(&node.view.mesh(), registry.meta.id, None);
             let text = node.importer.fetcher.obtain("the file config.json", config, &sources).await;
             json!(text.map_err(|error| error.to_string())?)
         }
@@ -92,9 +92,9 @@ pub(super) async fn handle(
 
 /// Refuses the name of an adapter that the view's model lacks and another model has.
 fn check_model(view: &MeshView, name: &str) -> Result<(), String> {
-    let log = view.log().unscoped().replicated().borrow().clone();
-    let has_it = |id: ModelId| log.extensions.deployment(id).adapters.contains_key(name);
-    match log.state.models.iter().find(|(id, _)| has_it(**id)) {
+    let log = view.unscoped().mesh();
+    let has_it = |id: ModelId| log.deployment(id).adapters.contains_key(name);
+    match log.registrations().find(|(id, _)| has_it(*id)) {
         Some((_, other)) if view.model().is_some_and(|own| !has_it(own)) => {
             Err(format!("the adapter '{name}' belongs to the model '{}'; select that with --model", other.name))
         }
@@ -106,8 +106,8 @@ fn check_model(view: &MeshView, name: &str) -> Result<(), String> {
 pub(super) async fn list_all(models: &[CommandHandles]) -> Result<Value, String> {
     let mut all = Vec::new();
     for model in models {
-        let extensions = model.view.extensions();
-        if model.view.model().is_none_or(|id| !extensions.deployment(id).adapters.is_empty()) {
+        let state = model.view.mesh();
+        if model.view.model().is_none_or(|id| !state.deployment(id).adapters.is_empty()) {
             let registry = model.status.loaded.adapters().registry().map_err(|error| error.to_string())?;
             all.extend(registry.list(None).await?);
         }

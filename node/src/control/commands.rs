@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coel_cloud::Waits;
+use coel_store::internal::MeshState;
 use coel_store::{
-    BlobId, Bounds, Command, ExpertId, Invite, NodeId, NodeLabels, Precision, Preference, Refusal, State, TokenHash,
+    BlobId, Bounds, Command, ExpertId, Invite, NodeId, NodeLabels, Precision, Preference, Refusal, TokenHash,
 };
 use data_encoding::HEXLOWER;
 use serde_json::Value;
@@ -19,6 +20,8 @@ use super::leave::{leave, resident};
 use super::plan::plan;
 use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, models, settings, weights};
 use crate::base::lifecycle::Lifecycle;
+pub use crate::compat::tasks::converse;
+pub use crate::compat::views::member_named;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::PartStore;
 use crate::deployment::{Deployment, Deployments};
@@ -32,8 +35,8 @@ use crate::mesh::reports::OwnMeasurements;
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
 use crate::monitor::status::StatusView;
+use crate::placement::Unplaceable;
 use crate::placement::models::Unloadable;
-use crate::placement::{Unplaceable, model_to_serve};
 use crate::training::Training;
 
 /// Pause before the mesh is asked again to let this node go.
@@ -86,12 +89,7 @@ impl CommandHandles {
     }
 }
 
-/// Answers one conversation.
-pub async fn converse(conversation: Conversation, node: CommandHandles) {
-    converse_with(conversation, node, None, None).await;
-}
-
-/// Like [`converse`], on a node that has several models and assists `coel train`. `node` is then not scoped to a model.
+/// Answers one conversation. With `deployments`, `node` is not scoped to a model.
 pub(crate) async fn converse_with(
     mut conversation: Conversation,
     mut node: CommandHandles,
@@ -113,7 +111,7 @@ pub(crate) async fn converse_with(
         }
         Incoming::Adapter(request) => {
             let reply = match request {
-                AdapterRequest::List { only: None } if asked.is_none() && node.view.state().models.len() > 1 => {
+                AdapterRequest::List { only: None } if asked.is_none() && node.view.mesh().models.len() > 1 => {
                     adapters::list_all(&node.of_each_model(deployments)).await
                 }
                 request => async { adapters::handle(&mut conversation, &scoped()?, request).await }.await,
@@ -140,7 +138,7 @@ pub(crate) async fn converse_with(
         },
         Request::Invite { uses, ttl_s } => invite(&node.view, uses, ttl_s).await.and_then(|line| json(&line)),
         Request::Clocks => json(&clock_offsets(&node.view).await),
-        Request::Invites => json(&invites(&node.view.state(), now_ms())),
+        Request::Invites => json(&invites(&node.view.mesh(), now_ms())),
         Request::Revoke { invite } => revoke(&node.view, &invite).await.and_then(|()| json(&())),
         Request::Import { dir, name } => {
             tell_progress(&mut conversation, Waits::none(), |note| import(&node.importer, &dir, name, note)).await
@@ -212,7 +210,7 @@ async fn see_to_weights(
     let asked = conversation.model.clone();
     let work = async {
         match (deployments, asked) {
-            (None, _) => weights::run(&weights::Stock::of(node).await?, task, &talk).await,
+            (None, _) => weights::run_one(&weights::stock::Stock::of(node).await?, task, &talk).await,
             (Some(deployments), None) => weights::run_all(node, deployments, task, &talk).await,
             (Some(_), asked) => weights::run_only(&node.of_model(deployments, asked.as_deref())?, task, &talk).await,
         }
@@ -252,8 +250,8 @@ pub(super) async fn propose(view: &MeshView, command: Command) -> Result<(), Str
 
 /// Places what a measurement wants to have placed.
 async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Result<(), String> {
-    let state = view.state();
-    let (model, _) = model_to_serve(&state).ok_or("no model is registered")?;
+    let state = view.mesh();
+    let model = state.default.ok_or("no model is registered")?;
     let hosts = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| (node, Precision::Exact)).collect();
     let replicas = replicas.into_iter().map(|(expert, nodes)| (expert, hosts(nodes))).collect();
     view.hold_placement(true);
@@ -272,14 +270,14 @@ pub(super) fn check_quorum(view: &MeshView) -> Result<(), String> {
 /// Removes a member that is down for good.
 async fn forget(view: &MeshView, name: &str) -> Result<(), String> {
     check_quorum(view)?;
-    let node = to_forget(&view.state(), view.node(), &view.unreachable(), name)?;
+    let node = to_forget(&view.mesh(), view.node(), &view.unreachable(), name)?;
     propose(view, Command::Forget { node }).await
 }
 
 /// Removes a member, whether it is up or not.
 async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
     check_quorum(view)?;
-    match member_named(&view.state(), name)? {
+    match find_member(&view.mesh(), name)? {
         node if node == view.node() => Err("this node cannot kick itself; `coel leave` leaves the mesh".into()),
         node => {
             let_go(view, &Command::Kick { node }).await?;
@@ -301,7 +299,7 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
 }
 
 /// The members that `name` may mean: an id comes before a name.
-fn members_named(state: &State, name: &str) -> BTreeSet<NodeId> {
+fn members_named(state: &MeshState, name: &str) -> BTreeSet<NodeId> {
     let by_id = name.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
     let named = state.members.iter().filter(|(node, member)| NodeLabels::matches(name, **node, &member.name));
     let named = named.map(|(&node, _)| node);
@@ -312,7 +310,7 @@ fn members_named(state: &State, name: &str) -> BTreeSet<NodeId> {
 ///
 /// # Errors
 /// In words, where there is none or there are several.
-pub fn member_named(state: &State, name: &str) -> Result<NodeId, String> {
+pub(crate) fn find_member(state: &MeshState, name: &str) -> Result<NodeId, String> {
     let found = members_named(state, name);
     match found.iter().collect::<Vec<_>>()[..] {
         [] => Err(format!("no member is called '{name}'; `coel status` lists them")),
@@ -328,7 +326,7 @@ fn ambiguous(name: &str, found: &BTreeSet<NodeId>, labels: &NodeLabels) -> Strin
 }
 
 /// The member that `name` means, if it may be forgotten.
-fn to_forget(state: &State, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, String> {
+fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, String> {
     if members_named(state, name).is_empty() {
         let former = state.former.iter().flat_map(|former| &former.members);
         let former = former.map(|(&node, member)| (node, member.name.as_str()));
@@ -341,7 +339,7 @@ fn to_forget(state: &State, own: NodeId, down: &BTreeSet<NodeId>, name: &str) ->
             None => {}
         }
     }
-    match member_named(state, name)? {
+    match find_member(state, name)? {
         node if node == own => Err("this node cannot forget itself; `coel leave` leaves the mesh".into()),
         node if !down.contains(&node) => {
             Err(format!("node {node} is not down; run `coel leave` on it, or stop it and try again"))
@@ -351,7 +349,7 @@ fn to_forget(state: &State, own: NodeId, down: &BTreeSet<NodeId>, name: &str) ->
 }
 
 /// Those that can be used still, the longest valid last, then those that a person ended before their time.
-fn invites(state: &State, now_ms: u64) -> Vec<InviteInfo> {
+fn invites(state: &MeshState, now_ms: u64) -> Vec<InviteInfo> {
     let info = |(token, invite): (&TokenHash, &Invite)| InviteInfo {
         id: invite_id(token),
         uses_left: invite.uses_left,
@@ -370,7 +368,7 @@ fn invite_id(token: &TokenHash) -> String {
 }
 
 /// The invite that a person means by its id or by the line.
-fn invite_named(state: &State, text: &str) -> Result<TokenHash, String> {
+fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, String> {
     let id = crate::config::spelling::unquote(text).to_ascii_lowercase();
     // An invite is a secret even if it is damaged or of another mesh, so only an id is repeated.
     let (found, name) = match text.parse::<InviteLine>() {
@@ -385,7 +383,7 @@ fn invite_named(state: &State, text: &str) -> Result<TokenHash, String> {
 
 async fn revoke(view: &MeshView, text: &str) -> Result<(), String> {
     check_quorum(view)?;
-    let token = invite_named(&view.state(), text)?;
+    let token = invite_named(&view.mesh(), text)?;
     propose(view, Command::Revoke { token }).await
 }
 
@@ -428,13 +426,13 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     check_quorum(view)?;
     settings::check_has_experts(view, settings::DENSE_PRECISION)?;
     settings::check_not_frozen(view, bounds, preference)?;
-    if let Some(model) = view.facts().model {
+    if let Some(model) = view.plan_facts().model {
         model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
     }
     // A model's present share says nothing about what it could be given.
     match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
         Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
-        None => once_known(view, || view.context().can_hold(&view.facts(), bounds)).await?,
+        None => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
     }
     propose(view, Command::Precisions { bounds, preference }).await
 }
@@ -471,7 +469,7 @@ mod tests {
             (TokenHash([3; 32]), invite(1, 9_000, false)),
             (TokenHash([4; 32]), invite(1, 50_000, true)),
         ];
-        let state = State { invites: invites.into(), ..State::default() };
+        let state = MeshState { invites: invites.into(), ..MeshState::default() };
         let listed = super::invites(&state, 10_000);
         assert_eq!(listed.iter().map(|invite| invite.valid_s).collect::<Vec<_>>(), [50, 80, 40]);
         assert_eq!(listed[0].id, "abababab");
@@ -496,7 +494,7 @@ mod tests {
         };
         let members = [(1, "attic"), (2, "cellar"), (3, "cellar"), (4, "2")];
         let members = members.map(|(id, name)| (NodeId(id.into()), member(id, name)));
-        let state = State { members: members.into(), ..State::default() };
+        let state = MeshState { members: members.into(), ..MeshState::default() };
         let down = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3), NodeId(4)]);
         let chosen = |name, down: &BTreeSet<NodeId>| to_forget(&state, NodeId(1), down, name);
         assert_eq!(chosen("2", &down), Ok(NodeId(2)), "an id comes before a name");

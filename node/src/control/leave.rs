@@ -12,7 +12,6 @@ use super::handover::Handover;
 use super::weights;
 use crate::deployment::Deployments;
 use crate::mesh::MeshView;
-use crate::placement::model_to_serve;
 
 /// How long `leave` waits for others to take over what this node holds: a download of all of it.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
@@ -21,17 +20,17 @@ const ANSWERS_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The residency of the view's model, if that is loaded.
 pub(super) fn resident(view: &MeshView) -> Option<Resident> {
-    let log = view.log().replicated().borrow().clone();
-    log.extensions.resident(&log.state, model_to_serve(&log.state)?.0)
+    let log = view.mesh();
+    log.resident(log.default?)
 }
 
 /// Refuses a handover while the placement is frozen for a member on another release.
 fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
-    let (state, extensions) = (view.state(), view.extensions());
+    let state = view.mesh();
     let holds = |&node: &NodeId| {
-        let placement = state.placement.as_ref();
+        let placement = state.placement();
         placement.is_some_and(|placement| {
-            Handover { node, placement, deployment: extensions.deployment(placement.model) }.is_assigned()
+            Handover { node, placement, deployment: state.deployment(placement.model) }.is_assigned()
         })
     };
     match view.other_releases().into_keys().find(holds) {
@@ -45,20 +44,19 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
 
 /// Whether requests for the view's model may pass through this node's layers.
 fn runs_layers(view: &MeshView) -> bool {
-    let (node, state, extensions) = (view.node(), view.state(), view.extensions());
-    let mut placed = state.placement.iter();
-    placed
-        .any(|placement| Handover { node, placement, deployment: extensions.deployment(placement.model) }.runs_layers())
+    let (node, state) = (view.node(), view.mesh());
+    let mut placed = state.placement().into_iter();
+    placed.any(|placement| Handover { node, placement, deployment: state.deployment(placement.model) }.runs_layers())
 }
 
 /// Waits until this node is assigned nothing of the view's model and other nodes run its layers, or until that is unloaded.
 async fn handed_over(view: &MeshView, ran_layers: bool) {
-    let (node, mut changes, mut updates) = (view.node(), view.changes(), view.log().extensions());
+    let (node, mut changes) = (view.node(), view.changes());
     let mut awaits_layers = ran_layers;
     loop {
-        let (state, extensions) = (view.state(), view.extensions());
-        let Some(placement) = state.placement.as_ref().filter(|_| resident(view).is_some()) else { return };
-        let deployment = extensions.deployment(placement.model);
+        let state = view.mesh();
+        let Some(placement) = state.placement().filter(|_| resident(view).is_some()) else { return };
+        let deployment = state.deployment(placement.model);
         let handover = Handover { node, placement, deployment };
         awaits_layers |= handover.runs_layers();
         let layers = view.model_meta(placement.model).map(|meta| meta.config.num_hidden_layers);
@@ -66,11 +64,7 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
         if !handover.is_assigned() && (!awaits_layers || is_covered()) {
             return;
         }
-        let is_running = tokio::select! {
-            is_running = changes.changed() => is_running,
-            updated = updates.changed() => updated.is_ok(),
-        };
-        if !is_running {
+        if !changes.changed().await {
             // The node is stopping, and the next proposal says so.
             return;
         }
@@ -92,10 +86,10 @@ async fn hand_over_last_copies(models: &[CommandHandles]) -> Result<(), String> 
 pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deployments>) -> Result<(), String> {
     let (view, log) = (&handles.view, handles.view.log());
     let node = view.node();
-    if !view.is_caught_up(&view.state()) {
+    if !view.is_member(&view.mesh()) {
         return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
     }
-    if view.state().members.keys().all(|member| *member == node) {
+    if view.mesh().members.keys().all(|member| *member == node) {
         let data = handles.importer.data.display();
         return Err(format!(
             "this is the last node of the mesh. Stop it; `coel join INVITE` takes it to another mesh, with its weights. To end the mesh for \
@@ -108,7 +102,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     for CommandHandles { view, .. } in &models {
         check_not_upgrading(view)?;
         if resident(view).is_some_and(|resident| resident.shares.is_none()) {
-            once_known(view, || view.context().can_spare(&view.facts(), node)).await?;
+            once_known(view, || view.plan_facts().can_spare(node)).await?;
         }
     }
     if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
@@ -132,7 +126,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     hand_over_last_copies(&handles.of_each_model(deployments)).await.inspect_err(|_| handles.answers.open())?;
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {
-        Err(why) if view.state().members.contains_key(&node) => {
+        Err(why) if view.mesh().members.contains_key(&node) => {
             handles.lifecycle.set_leaving(false);
             handles.answers.open();
             return Err(why);

@@ -89,7 +89,7 @@ pub(super) async fn handle(
     request: ModelRequest,
 ) -> Result<Value, String> {
     let (view, asked) = (deployments.view(), conversation.model.clone());
-    if !view.is_caught_up(&view.state()) && !matches!(request, ModelRequest::Identify { .. }) {
+    if !view.is_member(&view.mesh()) && !matches!(request, ModelRequest::Identify { .. }) {
         return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
     }
     view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
@@ -124,7 +124,7 @@ pub(super) async fn handle(
                 return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
             }
             let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
-            let labels = view.state().labels();
+            let labels = view.mesh().labels();
             let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
             json!(Removed {
                 id: id.to_string(),
@@ -144,7 +144,7 @@ pub(super) async fn handle(
         ModelRequest::Alias { alias } => {
             json!(commit(view, Update::Alias { name: alias, model: Some(find()?.0) }).await?)
         }
-        ModelRequest::Unalias { alias } if !view.extensions().aliases.contains_key(&alias) => {
+        ModelRequest::Unalias { alias } if !view.mesh().aliases.contains_key(&alias) => {
             return Err(unknown_alias(&alias));
         }
         ModelRequest::Unalias { alias } => json!(commit(view, Update::Alias { name: alias, model: None }).await?),
@@ -160,7 +160,7 @@ async fn load(
     pin: Option<bool>,
 ) -> Result<(), String> {
     let view = deployments.view();
-    let change = pin.filter(|pinned| *pinned != view.extensions().pinned.contains(&model));
+    let change = pin.filter(|pinned| *pinned != view.mesh().record(model).pinned);
     if let Some(pinned) = change {
         commit(view, Update::Pin { model, pinned }).await?;
     }
@@ -197,7 +197,7 @@ async fn with_progress<T>(
             _ = period.tick() => {}
         }
         let model = deployment.summary();
-        let is_registered = deployment.model.is_some_and(|id| deployment.view.state().models.contains_key(&id));
+        let is_registered = deployment.model.is_some_and(|id| deployment.view.mesh().models.contains_key(&id));
         let now = Some((is_registered, model.state, model.bytes_held));
         if last != now {
             (last, since, explained) = (now, Instant::now(), false);

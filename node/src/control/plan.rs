@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::tools::trace::RouteTrace;
+use coel_placement::internal::PlanFacts;
 use coel_store::{NodeId, Split};
 use serde_json::{Value, json};
 
@@ -11,10 +12,9 @@ use super::commands::CommandHandles;
 use super::leave::resident;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
-use crate::mesh::leader::planning_context;
 use crate::mesh::reports::gather;
 use crate::monitor::status::Extended;
-use crate::placement::{Liveness, Machine, MeshFacts, PipelinePlan, Proposal};
+use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
 
 /// What the planner would do with the model of `node`.
 pub(super) async fn plan(
@@ -31,8 +31,8 @@ pub(super) async fn plan(
         if is_unloaded {
             return if_loaded_alone(&view, trace.as_ref(), answers, split);
         }
-        let facts = MeshFacts { reports, ..view.facts() };
-        Proposal::with_stages(&facts, &planning_context(&view), trace.as_ref(), answers, split)
+        let facts = PlanFacts { reports, ..view.plan_facts() };
+        coel_placement::internal::proposal(&view.for_planning(facts.clone()), trace.as_ref(), answers, split)
     });
     let (proposal, pipeline) = planned.await?;
     let plan = Extended { base: node.status.plan(proposal), extra: json!({ "pipeline": pipeline }) };
@@ -46,10 +46,10 @@ fn if_loaded_alone(
     answers: Option<f64>,
     split: Option<Split>,
 ) -> Result<(Proposal, PipelinePlan), String> {
-    let (inputs, facts, round_trips_us) = (view.model_inputs(), view.facts(), view.round_trips_us());
+    let (inputs, facts, round_trips_us) = (view.model_inputs(), view.plan_facts(), view.round_trips_us());
     let model =
         facts.model.as_ref().ok_or("this node does not have the model's manifest yet; try again in a moment")?;
-    let name = facts.state.models.get(&model.id).map_or("the model", |model| model.name.as_str());
+    let name = facts.state.registration(model.id).map_or("the model", |model| model.name.as_str());
     let up = inputs.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Down);
     let machines = up.filter_map(|(&node, known)| {
         let member = facts.state.members.get(&node).filter(|member| !member.leaving)?;
@@ -57,7 +57,7 @@ fn if_loaded_alone(
         let speed = facts.members.get(&node).and_then(|member| member.offer.as_ref()?.speed);
         let mut limits = budget.limits(budget.memory_bytes);
         limits.experts =
-            Some(facts.state.precisions).filter(|set| *set != Default::default()).unwrap_or(limits.experts);
+            Some(facts.state.precision().bounds).filter(|set| *set != Default::default()).unwrap_or(limits.experts);
         let (bytes_s, ping_us) = (speed.map(|speed| speed.bytes_s as f64), round_trips_us.get(&node).copied());
         Some((node, Machine { name: member.name.clone(), limits, bytes_s, ping_us, link_bytes_s: None }))
     });
@@ -65,7 +65,7 @@ fn if_loaded_alone(
     if machines.is_empty() {
         return Err("no node that is up offers memory".into());
     }
-    let (answers, split) = (answers.unwrap_or(1.0), split.unwrap_or(view.extensions().split));
+    let (answers, split) = (answers.unwrap_or(1.0), split.unwrap_or(view.mesh().settings.split));
     let (mut proposal, mut pipeline) =
         Proposal::for_machines_with_stages(name, &model.sizes, &machines, trace, answers, split)?;
     // The plan numbers its machines from 1. Without stages, it may have skipped those that cannot hold the trunk.

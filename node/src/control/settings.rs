@@ -1,11 +1,12 @@
-//! Control requests for the mesh settings that are stored in the log's extensions.
+//! Control requests for the mesh settings that are stored in the log.
 //!
 //! [`Request`](super::Request) is an exhaustive public enum, so these have their own type. They share its socket and its
 //! `do` tag.
 
 use std::time::Duration;
 
-use coel_store::{Bounds, Extensions, Preference, Update};
+use coel_store::internal::MeshState;
+use coel_store::{Bounds, Preference, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -50,17 +51,17 @@ pub struct MeshSettings {
 pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<MeshSettings, String> {
     let mut settings = current(view);
     match request {
-        SettingsRequest::Settings if !view.is_caught_up(&view.state()) => {
+        SettingsRequest::Settings if !view.is_member(&view.mesh()) => {
             return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
         }
         SettingsRequest::Settings => {}
         SettingsRequest::Replicas { count } => {
-            commit(view, Update::Replicas(count), |now| now.replicas == Some(count)).await?;
+            commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
             settings.replicas = count.into();
         }
         SettingsRequest::Freeze { frozen } => {
             check_has_experts(view, DENSE_PRECISION)?;
-            commit(view, Update::Freeze(frozen), |now| now.frozen.is_some() == frozen).await?;
+            commit(view, Update::Freeze(frozen), |now| now.precision().frozen.is_some() == frozen).await?;
             settings.frozen = frozen;
         }
     }
@@ -68,26 +69,30 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
 }
 
 fn current(view: &MeshView) -> MeshSettings {
-    let (facts, extensions) = (view.facts(), view.extensions());
+    let (facts, state) = (view.plan_facts(), view.mesh());
     let stores_only =
         |node| facts.members.get(node).and_then(|member| member.offer.as_ref()).is_some_and(|offer| offer.store_only);
     let hosts = facts.state.members.iter().filter(|(node, member)| !member.leaving && !stores_only(*node));
-    MeshSettings { replicas: extensions.replicas(), nodes: hosts.count(), frozen: extensions.frozen.is_some() }
+    MeshSettings {
+        replicas: state.settings.replicas(),
+        nodes: hosts.count(),
+        frozen: state.precision().frozen.is_some(),
+    }
 }
 
 /// Commits the update and waits until this node has applied it, so that the user's next command sees it.
-async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&Extensions) -> bool) -> Result<(), String> {
+async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState) -> bool) -> Result<(), String> {
     view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
     view.update_for_person(update).await.map_err(|error| error.to_string())?;
-    let mut extensions = view.log().extensions();
+    let mut state = view.watch_mesh();
     // The update is committed whether or not this wait succeeds.
-    let _ = timeout(APPLY_TIMEOUT, extensions.wait_for(|now| is_applied(now))).await;
+    let _ = timeout(APPLY_TIMEOUT, state.wait_for(|now| is_applied(now))).await;
     Ok(())
 }
 
 /// Refuses a setting for experts where the model is dense, and says what applies `instead`.
 pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> Result<(), String> {
-    match view.facts().model.is_some_and(|model| model.sizes.is_dense()) {
+    match view.plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
         true => Err(format!("this setting is for experts, and the model is dense: {instead}")),
         false => Ok(()),
     }
@@ -95,8 +100,10 @@ pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> Result<(), St
 
 /// Refuses a change of the precision settings while the assignment is frozen, because it could not take effect.
 pub(super) fn check_not_frozen(view: &MeshView, bounds: Bounds, preference: Preference) -> Result<(), String> {
-    let state = view.state();
-    if view.extensions().frozen.is_some() && (state.precisions, state.preference) != (bounds, preference) {
+    let state = view.mesh();
+    if view.mesh().precision().frozen.is_some()
+        && (state.precision().bounds, state.precision().preference) != (bounds, preference)
+    {
         return Err("the precision assignment is frozen; run `coel model precision --unfreeze` first".into());
     }
     Ok(())

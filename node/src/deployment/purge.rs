@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::{BlobId, Blobs, ModelId, Removed, Replicated, Update};
+use coel_store::internal::MeshState;
+use coel_store::{BlobId, Blobs, ModelId, Removed, Update};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -49,20 +50,20 @@ pub(crate) async fn follow(node: PurgeHandles) {
     std::future::pending().await
 }
 
-fn is_pending(log: &Replicated, model: ModelId, removal: u64) -> bool {
-    log.extensions.removed.get(&model).is_some_and(|removed| removed.number == removal)
+fn is_pending(log: &MeshState, model: ModelId, removal: u64) -> bool {
+    log.removed.get(&model).is_some_and(|removed| removed.number == removal)
 }
 
 impl PurgeHandles {
-    fn log(&self) -> Replicated {
-        self.deployments.view().log().replicated().borrow().clone()
+    fn log(&self) -> Arc<MeshState> {
+        self.deployments.view().mesh()
     }
 
     async fn purge_removed(&self) {
         let view = self.deployments.view();
-        let (mut log, node) = (view.log().replicated(), view.node());
-        let due = |log: &Replicated| -> Vec<(ModelId, Removed)> {
-            let removed = log.extensions.removed.iter().filter(|_| log.state.members.contains_key(&node));
+        let (mut log, node) = (view.watch_mesh(), view.node());
+        let due = |log: &MeshState| -> Vec<(ModelId, Removed)> {
+            let removed = log.removed.iter().filter(|_| log.members.contains_key(&node));
             removed.filter(|(_, removed)| removed.awaits(node)).map(|(id, removed)| (*id, removed.clone())).collect()
         };
         let numbers = |due: &[(ModelId, Removed)]| due.iter().map(|(_, removed)| removed.number).collect::<Vec<_>>();
@@ -110,12 +111,11 @@ impl PurgeHandles {
         Ok(())
     }
 
-    fn delete(&self, model: ModelId, log: &Replicated) -> Result<(), String> {
-        let removed = &log.extensions.removed[&model];
+    fn delete(&self, model: ModelId, log: &MeshState) -> Result<(), String> {
+        let removed = &log.removed[&model];
         let check_current = || {
             let now = self.log();
-            let is_same =
-                is_pending(&now, model, removed.number) && now.state.models.keys().eq(log.state.models.keys());
+            let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
             is_same.then_some(()).ok_or("the mesh's models have changed")
         };
         let manifest = manifest_of(model, &self.blobs, Some(&self.registry));
@@ -123,9 +123,9 @@ impl PurgeHandles {
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
         let contents: BTreeSet<_> = weights.chain(layers).collect();
         let manifests: BTreeSet<_> = removed.adapters.iter().copied().chain([BlobId(model.0)]).collect();
-        let used = UsedBlobs::of(log.state.models.keys().copied(), &log.extensions, &self.blobs, Some(&self.registry));
+        let used = UsedBlobs::of(log.models.keys().copied(), log, &self.blobs, Some(&self.registry));
         if let Some(other) = used.unknown.filter(|_| !contents.is_empty()) {
-            let name = &log.state.models[&other].name;
+            let name = &log.models[&other].registration.name;
             return Err(format!("it may share weights with '{name}', whose manifest has not reached this node"));
         }
         for blobs in [contents, manifests] {
@@ -157,7 +157,7 @@ impl PurgeHandles {
 
     /// Deletes the unfinished parts of interrupted pulls whenever a model is registered: another node has finished them.
     async fn drop_drafts(&self) {
-        let mut state = self.deployments.view().log().state();
+        let mut state = self.deployments.view().watch_mesh();
         let mut known: BTreeSet<_> = state.borrow().models.keys().copied().collect();
         while state.changed().await.is_ok() {
             let models: BTreeSet<_> = state.borrow_and_update().models.keys().copied().collect();

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
-use coel_store::{ExpertId, ModelId, Replicated, State};
+use coel_store::internal::MeshState;
+use coel_store::{ExpertId, ModelId};
 use tokio::sync::watch;
 
 use super::experts::dispatch::MissingExperts;
@@ -14,7 +15,7 @@ use super::hosting::{LoadProgress, Loaded};
 use super::stages;
 use crate::catalog::imports::Imports;
 use crate::mesh::MeshView;
-use crate::placement::{LeaderReport, model_to_serve};
+use crate::placement::LeaderReport;
 
 /// What readiness follows from. Cloning is cheap.
 #[derive(Clone)]
@@ -42,9 +43,9 @@ enum Layers {
 impl ReadinessView {
     /// Whether a request would be served now.
     pub fn now(&self) -> Readiness {
-        let Replicated { state, extensions, .. } = self.view.log().replicated().borrow().clone();
-        let unloaded = model_to_serve(&state).map(|(id, _)| id).filter(|id| extensions.resident(&state, *id).is_none());
-        let Some(model) = unloaded.filter(|_| self.view.is_caught_up(&state) && !self.is_store_only()) else {
+        let state = self.view.mesh();
+        let unloaded = state.default.filter(|id| state.resident(*id).is_none());
+        let Some(model) = unloaded.filter(|_| self.view.is_member(&state) && !self.is_store_only()) else {
             return self.of_loaded();
         };
         let leaderless = || self.view.leader().is_none().then(|| self.why_leaderless());
@@ -63,12 +64,12 @@ impl ReadinessView {
 
     /// Whether what is in memory now would serve a request.
     pub(crate) fn of_loaded(&self) -> Readiness {
-        let (state, progress, held) = (self.view.state(), self.loaded.progress(), self.loaded.held());
-        let placement = state.placement.as_ref();
+        let (state, progress, held) = (self.view.mesh(), self.loaded.progress(), self.loaded.held());
+        let placement = state.placement();
         let replicas = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
         let absent: Vec<_> = replicas.iter().filter(|(_, live)| **live == 0).map(|(&expert, _)| expert).collect();
         let experts = replicas.len();
-        let model = model_to_serve(&state).map(|(id, _)| id);
+        let model = state.default;
         let layers = self.layers(model);
         let waiting_for = self.waiting_for(&state, &progress, &layers, &absent);
         let is_dense = || model.and_then(|id| self.view.model_meta(id)).is_some_and(|meta| meta.sizes.is_dense());
@@ -93,8 +94,8 @@ impl ReadinessView {
 
     /// Whether a node has yet to get its share, because requests of other models still use that memory.
     pub(super) fn waits_for_memory(&self) -> bool {
-        let Replicated { state, extensions, .. } = self.view.log().unscoped().replicated().borrow().clone();
-        let mut loaded = extensions.residency(&state);
+        let state = self.view.unscoped().mesh();
+        let mut loaded = state.residency();
         let Some((model, own)) = self.view.model().and_then(|model| loaded.remove_entry(&model)) else { return false };
         let is_busy = |other: &ModelId| self.view.members_of(*other).values().any(|it| it.requests_running > 0);
         loaded.keys().any(is_busy)
@@ -119,7 +120,7 @@ impl ReadinessView {
         // An entry-only node also needs the tokenizer.
         let Some(model) = model.filter(|id| self.view.model_meta(*id).is_some()) else { return Layers::Loading };
         let is_too_small = || self.view.too_small_for_trunk().contains(&self.view.node());
-        if !self.view.extensions().deployment(model).is_staged() && !is_too_small() {
+        if !self.view.mesh().deployment(model).is_staged() && !is_too_small() {
             // A node uses its peers until it has loaded its own copy.
             let has_peer = stages::route(&self.view, &self.loaded, model).is_ok();
             return if has_peer { Layers::Running } else { Layers::Loading };
@@ -131,17 +132,17 @@ impl ReadinessView {
     /// What keeps this node from serving, in words; `absent` experts have no live replica.
     fn waiting_for(
         &self,
-        state: &State,
+        state: &MeshState,
         progress: &LoadProgress,
         layers: &Layers,
         absent: &[ExpertId],
     ) -> Option<String> {
-        if !self.view.is_caught_up(state) {
+        if !self.view.is_member(state) {
             return Some("catching up with the placement log".into());
         }
         let (leaderless, loaded) = (self.view.leader().is_none(), matches!(layers, Layers::Running));
         let down = self.view.down();
-        if leaderless && (state.placement.is_none() || !absent.is_empty() || !loaded) {
+        if leaderless && (state.placement().is_none() || !absent.is_empty() || !loaded) {
             let why = self.why_leaderless();
             return Some(match layers {
                 Layers::Missing(gaps) if self.view.exclusion().is_none() => format!("{gaps}; {why}"),
@@ -164,7 +165,7 @@ impl ReadinessView {
             return Some("waiting for running requests of other models to free memory".into());
         }
         if matches!(layers, Layers::Loading) {
-            let problem = self.leader_report().problem.filter(|_| state.placement.is_none() && assigned == 0);
+            let problem = self.leader_report().problem.filter(|_| state.placement().is_none() && assigned == 0);
             return problem.or_else(|| Some(format!("loading the trunk: {held} of {assigned} bytes are here")));
         }
         // Requests wait while a trunk is being replaced, but not after that has failed.
@@ -173,7 +174,7 @@ impl ReadinessView {
         {
             return Some("loading the trunk again".into());
         }
-        let Some(placement) = &state.placement else {
+        let Some(placement) = state.placement() else {
             let planning = || "waiting for the leader to place the model".to_owned();
             return Some(self.leader_report().problem.unwrap_or_else(planning));
         };

@@ -50,9 +50,9 @@ pub(super) struct Application {
 impl Application {
     pub async fn new(importer: &Importer, asked: Option<String>, called: String) -> Self {
         let (mut known, mut lost) = (Vec::new(), Vec::new());
-        for (&id, model) in &importer.view.state().models {
+        for (id, model) in importer.view.mesh().registrations() {
             let view = importer.view.for_model(id);
-            match importer.registry.obtain(id, model, &view.sources(&view.state(), id, None)).await {
+            match importer.registry.obtain(id, model, &view.blob_sources(&view.mesh(), id, None)).await {
                 Ok(meta) => known.push(Known { meta, name: model.name.clone() }),
                 // A checkpoint that this release can read is another model.
                 Err(RegistryError::Unusable(_)) => {}
@@ -68,20 +68,16 @@ impl Application {
 
     /// Refuses what could be registered neither as one of the `candidates` that it looks like, nor as a new model.
     pub fn check_name(&self, importer: &Importer, candidates: &[Known]) -> Result<(), String> {
-        let log = importer.view.log().replicated().borrow().clone();
+        let log = importer.view.mesh();
         let check = |id: ModelId| {
-            let registered = log.state.models.get(&id).map(|model| &model.name);
-            log.extensions.check_registration(
-                &log.state,
-                id,
-                self.asked.as_ref().or(registered).unwrap_or(&self.called),
-            )
+            let registered = log.registration(id).map(|model| &model.name);
+            log.check_registration(id, self.asked.as_ref().or(registered).unwrap_or(&self.called))
         };
-        let is_default_taken = self.asked.is_none() && log.extensions.find(&log.state, &self.called).is_some();
+        let is_default_taken = self.asked.is_none() && log.find(&self.called).is_some();
         let alike = candidates.iter().map(|model| model.meta.id);
         let outcomes: Vec<_> = alike.chain([NEW_MODEL]).chain(self.lost.iter().copied()).map(check).collect();
         match outcomes.into_iter().reduce(|first, next| if next.is_ok() { next } else { first }) {
-            Some(Err(_)) if log.state.models.len() >= MODELS_MAX && candidates.is_empty() => {
+            Some(Err(_)) if log.models.len() >= MODELS_MAX && candidates.is_empty() => {
                 Err(format!("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first"))
             }
             Some(Err(_)) if is_default_taken && candidates.is_empty() => {
@@ -95,43 +91,34 @@ impl Application {
     /// Refuses a new model that the mesh could not run. `is_in_place` if this node reads it without keeping a copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
-        let state = importer.view.state();
+        let state = importer.view.mesh();
         // Only the first model inherits what `coel model precision` was set to.
-        let wanted = if state.models.is_empty() { state.precisions } else { Bounds::AUTO };
+        let wanted = if state.models.is_empty() { state.precision().bounds } else { Bounds::AUTO };
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             (Err(Unmet::TooPrecise(why)), _) => return Err(why),
             (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
             _ => {}
         }
         checkpoint.notices().iter().for_each(|notice| warn!("{notice}"));
-        match state.models.keys().all(|id| self.lost.contains(id)) {
-            true => check_sole(importer, &self.called, &sizes),
-            false => check_further(importer, &self.called, &sizes, is_in_place),
-        }
+        check_fit(importer, &self.called, &sizes, is_in_place)
     }
 }
 
-/// A mesh's only model may wait for nodes that join later, so it is refused only if this node could never take part.
-pub(super) fn check_sole(importer: &Importer, name: &str, sizes: &ModelSizes) -> Result<(), String> {
-    let is_useless = importer.view.state().members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
-    if importer.view.extensions().split == Split::Experts || is_useless {
+/// A model must fit the members with all others unloaded. It may wait for more memory if some can be expected: from a member
+/// that is down, or from joiners while the mesh can serve nothing yet.
+pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
+    let mesh = importer.view.model_inputs();
+    let fits = if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) };
+    let Err(Unloadable::Short(shortage)) = fits else { return Ok(()) };
+    let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());
+    if is_serving && shortage.down.is_empty() {
+        return Err(shortage.to_string());
+    }
+    // A node that could never take part is most likely misconfigured.
+    let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
+    if shortage.down.is_empty() && (is_useless || mesh.state.settings.split == Split::Experts) {
         sizes.check_memory(name, &importer.limits).map_err(|short| sizes.explain(&short))?;
     }
-    Ok(())
-}
-
-/// A further model must fit the members with all others unloaded. Members that are down get the benefit of the doubt.
-pub(super) fn check_further(
-    importer: &Importer,
-    name: &str,
-    sizes: &ModelSizes,
-    is_in_place: bool,
-) -> Result<(), String> {
-    let mesh = importer.view.model_inputs();
-    match if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) } {
-        Err(Unloadable::Short(shortage)) if shortage.down.is_empty() => return Err(shortage.to_string()),
-        Err(doubt) => warn!(%doubt, "the mesh may not be able to load this model"),
-        Ok(()) => {}
-    }
+    warn!("{shortage}");
     Ok(())
 }

@@ -161,9 +161,7 @@ async fn register(
     let (id, model) = (meta.id, Model { name: name.unwrap_or(found.name.clone()), ..found });
     details.files.clone_from(&extra_files);
     let name = model.name.clone();
-    if !importer.disk().has_others(Some(id)) {
-        admission::check_sole(importer, &name, &meta.sizes)?;
-    }
+
     let meta = importer.registry.insert_with(meta, &extra_files).await;
     let (fetcher, seen) = (importer.fetcher.clone(), meta.clone());
     let (complete, holds) = run_blocking(move || fetcher.inventory(seen.id, &seen.manifest)).await;
@@ -324,10 +322,9 @@ fn registered_or_measured(
     trunk: &Tensors,
     experts: &mut (impl SurveySource + Send),
 ) -> Result<Registration, String> {
-    let registered = importer.view.state().models.get(&meta.id).cloned();
+    let registered = importer.view.mesh().registration(meta.id).cloned();
     // A restored model has no calibration, and one of an earlier release has no gate energy.
-    let is_calibrated =
-        importer.view.extensions().details.get(&meta.id).is_some_and(|details| !details.gate_energy.is_empty());
+    let is_calibrated = !importer.view.mesh().record(meta.id).details.gate_energy.is_empty();
     let called = match registered {
         Some(registered) if is_calibrated => return Ok((registered, ModelDetails::default())),
         Some(registered) => registered.name,

@@ -9,7 +9,7 @@ use coel_store::{Blobs, Manifest, Model, ModelDetails, ModelId, Slices, Update};
 use tracing::{info, warn};
 
 use super::Importer;
-use super::admission::check_further;
+use super::admission::check_fit;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::models_on_disk;
 use crate::catalog::registry::held_extra_files;
@@ -39,15 +39,15 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
 /// Registers one model, and counts those that are left.
 async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(ModelInfo, usize), String> {
     importer.view.quorum_lost().map_or(Ok(()), Err)?;
-    let (blobs, log) = (importer.blobs.clone(), importer.view.log().replicated().borrow().clone());
+    let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
     let mut found = run_blocking(move || find(&blobs)).await;
-    let (is_first, node) = (log.state.models.is_empty(), importer.view.node());
+    let (is_first, node) = (log.models.is_empty(), importer.view.node());
     found.retain(|model| {
-        let is_purged = log.extensions.removed.get(&model.id).is_some_and(|removed| removed.awaits(node));
-        !log.state.models.contains_key(&model.id) && !is_purged && (is_first || model.experts + model.trunk > 0)
+        let is_purged = log.removed.get(&model.id).is_some_and(|removed| removed.awaits(node));
+        !log.models.contains_key(&model.id) && !is_purged && (is_first || model.experts + model.trunk > 0)
     });
     let Some(Found { id, manifest, manifest_bytes, experts, .. }) = found.pop() else {
-        let names: Vec<_> = log.state.models.values().map(|model| format!("'{}'", model.name)).collect();
+        let names: Vec<_> = log.registrations().map(|(_, model)| format!("'{}'", model.name)).collect();
         return Err(match &names[..] {
             [] => "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
                    model pull)"
@@ -56,11 +56,11 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
             _ => format!("this mesh has its models, {}; nothing has to be restored", names.join(", ")),
         });
     };
-    let name = name.unwrap_or_else(|| match log.extensions.find(&log.state, NAME) {
+    let name = name.unwrap_or_else(|| match log.find(NAME) {
         None => NAME.into(),
         Some(_) => format!("{NAME}-{}", &id.to_string()[..ID_DIGITS]),
     });
-    let allowed = log.extensions.check_registration(&log.state, id, &name);
+    let allowed = log.check_registration(id, &name);
     allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
     let _tracker = importer.blobs.track();
     importer.blobs.mark_used(manifest.blobs().map(|blob| blob.id));
@@ -69,12 +69,10 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     details.files = run_blocking(move || held_extra_files(&data, id)).await?;
     let meta =
         importer.registry.obtain_with(id, &model, &details.files, &[]).await.map_err(|error| error.to_string())?;
-    if !is_first {
-        let (importer, name) = (importer.clone(), name.clone());
-        // Nothing is downloaded, and its weights are safer in a registered model than beside one.
-        if let Err(why) = run_blocking(move || check_further(&importer, &name, &meta.sizes, true)).await {
-            warn!("{why}");
-        }
+    let (asker, called) = (importer.clone(), name.clone());
+    // Nothing is downloaded, and its weights are safer in a registered model than beside one.
+    if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
+        warn!("{why}");
     }
     let registered = importer.view.update(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;

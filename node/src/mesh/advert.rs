@@ -4,6 +4,7 @@
 //! node says, [`publish`] sends it, and `heard` keeps what the others have said.
 
 mod activity;
+mod compat;
 pub(crate) mod direct;
 pub(super) mod heard;
 mod models;
@@ -17,6 +18,7 @@ use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
 use coel_store::{Bounds, MeshId, NodeId, Progress, cbor};
 use serde::{Deserialize, Serialize};
 
+pub use self::compat::{about, allowance_of, offer_of, trunk_accepts_of};
 use super::admission::handshake::ADDRESSES_MAX;
 use super::api_address::ApiAddress;
 use super::members::parse_addresses;
@@ -87,12 +89,6 @@ impl Facts {
             ..ModelAdvert::default()
         }
     }
-
-    /// The part of the only model, or else [the whole](Self::whole).
-    fn sole(&self) -> ModelAdvert {
-        let only = self.models.each.values().next().filter(|_| self.models.each.len() == 1);
-        only.map_or_else(|| self.whole(), Clone::clone)
-    }
 }
 
 /// What entry nodes need to know of a stage to choose among replicas.
@@ -130,22 +126,6 @@ pub(crate) fn decode(view: &PeerView) -> Option<Facts> {
     cbor::from_slice(view.facts.as_ref()?, FACTS_BYTES_MAX).ok()
 }
 
-/// A peer's offer; `None` until it has made one that this version understands. With several models, this and the next two
-/// describe the node as a whole; [`MeshView::offer_of`](super::MeshView::offer_of) has the offer to a model.
-pub fn offer_of(view: &PeerView) -> Option<Offer> {
-    decode(view).map(|facts| Arc::unwrap_or_clone(facts.sole().offer))
-}
-
-/// What outside load leaves of a peer's offer; the default if it reports no load.
-pub fn allowance_of(view: &PeerView) -> Allowance {
-    decode(view).map(|facts| facts.sole().allowance).unwrap_or_default()
-}
-
-/// The precisions that a peer's trunk may change to; `None` if it keeps the one that it has.
-pub fn trunk_accepts_of(view: &PeerView) -> Option<Bounds> {
-    decode(view)?.sole().trunk_accepts
-}
-
 /// Where a peer's API listens.
 pub(super) fn api_of(view: &PeerView) -> Option<ApiAddress> {
     decode(view)?.api
@@ -166,12 +146,9 @@ pub fn spoken_by(view: &PeerView) -> Option<String> {
     decode(view).map(|facts| facts.speaks.unwrap_or_else(|| "older versions".into()))
 }
 
-/// What a peer has said for people, as of now.
-pub fn about(view: &PeerView) -> Option<About> {
-    let (facts, since) = (decode(view)?, view.facts_said?.elapsed());
-    let ModelAdvert { vram_bytes, speed_age_s, .. } = facts.sole().aged(since);
-    let release = facts.about.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect();
-    Some(About { release, vram_bytes, speed_age_s })
+/// The release that a peer runs.
+pub(crate) fn release_of(view: &PeerView) -> Option<String> {
+    Some(decode(view)?.about.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect())
 }
 
 /// A problem that a peer reports, as short and printable text.

@@ -51,7 +51,7 @@ impl ApiAddress {
 
 /// The labels and API addresses of the other members that are up and take requests, nearest first.
 pub(crate) fn of_members(view: &MeshView) -> Vec<(String, SocketAddr)> {
-    let (state, peers) = (view.state(), view.peers());
+    let (state, peers) = (view.mesh(), view.peers());
     let others = state.members.iter().filter(|(node, _)| **node != view.node());
     let labels = state.labels();
     let listed = others.filter_map(|(&node, member)| {

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_gossip::PeerId;
-use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Replicated, Update};
+use coel_store::internal::MeshState;
+use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
 use futures::future::join_all;
 use tracing::info;
@@ -49,13 +50,13 @@ impl Disk {
         Self { view: view.unscoped(), registry, blobs, fetcher }
     }
 
-    fn log(&self) -> Replicated {
-        self.view.log().replicated().borrow().clone()
+    fn log(&self) -> Arc<MeshState> {
+        self.view.mesh()
     }
 
     /// Whether any model other than `own` is registered.
     pub fn has_others(&self, own: Option<ModelId>) -> bool {
-        self.view.state().models.keys().any(|model| Some(*model) != own)
+        self.view.mesh().models.keys().any(|model| Some(*model) != own)
     }
 
     /// The blobs of the registered models other than `own`. Reads files.
@@ -68,14 +69,14 @@ impl Disk {
         self.used_by(|log, model| model != own && self.runs_here(log, model))
     }
 
-    fn used_by(&self, counts: impl Fn(&Replicated, ModelId) -> bool) -> UsedBlobs {
+    fn used_by(&self, counts: impl Fn(&MeshState, ModelId) -> bool) -> UsedBlobs {
         let log = self.log();
-        let models = log.state.models.keys().copied().filter(|model| counts(&log, *model));
-        UsedBlobs::of(models, &log.extensions, &self.blobs, Some(&self.registry))
+        let models = log.models.keys().copied().filter(|model| counts(&log, *model));
+        UsedBlobs::of(models, &log, &self.blobs, Some(&self.registry))
     }
 
-    fn runs_here(&self, log: &Replicated, model: ModelId) -> bool {
-        log.extensions.resident(&log.state, model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
+    fn runs_here(&self, log: &MeshState, model: ModelId) -> bool {
+        log.resident(model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
     }
 
     /// Waits until this node knows every model that is registered by now, or for as long as a proposal may take.
@@ -89,7 +90,7 @@ impl Disk {
         let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes;
         // Otherwise a loaded model would raise its precision into the space that was freed for another one.
         let (log, mut awaited_bytes) = (self.log(), 0u64);
-        for other in log.state.models.keys().copied().filter(|other| *other != model && self.runs_here(&log, *other)) {
+        for other in log.models.keys().copied().filter(|other| *other != model && self.runs_here(&log, *other)) {
             let held_bytes = self.occupied(move |id| id == other).await.kept_bytes;
             awaited_bytes += self.floor_bytes(&log, other).saturating_sub(held_bytes);
         }
@@ -98,9 +99,8 @@ impl Disk {
     }
 
     /// The disk that a loaded model needs here at most for its trunk and its smallest experts.
-    fn floor_bytes(&self, log: &Replicated, model: ModelId) -> u64 {
-        let (Some(meta), Some(resident)) = (self.registry.get(model), log.extensions.resident(&log.state, model))
-        else {
+    fn floor_bytes(&self, log: &MeshState, model: ModelId) -> u64 {
+        let (Some(meta), Some(resident)) = (self.registry.get(model), log.resident(model)) else {
             return 0;
         };
         let (offer, sizes) = (self.view.offer().for_model(model).get(), &meta.sizes);
@@ -144,7 +144,7 @@ impl Disk {
             return;
         };
         let wanted = bytes.saturating_add(budget / STEPS);
-        let (state, mut freed) = (self.view.state(), 0);
+        let (state, mut freed) = (self.view.mesh(), 0);
         for blob in self.occupied_by_others(own).await.spare {
             if self.blobs.usage().used_bytes.saturating_add(wanted) <= budget {
                 break;
@@ -177,7 +177,7 @@ impl Disk {
     }
 
     fn staying_peers(&self) -> Vec<(NodeId, PeerId)> {
-        let state = self.view.state();
+        let state = self.view.mesh();
         let there = self.view.members_there().into_iter();
         let there = there.filter_map(|(peer, _)| Some((state.node_of(&ids::peer_key(peer))?, peer)));
         there.filter(|(node, _)| !state.members[node].leaving).collect()
@@ -201,7 +201,7 @@ impl Disk {
         })
         .await;
         let (log, all_bytes) = (self.log(), files.values().sum::<u64>());
-        let models: Vec<_> = log.state.models.keys().filter(|model| chosen(**model)).collect();
+        let models: Vec<_> = log.models.keys().filter(|model| chosen(**model)).collect();
         // A model that is not known here yet may need any of them.
         let Some(metas) =
             models.into_iter().map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
@@ -235,7 +235,7 @@ impl Disk {
     }
 
     /// Without `keeps_assigned`, the model as if it were unloaded.
-    fn tenant<'a>(&self, log: &Replicated, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
+    fn tenant<'a>(&self, log: &MeshState, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
         let manifest = &*meta.manifest;
         let mut needed = Share::files(manifest);
         if self.view.offer().get().store_only {
@@ -246,14 +246,14 @@ impl Disk {
         } else if keeps_assigned && self.runs_here(log, meta.id) {
             needed = self.assigned(log, meta);
         }
-        let is_loaded = log.extensions.resident(&log.state, meta.id).is_some();
-        Tenant { manifest, needed, used_at: if is_loaded { u64::MAX } else { log.extensions.unloaded_at(meta.id) } }
+        let is_loaded = log.resident(meta.id).is_some();
+        Tenant { manifest, needed, used_at: if is_loaded { u64::MAX } else { log.record(meta.id).unloaded_at } }
     }
 
     /// What the model's present and pending layouts give to this node, and what it still serves.
-    fn assigned(&self, log: &Replicated, meta: &ModelMeta) -> Share {
+    fn assigned(&self, log: &MeshState, meta: &ModelMeta) -> Share {
         let (node, model, manifest) = (self.view.node(), meta.id, &*meta.manifest);
-        let deployment = log.extensions.deployment(model);
+        let deployment = log.deployment(model);
         let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
         let mut assigned = Share::files(manifest);
         // The log does not say at which precision a node holds the whole trunk.
@@ -266,7 +266,7 @@ impl Disk {
         for (_, stage) in stages.filter(|(slot, _)| slot.node == node) {
             assigned.add_stage(manifest, meta.sizes.spec(), stage);
         }
-        for (expert, replica) in log.extensions.placement(&log.state, model).iter().flat_map(|placed| placed.of(node)) {
+        for (expert, replica) in log.placement_of(model).iter().flat_map(|placed| placed.of(node)) {
             assigned.add_experts([replica.precision].into_iter().chain(replica.ready).map(|at| (expert, at)));
         }
         let next = pending.into_iter().flat_map(|layout| &layout.replicas);

@@ -53,7 +53,7 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
             view.set_exclusion(None);
             continue;
         }
-        let (state, own) = (view.state(), view.node());
+        let (state, own) = (view.mesh(), view.node());
         let others = state.members.iter().filter(|(node, _)| **node != own && Some(**node) != said_by);
         let mut asked: Vec<(&NodeId, &Member)> = others.choose_multiple(&mut rand::rng(), ASKED_MAX);
         // The one that said so is asked until it says otherwise.
@@ -98,7 +98,7 @@ async fn lets_in(view: &MeshView, node: NodeId, member: &Member) -> bool {
 
 /// Whether a majority of the other voters say that this node was removed.
 async fn is_removed(view: &MeshView) -> bool {
-    let (state, voters) = (view.state(), view.log().voters().borrow().clone());
+    let (state, voters) = (view.mesh(), view.log().voters().borrow().clone());
     let others: Vec<&NodeId> = voters.iter().filter(|node| **node != view.node()).collect();
     let asked = others.iter().filter_map(|node| state.members.get(node)).map(|member| why_excluded(view, member));
     let reasons = join_all(asked).await;

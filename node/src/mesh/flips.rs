@@ -14,10 +14,10 @@ const PERIOD: Duration = Duration::from_secs(60);
 
 /// Looks at every placement until the node stops.
 pub async fn follow(view: MeshView, metrics: Arc<Metrics>) {
-    let (mut state, mut flips) = (view.log().state(), Flips::default());
+    let (mut state, mut flips) = (view.watch_mesh(), Flips::default());
     loop {
         let agreed = state.borrow_and_update().clone();
-        if let Some(placement) = &agreed.placement {
+        if let Some(placement) = agreed.placement() {
             flips.note(placement, &view.down(), Instant::now());
         }
         metrics.flips.set(flips.in_last_hour(Instant::now()) as i64);

@@ -4,9 +4,9 @@
 //! consensus group changes without telling. A node runs one state machine for the members, and one for each loaded model.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_placement::internal::{plan_members, plan_model};
 use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -14,10 +14,11 @@ use tracing::{info, warn};
 
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
 use crate::base::system::run_blocking;
+pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
-use crate::placement::{Decisions, Effect, Leader, LeaderReport, MeshContext};
+use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 
 /// Time between two looks: at least this, and on the leader no more.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -27,48 +28,39 @@ const LOAD_PAUSE: Duration = Duration::from_millis(5);
 /// Which of a [`Leader`]'s duties a driver carries out.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Duties {
-    All,
     Members,
     Placement,
 }
 
-/// Does the leader's duties for a mesh with one model, while this node leads, until the node stops. `report` shows what the
-/// leader has to say.
-pub async fn run(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
-    drive(&view, Duties::All, &report).await;
-}
-
-/// Like [`run`], but only keeps the voters and the members up to date.
+/// Keeps the voters and the members up to date while this node leads.
 pub(crate) async fn run_membership(view: MeshView) {
     drive(&view, Duties::Members, &watch::Sender::default()).await;
 }
 
-/// Like [`run`], but only places the model of a scoped view. Start it anew for each load.
+/// Places the model of a scoped view while this node leads. Start it anew for each load.
 pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderReport>) {
     drive(view, Duties::Placement, report).await;
 }
 
 async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
-    let (mut state, mut own, mut direct) = (view.log().state(), view.offer().subscribe(), view.heard().offer_changes());
+    let (mut state, mut own, mut direct) = (view.watch_mesh(), view.offer().subscribe(), view.heard().offer_changes());
     loop {
         state.mark_unchanged();
         own.mark_unchanged();
         direct.mark_unchanged();
-        let (facts, context) = view.planning_inputs();
-        let (leads, context) = (facts.leads(), with_round_trips(view, context));
+        let facts = view.planning_inputs();
+        let leads = facts.leads();
         let mut decisions = Decisions::default();
         if duties == Duties::Members {
-            decisions.effects = leader.step_membership(&facts, &context, Instant::now());
+            decisions.effects = plan_members(&mut leader, &facts, Instant::now());
         } else {
             // A plan for a large model takes a moment.
             (leader, decisions) = run_blocking(move || {
-                let decisions = leader.step(&facts, &context, Instant::now());
+                let decisions = plan_model(&mut leader, &facts, Instant::now());
                 (leader, decisions)
             })
             .await;
-        }
-        if duties == Duties::Placement {
             decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
         }
         if let Some(update) = decisions.update.filter(|_| !view.is_placement_held()) {
@@ -95,17 +87,6 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
     }
 }
 
-/// What the planner needs besides the facts, with this node's own round trips.
-pub(crate) fn planning_context(view: &MeshView) -> MeshContext {
-    with_round_trips(view, view.context())
-}
-
-fn with_round_trips(view: &MeshView, mut context: MeshContext) -> MeshContext {
-    context.expects_stage_offers = true;
-    context.round_trips_us = view.round_trips_us();
-    context
-}
-
 /// Prepares, withdraws or deploys a layout. One that the log refuses was planned from outdated facts, and is planned again.
 async fn change_stages(view: &MeshView, update: Update, moves: &[Move]) {
     let (what, stages, epoch) = match &update {
@@ -126,7 +107,7 @@ async fn change_stages(view: &MeshView, update: Update, moves: &[Move]) {
 }
 
 fn describe(view: &MeshView, stages: &Stages) -> String {
-    let labels = view.state().labels();
+    let labels = view.mesh().labels();
     let each = stages.iter().map(|(slot, stage)| {
         let name = labels.get(slot.node).unwrap_or("a former member");
         let Range { start, end } = stage.layers;
@@ -174,7 +155,7 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
         // What came before took time, and it may have come meanwhile.
         Effect::Forget(node) if !view.is_awaited(node) => {}
         Effect::Forget(node) => {
-            let name = view.state().members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
+            let name = view.mesh().members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
             match view.log().propose(Command::Forget { node }, PROPOSE_DEADLINE).await {
                 Ok(Outcome::Refused(refusal)) => info!(%node, name, %refusal, "the member is kept"),
                 Ok(_) => warn!(%node, name, "removing a member that was admitted but never connected"),
@@ -184,7 +165,7 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
         Effect::Report(said) => {
             if !said.awaited.is_empty() {
                 info!(
-                    members = view.state().labels().list(said.awaited.iter().copied()),
+                    members = view.mesh().labels().list(said.awaited.iter().copied()),
                     "waiting for members before placing their experts elsewhere"
                 );
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, rank_addresses, relay_of};
+use coel_store::internal::{MeshState, mesh_state};
 use coel_store::{Command, Log, NodeId, Peer};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep_until};
@@ -101,7 +102,7 @@ impl AdmissionCache {
     /// Takes over what the log says now, and returns the peers to admit.
     fn update(
         &mut self,
-        state: &coel_store::State,
+        state: &MeshState,
         voters: &BTreeSet<NodeId>,
         now: Instant,
     ) -> BTreeMap<PeerId, Vec<Multiaddr>> {
@@ -145,7 +146,7 @@ fn whereabouts(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
 /// not pass it on. And a node that was down may be called by a leader it has never heard of: after an unauthorized attempt the members
 /// it does know are asked to vouch for the caller.
 pub async fn follow(gossip: Handle, log: Log) {
-    let (mut state, mut voters) = (log.state(), log.voters());
+    let (mut state, mut voters) = (mesh_state(&log), log.voters());
     let (mut unauthorized, mut peers) = (gossip.unauthorized_attempts(), gossip.peers());
     let mut told = BTreeMap::new();
     let mut cache = AdmissionCache::default();
@@ -196,7 +197,7 @@ pub async fn follow(gossip: Handle, log: Log) {
 /// Stops the node of `peer` once it is no member any more: others have removed it, or it was stopped while it left. Its vote must have passed
 /// on before, or it could take the quorum with it.
 pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
-    let (mut state, node) = (log.state(), log.node_id());
+    let (mut state, node) = (mesh_state(&log), log.node_id());
     // A peer that is a member under another id was admitted anew.
     let removed = state.wait_for(|state| state.next_node_id > node.0 && state.node_of(&peer).is_none());
     let is_removed = removed.await.is_ok();
@@ -211,7 +212,7 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
 /// Keeps the log's entry of this node true: a restart may have changed its name and addresses, or interrupted its departure.
 pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiaddr>, departure: Departure) {
     let node = view.node();
-    let (mut state, mut listening) = (view.log().state(), view.gossip().listen_address_changes());
+    let (mut state, mut listening) = (view.watch_mesh(), view.gossip().listen_address_changes());
     loop {
         listening.mark_unchanged();
         let addresses = own_addresses(view.gossip(), &announced);
@@ -256,7 +257,7 @@ async fn correct(view: &MeshView, command: Command) -> bool {
 mod tests {
     use std::sync::Mutex;
 
-    use coel_store::{Member, MemberInfo, Outcome, Presence, State, Timing, TokenHash, Transport, Unreachable};
+    use coel_store::{Member, MemberInfo, Outcome, Presence, Timing, TokenHash, Transport, Unreachable};
     use futures::FutureExt;
     use futures::future::BoxFuture;
 
@@ -311,12 +312,12 @@ mod tests {
         let member =
             |peer| Member { peer: ids::peer_key(peer), name: String::new(), addresses: vec![], ..Member::default() };
         let mut state =
-            State { members: [(NodeId(1), member(one)), (NodeId(2), member(two))].into(), ..State::default() };
+            MeshState { members: [(NodeId(1), member(one)), (NodeId(2), member(two))].into(), ..MeshState::default() };
         let mut cache = AdmissionCache::default();
         let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
         let now = Instant::now();
         cache.vouched.insert(stranger, now + VOUCHED_FOR);
-        let admitted = |cache: &mut AdmissionCache, state: &State, voters: &BTreeSet<NodeId>, now| {
+        let admitted = |cache: &mut AdmissionCache, state: &MeshState, voters: &BTreeSet<NodeId>, now| {
             cache.update(state, voters, now).into_keys().collect::<BTreeSet<_>>()
         };
         let later = now + FAREWELL;

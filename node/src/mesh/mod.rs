@@ -10,7 +10,7 @@
 //! - [`view`]: the mesh as this node sees it.
 //! - `models`: views of single models, and what the members say of each.
 //! - `sources`: which members have which weights, and where this node may get a blob.
-//! - [`updates`]: reads and updates the log's extensions through the view.
+//! - [`updates`]: proposes updates through the view.
 //! - `releases`: members that run another release.
 //! - [`quorum`]: whether the voters can agree on anything; pure.
 //! - [`suspicion`]: tells the log when the leader is gone.

@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_gossip::PeerView;
-use coel_store::{ModelId, NodeId, Replicated, Resident};
+use coel_placement::internal::PlanFacts;
+use coel_placement::internal::ResidencyFacts;
+use coel_store::{ModelId, NodeId, Resident};
 
 use super::advert::{Basis, ModelAdvert};
 use super::view::liveness;
 use super::{MeshView, OwnOffer};
 use crate::base::ids;
-use crate::placement::models::{Facts, NodeBudget, NodeFacts};
-use crate::placement::{Liveness, MeshContext, MeshFacts, model_to_serve};
+use crate::placement::Liveness;
+use crate::placement::models::{NodeBudget, NodeFacts};
 
 /// What each member has said of one model, if anything, and whether it is reachable.
 pub(super) type Adverts = BTreeMap<NodeId, (Liveness, Option<ModelAdvert>)>;
@@ -40,8 +42,8 @@ impl MeshView {
 
     /// How the model of a scoped view is loaded; `None` if it is not.
     pub(crate) fn resident(&self) -> Option<Resident> {
-        let Replicated { state, extensions, .. } = self.log().replicated().borrow().clone();
-        extensions.resident(&state, self.model()?)
+        let state = self.mesh();
+        state.resident(self.model()?)
     }
 
     /// Resolves once the model of a scoped view is loaded, with the number of that load.
@@ -55,7 +57,7 @@ impl MeshView {
     }
 
     async fn until<T>(&self, look: impl Fn(Option<Resident>) -> Option<T>) -> T {
-        let mut changes = self.log().replicated();
+        let mut changes = self.watch_mesh();
         loop {
             if let Some(found) = look(self.resident()) {
                 return found;
@@ -74,7 +76,7 @@ impl MeshView {
 
     /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`].
     fn each_member<T>(&self, mut read: impl FnMut(NodeId, Option<&PeerView>) -> Option<T>) -> BTreeMap<NodeId, T> {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let each = state.members.iter().filter_map(|(&node, member)| {
             let peer = if node == self.node() { None } else { Some(peers.get(&ids::peer_id(&member.peer)?)?) };
             Some((node, read(node, peer)?))
@@ -91,7 +93,7 @@ impl MeshView {
 
     /// The model whose offers this view reads: its own, or else the default one.
     pub(super) fn subject(&self) -> Option<ModelId> {
-        self.model().or_else(|| model_to_serve(&self.state()).map(|(id, _)| id))
+        self.model().or_else(|| self.mesh().default)
     }
 
     /// What a member says of this view's model.
@@ -121,7 +123,7 @@ impl MeshView {
 
     /// The memory that a member's models share.
     pub(crate) fn budget_of(&self, node: NodeId) -> Option<u64> {
-        let (peer, peers) = (ids::peer_id(&self.state().members.get(&node)?.peer)?, self.peers());
+        let (peer, peers) = (ids::peer_id(&self.mesh().members.get(&node)?.peer)?, self.peers());
         self.node_budget(node, peers.get(&peer)).map(|budget| budget.memory_bytes)
     }
 
@@ -142,9 +144,14 @@ impl MeshView {
     }
 
     /// What this node knows for deciding which models are loaded.
-    pub(crate) fn model_inputs(&self) -> Facts {
-        let Replicated { state, extensions, .. } = self.log().unscoped().replicated().borrow().clone();
-        let mut facts = Facts::new(self.node(), self.leader(), state.clone(), extensions);
+    pub(crate) fn model_inputs(&self) -> ResidencyFacts {
+        let state = self.unscoped().mesh();
+        let mut facts = ResidencyFacts {
+            node: self.node(),
+            leader: self.leader(),
+            state: state.clone(),
+            ..ResidencyFacts::default()
+        };
         for meta in state.models.keys().filter_map(|&id| self.model_meta(id)) {
             facts.sizes.insert(meta.id, meta.sizes.clone());
             facts.manifests.insert(meta.id, meta.manifest.clone());
@@ -172,8 +179,9 @@ impl MeshView {
     }
 
     /// The inputs of a model's planner, in which a live member whose offer is for another load or share has made none yet.
-    pub(super) fn planning_inputs(&self) -> (MeshFacts, MeshContext) {
-        let (mut adverts, resident) = (self.adverts(self.subject()), self.resident());
+    pub(super) fn planning_inputs(&self) -> PlanFacts {
+        let state = self.mesh();
+        let (mut adverts, resident) = (self.adverts(self.subject()), self.model().and_then(|id| state.resident(id)));
         for (&node, (liveness, advert)) in &mut adverts {
             let Some((advert, resident)) = advert.as_mut().zip(resident.as_ref()) else { continue };
             let wanted = Basis { load: resident.load, share_bytes: resident.share(node) };
@@ -181,7 +189,11 @@ impl MeshView {
                 (Arc::make_mut(&mut advert.offer).trunk, advert.stage_offer) = (None, None);
             }
         }
-        let inputs = (self.facts_from(&adverts), self.context_from(adverts));
-        if self.resident() == resident { inputs } else { self.planning_inputs() }
+        self.for_planning(self.facts_from(state, adverts))
+    }
+
+    /// Adds what only a planner uses.
+    pub(crate) fn for_planning(&self, facts: PlanFacts) -> PlanFacts {
+        PlanFacts { expects_stage_offers: true, round_trips_us: self.round_trips_us(), ..facts }
     }
 }

@@ -21,9 +21,9 @@ const EXPLANATION: &str = "the mesh has no record of this node: other members we
 
 /// Asks the other voters whether this node is an orphan. If so, reports that in the log and the status, and marks `data`.
 pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
-    let (state, voters) = (view.state(), view.log().voters().borrow().clone());
+    let (state, voters) = (view.mesh(), view.log().voters().borrow().clone());
     // The admission of a node that has only just joined may not have reached the voters yet.
-    if !view.is_caught_up(&state) {
+    if !view.is_member(&state) {
         return false;
     }
     let others = state.members.iter().filter(|(node, _)| **node != view.node() && voters.contains(node));

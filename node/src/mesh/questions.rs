@@ -29,7 +29,7 @@ pub async fn ask(
     question: impl Fn(NodeId) -> Bytes,
     deadline: Duration,
 ) -> BTreeMap<NodeId, Bytes> {
-    let (state, down) = (view.state(), view.down());
+    let (state, down) = (view.mesh(), view.down());
     let others = state.members.iter().filter(|(node, _)| **node != view.node() && !down.contains(node));
     let asked = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
     let asked = asked.map(|(node, peer)| {

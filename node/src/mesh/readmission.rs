@@ -81,7 +81,7 @@ pub fn remove_note(path: &Path) -> std::io::Result<()> {
 
 /// Tells the log how far those of the others have got, as they say, until the node stops.
 pub async fn hear_others(view: MeshView) {
-    let (mut peers, mut state) = (view.gossip().peers(), view.log().state());
+    let (mut peers, mut state) = (view.gossip().peers(), view.watch_mesh());
     let mut heard: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     loop {
         let (now, applied) = (peers.borrow_and_update().clone(), state.borrow_and_update().applied.index);
@@ -91,7 +91,7 @@ pub async fn hear_others(view: MeshView) {
                 && let Some((mesh, node, progress)) = log_of(member)
                 && mesh == view.log().mesh_id()
                 // A member speaks for itself only.
-                && view.state().node_of(&ids::peer_key(*peer)) == Some(node)
+                && view.mesh().node_of(&ids::peer_key(*peer)) == Some(node)
             {
                 view.log().heard(node, progress);
                 // Its digest can be compared only once this node has caught up, and it may not gossip again by then.

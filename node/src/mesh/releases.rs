@@ -42,7 +42,7 @@ impl OtherRelease {
     }
 
     fn gossiped(view: &PeerView) -> Option<Self> {
-        let release = advert::about(view).map(|about| about.release).unwrap_or_default();
+        let release = advert::release_of(view).unwrap_or_default();
         Self::new(&release, &advert::spoken_by(view)?)
     }
 

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::{MeshView, questions};
 use crate::base::ids;
+pub use crate::compat::tasks::serve_reports as serve;
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
 
 /// Longest answer: 256 tokens of 8 experts in a thousand layers.
@@ -119,8 +120,8 @@ impl OwnMeasurements {
 
     /// What expert calls have measured of each link. Stages make no such calls, so the rate of large frames stands in for them.
     fn ways(&self) -> BTreeMap<NodeId, WayReport> {
-        let (mut ways, state) = ((self.ways)(), self.view.state());
-        if self.view.extensions().deployments.values().any(Deployment::is_staged) {
+        let (mut ways, state) = ((self.ways)(), self.view.mesh());
+        if self.view.mesh().deployments().any(Deployment::is_staged) {
             for (peer, view) in self.view.peers().iter() {
                 let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(view.throughput_bytes_s) else {
                     continue;
@@ -132,12 +133,7 @@ impl OwnMeasurements {
     }
 }
 
-/// Tells members what this home has measured, until the swarm stops.
-pub async fn serve(incoming: Incoming, own: OwnMeasurements) {
-    serve_models(incoming, move |_| own.clone()).await;
-}
-
-/// Like [`serve`], with the measurements of the model that a question names, or of the default one.
+/// Tells members this home's measurements of the model that a question names, or of the default one.
 pub(crate) async fn serve_models(
     incoming: Incoming,
     find: impl Fn(Option<ModelId>) -> OwnMeasurements + Clone + Send + Sync + 'static,
@@ -159,7 +155,7 @@ pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
         version.unwrap_or_default().into()
     };
     let answers = questions::ask(view, PROTOCOL, question, DEADLINE).await;
-    let state = view.state();
+    let state = view.mesh();
     let said = answers.into_iter().filter_map(|(node, answer)| {
         let mut report: HomeReport = cbor::from_slice(&answer, BYTES_MAX).ok()?;
         if let Some(known) = known
@@ -197,7 +193,7 @@ pub async fn follow(own: OwnMeasurements) {
 async fn until_new_member(view: &MeshView, pinged: &BTreeMap<NodeId, u32>) {
     loop {
         sleep(NEW_MEMBER_PERIOD).await;
-        if view.extensions().split != Split::Experts
+        if view.mesh().settings.split != Split::Experts
             && view.round_trips_us().keys().any(|node| !pinged.contains_key(node))
         {
             return;

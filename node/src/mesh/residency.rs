@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerId};
+use coel_placement::internal::plan_residency;
+use coel_store::internal::mesh_state;
 use tokio::time::sleep;
 use tracing::info;
 
@@ -16,7 +18,7 @@ const RETRY: Duration = Duration::from_millis(250);
 /// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its clocks.
 pub(crate) async fn run(view: MeshView) {
     let (mut planner, log) = (ModelPlanner::default(), view.log());
-    let (mut replicated, mut leader, mut known) = (log.replicated(), log.leader(), view.registry().subscribe());
+    let (mut replicated, mut leader, mut known) = (mesh_state(log), log.leader(), view.registry().subscribe());
     let (mut own, mut direct, mut peers) =
         (view.offer().said().subscribe(), view.heard().changes(), view.gossip().peers());
     loop {
@@ -27,10 +29,10 @@ pub(crate) async fn run(view: MeshView) {
         direct.mark_unchanged();
         let (seen, facts) = (gossiped(&view), view.model_inputs());
         view.heard().retain(|node| facts.state.members.contains_key(node));
-        let revision = facts.extensions.revision;
+        let revision = facts.state.revision;
         let step;
         (planner, step) = run_blocking(move || {
-            let step = planner.step(&facts, Instant::now());
+            let step = plan_residency(&mut planner, &facts, Instant::now());
             (planner, step)
         })
         .await;
@@ -41,7 +43,7 @@ pub(crate) async fn run(view: MeshView) {
                 Err(error) => {
                     info!(%error, "cannot change which models are loaded; planning again");
                     // A refused entry wakes this loop too, and the same facts would give the same update.
-                    if replicated.borrow().extensions.revision == revision {
+                    if replicated.borrow().revision == revision {
                         sleep(RETRY).await;
                     }
                 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::engine::Engine;
+use coel_placement::internal::{routing_base, routing_update};
 use coel_store::{ModelId, NodeId, cbor};
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -18,7 +19,7 @@ use super::reports::{OwnMeasurements, OwnTraffic};
 use super::{MeshView, questions};
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow, model_to_serve};
+use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow};
 
 /// The largest window: five bytes for each of 200,000 experts.
 const BYTES_MAX: usize = 1 << 20;
@@ -69,8 +70,8 @@ fn window(own: &OwnMeasurements) -> RoutingWindow {
 }
 
 fn base(view: &MeshView) -> Option<RoutingBase> {
-    let state = view.state();
-    model_to_serve(&state).map(|(id, registered)| RoutingBase::new(id, registered, &view.extensions()))
+    let state = view.mesh();
+    routing_base(&state)
 }
 
 /// Keeps the leader's copy of this node's window current.
@@ -89,7 +90,7 @@ async fn send(own: &OwnMeasurements) {
 }
 
 async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Option<Frame> {
-    let peer = ids::peer_id(&view.state().members.get(&leader)?.peer)?;
+    let peer = ids::peer_id(&view.mesh().members.get(&leader)?.peer)?;
     let payload = cbor::to_vec(window).expect("numbers are plain data").into();
     let header = questions::model_header(view.model());
     view.gossip().request(peer, PROTOCOL, Frame { header, payload }, DEADLINE).await.ok()
@@ -100,7 +101,7 @@ async fn commit(own: &OwnMeasurements) {
     let (view, mut tracker) = (&own.view, RoutingTracker::default());
     loop {
         sleep(PERIOD).await;
-        let state = view.state();
+        let state = view.mesh();
         let mut windows: Vec<_> = own.traffic.with_received(|received| {
             received.retain(|peer, _| state.node_of(&ids::peer_key(*peer)).is_some());
             received.values().cloned().collect()
@@ -109,11 +110,11 @@ async fn commit(own: &OwnMeasurements) {
             continue;
         }
         windows.push(Arc::new(window(own)));
-        let (facts, extensions) = (view.facts(), view.extensions());
+        let facts = view.plan_facts();
         let update;
         (tracker, update) = run_blocking(move || {
             let windows: Vec<_> = windows.iter().map(Arc::as_ref).collect();
-            let update = tracker.step(&facts, &extensions, &windows, Instant::now());
+            let update = routing_update(&mut tracker, &facts, &windows, Instant::now());
             (tracker, update)
         })
         .await;

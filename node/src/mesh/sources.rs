@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::parts::PartKind;
-use coel_store::{ExpertId, ModelId, NodeId, Slice, Slot, Stage, State};
+use coel_store::internal::MeshState;
+use coel_store::{ExpertId, ModelId, NodeId, Slice, Slot, Stage};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
 
 use super::{MeshView, now_ms};
@@ -18,7 +19,7 @@ const TRUNK: &str = "the trunk";
 impl MeshView {
     /// The other members that are there, and whether one of them has every blob of the model.
     pub fn others(&self, model: ModelId) -> (BTreeSet<NodeId>, bool) {
-        let members = self.members(&self.state(), model);
+        let members = self.members(&self.mesh(), model);
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
         let complete = |facts: &MemberFacts| facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model));
         (there.clone().map(|(&node, _)| node).collect(), there.clone().any(|(_, facts)| complete(facts)))
@@ -26,28 +27,34 @@ impl MeshView {
 
     /// Where this node may get a blob: from other members, and from the cloud if it is its turn to read that. `None` stands for a blob of
     /// the trunk or a file.
-    pub fn sources(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Vec<BlobSource> {
-        let mut sources = self.peer_sources(state, model, expert);
+    pub(crate) fn blob_sources(
+        &self,
+        state: &MeshState,
+        model: ModelId,
+        expert: Option<(ExpertId, Slice)>,
+    ) -> Vec<BlobSource> {
+        let mut sources = self.blob_peers(state, model, expert);
         sources.extend(self.cloud_source(state, model, expert));
         sources
     }
 
-    /// Like [`Self::sources`], for a slice of a part. Where the model is split by layers, a part of the trunk is on the nodes whose
+    /// Like [`Self::blob_sources`], for a slice of a part. Where the model is split by layers, a part of the trunk is on the nodes whose
     /// stages load it, and only those take turns to read it from the cloud.
     pub(crate) fn part_sources(
         &self,
-        state: &State,
+        state: &MeshState,
         meta: &ModelMeta,
         part: &PartKind,
         slice: Slice,
     ) -> Vec<BlobSource> {
-        let extensions = self.extensions();
-        let deployment = extensions.deployment(meta.id);
+        let deployment = state.deployment(meta.id);
         let next = deployment.pending.iter().flat_map(|pending| &pending.layout.stages);
         let mut stages = deployment.stages.iter().chain(next).peekable();
         match part {
-            PartKind::Expert(expert) => return self.sources(state, meta.id, Some((ids::to_store(*expert), slice))),
-            PartKind::Trunk { .. } if stages.peek().is_none() => return self.sources(state, meta.id, None),
+            PartKind::Expert(expert) => {
+                return self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice)));
+            }
+            PartKind::Trunk { .. } if stages.peek().is_none() => return self.blob_sources(state, meta.id, None),
             PartKind::Trunk { .. } => {}
         }
         let loads = |(slot, stage): (&Slot, &Stage)| {
@@ -57,7 +64,7 @@ impl MeshView {
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
         let holders = &running.filter_map(loads).collect() | &serving(state, meta.id, None);
         let peers: Vec<_> = holders.iter().filter_map(|node| ids::peer_id(&state.members.get(node)?.peer)).collect();
-        let mut sources = self.peer_sources(state, meta.id, None);
+        let mut sources = self.blob_peers(state, meta.id, None);
         for known in &mut sources {
             if matches!(&known.source, Source::Peer(peer) if peers.contains(peer)) {
                 known.likelihood = Likelihood::Serves;
@@ -70,7 +77,12 @@ impl MeshView {
 
     /// The members that may have a blob: nodes that serve this slice of the expert or say that it lies on their disk, nodes that have the
     /// whole model, those that can make it of exact weights, and the others that are there.
-    pub fn peer_sources(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Vec<BlobSource> {
+    pub(crate) fn blob_peers(
+        &self,
+        state: &MeshState,
+        model: ModelId,
+        expert: Option<(ExpertId, Slice)>,
+    ) -> Vec<BlobSource> {
         let members = self.members(state, model);
         let wanted = expert.map_or(Slice::Exact, |(_, slice)| slice);
         let serving = |slice| serving(state, model, expert.map(|(expert, _)| (expert, slice)));
@@ -104,9 +116,9 @@ impl MeshView {
     }
 
     /// The cloud, where the model came from there, this is exact weights, and it is this node's turn to read them there.
-    fn cloud_source(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Option<BlobSource> {
-        state.models.get(&model)?.source.as_ref()?;
-        let placement = state.placement.as_ref().filter(|placement| placement.model == model);
+    fn cloud_source(&self, state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Option<BlobSource> {
+        state.registration(model)?.source.as_ref()?;
+        let placement = state.placement_of(model);
         let (what, wanting): (_, BTreeSet<NodeId>) = match expert {
             Some((_, slice)) if slice != Slice::Exact => return None,
             Some((expert, _)) => {
@@ -116,7 +128,7 @@ impl MeshView {
                 (expert.to_string(), wanting.map(|(&node, _)| node).collect())
             }
             None => {
-                let measured = self.context_from(self.adverts(Some(model))).stage_offers;
+                let measured = self.facts_from(self.mesh(), self.adverts(Some(model))).stage_offers;
                 let may_load = |(node, facts): &(NodeId, MemberFacts)| {
                     !measured.contains_key(node) || facts.offer.as_ref().is_some_and(|offer| offer.trunk.is_some())
                 };
@@ -130,8 +142,14 @@ impl MeshView {
     }
 
     /// The cloud, if it is this node's turn to read `what` there for those that are `lacking` it.
-    fn cloud_turn(&self, state: &State, model: ModelId, what: &str, lacking: BTreeSet<NodeId>) -> Option<BlobSource> {
-        let location = state.models.get(&model)?.source.clone()?;
+    fn cloud_turn(
+        &self,
+        state: &MeshState,
+        model: ModelId,
+        what: &str,
+        lacking: BTreeSet<NodeId>,
+    ) -> Option<BlobSource> {
+        let location = state.registration(model)?.source.clone()?;
         let members = self.members(state, model);
         let is_there = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
         let lacking = lacking.into_iter().filter(is_there).chain([self.node()]);
@@ -144,8 +162,8 @@ impl MeshView {
 }
 
 /// The nodes that serve this slice of an expert, or the trunk.
-fn serving(state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> BTreeSet<NodeId> {
-    match (state.placement.as_ref().filter(|placement| placement.model == model), expert) {
+fn serving(state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>) -> BTreeSet<NodeId> {
+    match (state.placement_of(model), expert) {
         (Some(placement), Some((expert, slice))) => {
             let hosts = placement.hosts(expert).filter(|(_, precision)| slice.is_part_of(*precision));
             hosts.map(|(node, _)| node).collect()

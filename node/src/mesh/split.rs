@@ -12,8 +12,8 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Sets the mesh's split once this node has caught up with the log, retrying while there is no quorum.
 pub(crate) async fn set(view: MeshView, split: Split) {
     loop {
-        if view.is_caught_up(&view.state()) && view.leader().is_some() {
-            if view.extensions().split == split {
+        if view.is_member(&view.mesh()) && view.leader().is_some() {
+            if view.mesh().settings.split == split {
                 return;
             }
             match view.update(Update::Split(split)).await {

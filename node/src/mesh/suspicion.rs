@@ -18,7 +18,7 @@ pub async fn follow(view: MeshView) {
             changed = leader.changed() => changed,
             changed = missed.changed() => {
                 let missed = *missed.borrow_and_update();
-                let state = view.state();
+                let state = view.mesh();
                 let member = missed.and_then(|missed| state.members.get(&missed));
                 if let Some(peer) = member.and_then(|member| ids::peer_id(&member.peer)) {
                     view.gossip().doubt(peer);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coel_placement::internal::PlanFacts;
 use coel_store::NodeId;
 
 use super::MeshView;
@@ -11,7 +12,7 @@ impl MeshView {
     /// they are entry-only.
     pub(crate) fn too_small_for_trunk(&self) -> BTreeSet<NodeId> {
         // A node offers its trunk before its devices, so this order never finds devices with an outdated offer.
-        let (offered, members) = (self.context().stage_offers, self.facts().members);
+        let PlanFacts { stage_offers: offered, members, .. } = self.plan_facts();
         let is_too_small = |node: &NodeId| {
             let offer = members.get(node).and_then(|member| member.offer.as_ref());
             offer.is_some_and(|offer| offer.trunk.is_none() && !offer.store_only)

@@ -1,10 +1,9 @@
-//! Reads and updates the log's [`Extensions`] through a [`MeshView`].
+//! Reads and updates the log's [`MeshState`] through a [`MeshView`].
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Liveness;
-use coel_store::{Extensions, Update, UpdateRefusal};
+use coel_store::{Update, UpdateRefusal};
 use tokio::time::timeout;
 
 use super::advert::log_of;
@@ -28,12 +27,7 @@ pub enum UpdateError {
 }
 
 impl MeshView {
-    /// The extensions as this node has applied them. They are at least as new as any state that was read before.
-    pub fn extensions(&self) -> Arc<Extensions> {
-        self.log().extensions().borrow().clone()
-    }
-
-    /// Like [`Self::propose`], for an update of the extensions.
+    /// Like [`Self::propose`], for an update.
     ///
     /// # Errors
     /// [`UpdateError`]; at once if the quorum is lost, or as soon as it is.

@@ -12,7 +12,9 @@ use coel_gossip::{Handle, PeerId, PeerView};
 use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
-use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, State};
+use coel_placement::internal::PlanFacts;
+use coel_store::internal::{MeshState, mesh_state};
+use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision};
 use tokio::sync::watch;
 
 use super::advert::heard::Heard;
@@ -25,7 +27,7 @@ use super::{PROPOSE_DEADLINE, ProposalError};
 use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
-use crate::placement::{HomeReport, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts, model_to_serve};
+use crate::placement::{HomeReport, Liveness, MemberFacts, ModelFacts};
 
 /// A command is agreed on in less, unless the leader is lost or too few voters are there.
 const COMMIT_USUAL: Duration = Duration::from_millis(250);
@@ -57,7 +59,7 @@ pub struct MeshView {
 impl MeshView {
     /// The view through these handles.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
-        registry.follow(log.extensions());
+        registry.follow(mesh_state(&log));
         let (exclusion, heard, reports, is_placement_held) = Default::default();
         Self {
             releases: Releases::new(gossip.clone()),
@@ -123,13 +125,17 @@ impl MeshView {
     }
 
     /// The agreed state as this node has applied it.
-    pub fn state(&self) -> Arc<State> {
-        self.log.state().borrow().clone()
+    pub(crate) fn mesh(&self) -> Arc<MeshState> {
+        self.watch_mesh().borrow().clone()
+    }
+
+    pub(crate) fn watch_mesh(&self) -> watch::Receiver<Arc<MeshState>> {
+        mesh_state(&self.log)
     }
 
     /// Whether a member was admitted, has said nothing since, and is down.
     pub fn is_awaited(&self, node: NodeId) -> bool {
-        self.down().contains(&node) && self.state().members.get(&node).is_some_and(|member| member.awaited)
+        self.down().contains(&node) && self.mesh().members.get(&node).is_some_and(|member| member.awaited)
     }
 
     /// The leader, if one is known that is not down.
@@ -151,7 +157,7 @@ impl MeshView {
     }
 
     fn quorum_of(&self, voters: BTreeSet<NodeId>) -> Quorum {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let known = |node: &NodeId| {
             let member = state.members.get(node)?;
             if *node == self.node() {
@@ -173,7 +179,7 @@ impl MeshView {
         if node == self.node() {
             return self.log.standing().borrow().is_lost();
         }
-        let peer = self.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
+        let peer = self.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
         peer.and_then(|peer| self.peers().get(&peer).map(advert::has_lost_log)).unwrap_or(false)
     }
 
@@ -194,7 +200,7 @@ impl MeshView {
         let voters = self.log.voters().borrow().clone();
         let only = voters.first().filter(|_| voters.len() == 1)?;
         let has_parted = self.log.parted().borrow().contains_key(only) || self.has_lost_log(*only);
-        has_parted.then(|| parted_from_voter(self.state().labels().get(*only).unwrap_or("it")))
+        has_parted.then(|| parted_from_voter(self.mesh().labels().get(*only).unwrap_or("it")))
     }
 
     /// Resolves with [`Self::quorum_lost`] as soon as there is such a reason.
@@ -295,7 +301,7 @@ impl MeshView {
 
     /// The members that are running another release.
     pub(crate) fn other_releases(&self) -> BTreeMap<NodeId, OtherRelease> {
-        let (state, peers) = (self.state(), self.gossip.peers().borrow().clone());
+        let (state, peers) = (self.mesh(), self.gossip.peers().borrow().clone());
         let others = self.releases.split(peers).others;
         others.iter().filter_map(|(&peer, other)| Some((state.node_of(&ids::peer_key(peer))?, other.clone()))).collect()
     }
@@ -314,7 +320,7 @@ impl MeshView {
 
     /// Why too few voters are up, if that is because some run another release. Recovery is no remedy for that.
     pub(crate) fn upgrade_blocks_quorum(&self) -> Option<String> {
-        let (state, others) = (self.state(), self.other_releases());
+        let (state, others) = (self.mesh(), self.other_releases());
         if others.is_empty() {
             return None;
         }
@@ -333,38 +339,33 @@ impl MeshView {
     }
 
     /// What this node knows of the mesh now, for the planner.
-    pub fn facts(&self) -> MeshFacts {
-        self.facts_from(&self.adverts(self.subject()))
+    pub(crate) fn plan_facts(&self) -> PlanFacts {
+        self.facts_from(self.mesh(), self.adverts(self.subject()))
     }
 
-    pub(super) fn facts_from(&self, adverts: &Adverts) -> MeshFacts {
-        let state = self.state();
-        let known = model_to_serve(&state).and_then(|(id, _)| self.registry.get(id));
-        let (model, members) = (known.map(|meta| model_facts(&meta)), member_facts(&state, adverts));
-        MeshFacts { node: self.node(), leader: self.leader(), members, state, model, reports: self.reports() }
-    }
-
-    /// The settings and outside load that the planner needs besides [`Self::facts`].
-    pub(crate) fn context(&self) -> MeshContext {
-        self.context_from(self.adverts(self.subject()))
-    }
-
-    pub(super) fn context_from(&self, adverts: Adverts) -> MeshContext {
-        let (state, peers) = (self.state(), self.peers());
-        let mut context = MeshContext::default();
-        context.incompatible = self.other_releases().into_keys().collect();
-        context.stopped = self.stopped();
-        context.extensions = self.extensions();
+    pub(super) fn facts_from(&self, state: Arc<MeshState>, adverts: Adverts) -> PlanFacts {
+        let peers = self.peers();
+        let mut facts = PlanFacts {
+            node: self.node(),
+            leader: self.leader(),
+            members: member_facts(&state, &adverts),
+            model: state.default.and_then(|id| self.registry.get(id)).map(|meta| model_facts(&meta)),
+            reports: self.reports(),
+            incompatible: self.other_releases().into_keys().collect(),
+            stopped: self.stopped(),
+            state: state.clone(),
+            ..PlanFacts::default()
+        };
         for (node, (_, advert)) in adverts {
             let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;
             let (status, advert) =
                 (if node == self.node() { self.gossip.status() } else { of_peer() }, advert.unwrap_or_default());
-            context.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
-            context.compute.extend(status.map(|status| (node, status.compute)));
-            context.allowances.insert(node, advert.allowance);
-            context.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
+            facts.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
+            facts.compute.extend(status.map(|status| (node, status.compute)));
+            facts.allowances.insert(node, advert.allowance);
+            facts.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
         }
-        context
+        facts
     }
 
     /// The model without its tensors, if this node knows it.
@@ -374,8 +375,8 @@ impl MeshView {
 
     /// What each wire precision costs the model that is served, if it was calibrated.
     pub(crate) fn wire_costs(&self) -> Option<WireCosts> {
-        let (id, _) = model_to_serve(&self.state())?;
-        WireCosts::from_map(&self.extensions().details.get(&id)?.wire_kl)
+        let id = self.mesh().default?;
+        WireCosts::from_map(&self.mesh().record(id).details.wire_kl)
     }
 
     /// `mode`, or the one that this node's KL budget allows the model that is served.
@@ -387,8 +388,8 @@ impl MeshView {
     pub(crate) fn resolve_lossy(&self, mode: WireMode) -> [Reduction; 2] {
         let wire = self.kl_budget.map_or(mode.into(), Into::into);
         let calibration = || {
-            let (id, _) = model_to_serve(&self.state())?;
-            self.wire_costs().zip(LossyCosts::from_map(&self.extensions().details.get(&id)?.wire_kl))
+            let id = self.mesh().default?;
+            self.wire_costs().zip(LossyCosts::from_map(&self.mesh().record(id).details.wire_kl))
         };
         let costs = self.lossy.is_auto(wire).then(calibration).flatten();
         [self.lossy.fixed(), self.lossy.resolve(wire, costs.as_ref().map(|(wire, lossy)| (wire, lossy)))]
@@ -402,7 +403,7 @@ impl MeshView {
 
     /// Notes what each home has measured.
     pub fn set_reports(&self, reports: BTreeMap<NodeId, HomeReport>) {
-        let (model, all) = (self.subject(), self.log.unscoped().state().borrow().clone());
+        let (model, all) = (self.subject(), self.unscoped().mesh());
         let mut by_model = self.reports_by_model();
         by_model.retain(|model, _| model.is_some_and(|id| all.models.contains_key(&id)));
         by_model.insert(model, Arc::new(reports));
@@ -414,7 +415,7 @@ impl MeshView {
 
     /// Microseconds of a round trip to the other members that are there, where measured.
     pub fn round_trips_us(&self) -> BTreeMap<NodeId, u32> {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let each = state.members.iter().filter_map(|(&node, member)| {
             let view = peers.get(&ids::peer_id(&member.peer)?)?;
             let round_trip = view.rtt.filter(|_| liveness(view) != Liveness::Down)?.smoothed;
@@ -434,7 +435,7 @@ impl MeshView {
     }
 
     /// The liveness of every member that gossip knows, this node included, and its offer to `model`.
-    pub(super) fn members(&self, state: &State, model: ModelId) -> BTreeMap<NodeId, MemberFacts> {
+    pub(super) fn members(&self, state: &MeshState, model: ModelId) -> BTreeMap<NodeId, MemberFacts> {
         member_facts(state, &self.adverts(Some(model)))
     }
 
@@ -448,14 +449,14 @@ impl MeshView {
 
     /// What a member says for people to read.
     pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<advert::About> {
-        let about = if node == self.node() { self.offer.about() } else { advert::about(view?)? };
+        let release = if node == self.node() { self.offer.about().release } else { advert::release_of(view?)? };
         let advert = self.advert_of(node, view)?;
-        Some(advert::About { vram_bytes: advert.vram_bytes, speed_age_s: advert.speed_age_s, ..about })
+        Some(advert::About { vram_bytes: advert.vram_bytes, speed_age_s: advert.speed_age_s, release })
     }
 
     /// Members that gossip takes for dead.
     pub fn down(&self) -> BTreeSet<NodeId> {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let own = self.node();
         let is_down = |peer: Option<PeerId>| {
             peer.and_then(|peer| peers.get(&peer)).is_none_or(|view| liveness(view) == Liveness::Down)
@@ -466,7 +467,7 @@ impl MeshView {
 
     /// Members of which two processes were heard a short while ago: their data folder was copied.
     pub fn copied(&self) -> BTreeSet<NodeId> {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let alternates = |peer: &PeerId| peers.get(peer).is_some_and(|view| view.alternates);
         let copied =
             state.members.iter().filter(|(_, member)| ids::peer_id(&member.peer).is_some_and(|peer| alternates(&peer)));
@@ -475,7 +476,7 @@ impl MeshView {
 
     /// The other members that are there, with their labels.
     pub fn members_there(&self) -> Vec<(PeerId, String)> {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let others = state.members.iter().filter(|(node, _)| **node != self.node());
         let labels = state.labels();
         let known = others.filter_map(|(&node, member)| Some((ids::peer_id(&member.peer)?, labels.of(node))));
@@ -502,7 +503,7 @@ impl MeshView {
 
     /// Members of whom nothing is known yet: this process has just started, and they may have gone long ago.
     fn unheard(&self) -> BTreeSet<NodeId> {
-        let (state, peers) = (self.state(), self.peers());
+        let (state, peers) = (self.mesh(), self.peers());
         let is_unheard = |view: &PeerView| view.last_heard.is_none() && liveness(view) == Liveness::Suspect;
         let view = |peer: Option<PeerId>| peer.and_then(|peer| peers.get(&peer));
         let unheard =
@@ -511,14 +512,14 @@ impl MeshView {
     }
 
     /// Whether this node's log has come as far as its own admission.
-    pub fn is_caught_up(&self, state: &State) -> bool {
+    pub(crate) fn is_member(&self, state: &MeshState) -> bool {
         state.members.contains_key(&self.node())
     }
 
     /// Tells when any of this may have changed.
     pub fn changes(&self) -> Changes {
         Changes {
-            state: self.log.state(),
+            state: mesh_state(&self.log),
             leader: self.log.leader(),
             peers: self.gossip.peers(),
             offer: self.offer.subscribe(),
@@ -530,7 +531,7 @@ impl MeshView {
 
 /// Waits for changes of a [`MeshView`].
 pub struct Changes {
-    state: watch::Receiver<Arc<State>>,
+    state: watch::Receiver<Arc<MeshState>>,
     leader: watch::Receiver<Option<NodeId>>,
     peers: watch::Receiver<Arc<BTreeMap<PeerId, PeerView>>>,
     offer: watch::Receiver<Arc<Offer>>,
@@ -553,7 +554,7 @@ impl Changes {
     }
 }
 
-fn member_facts(state: &State, adverts: &Adverts) -> BTreeMap<NodeId, MemberFacts> {
+fn member_facts(state: &MeshState, adverts: &Adverts) -> BTreeMap<NodeId, MemberFacts> {
     let each =
         adverts.iter().filter(|(node, _)| state.members.contains_key(node)).map(|(&node, (liveness, advert))| {
             (node, MemberFacts { liveness: *liveness, offer: advert.as_ref().map(|advert| advert.offer.clone()) })

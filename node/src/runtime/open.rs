@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Handle;
+use coel_store::internal::mesh_state;
 use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Timing, replace_file};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -155,7 +156,7 @@ async fn open_existing(
     }
     let log = Log::open(data, transport, timing).await?;
     remove_note(&joining_path(data)).map_err(io("the note of a join"))?;
-    let (state, node) = (log.state().borrow().clone(), log.node_id());
+    let (state, node) = (mesh_state(&log).borrow().clone(), log.node_id());
     let own = ids::peer_key(gossip.local_peer_id());
     let admitted = state.members.contains_key(&node);
     if state.members.get(&node).is_some_and(|member| member.peer != own) {

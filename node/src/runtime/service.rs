@@ -94,12 +94,12 @@ impl Generator {
 
     /// The deployment of a model or an adapter.
     fn deployment(&self, asked: &str) -> Option<Deployment> {
-        let (deployments, state) = (self.deployments.as_ref()?, self.requests.node().view.state());
+        let (deployments, state) = (self.deployments.as_ref()?, self.requests.node().view.mesh());
         let of_adapter = || {
             let (models, adapters) = (self.models(), self.adapters());
-            state.model(&Selected::find(&models, &adapters, Some(asked))?.model.id)
+            state.find(&Selected::find(&models, &adapters, Some(asked))?.model.id)
         };
-        deployments.get(state.model(asked).or_else(of_adapter)?.0)
+        deployments.get(state.find(asked).or_else(of_adapter)?)
     }
 
     fn requests(&self, asked: &str) -> Arc<Requests> {
@@ -131,8 +131,8 @@ impl Service for Generator {
     }
 
     fn aliases(&self) -> BTreeMap<String, String> {
-        let extensions = self.requests.node().view.extensions();
-        extensions.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
+        let state = self.requests.node().view.mesh();
+        state.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
     }
 
     fn readiness(&self) -> Readiness {
@@ -180,7 +180,7 @@ impl Service for Generator {
                 self.deployments.as_ref().ok_or_else(|| invalid("this node does not unload models".into()))?;
             let deployment = deployment?;
             let Some(id) = deployment.model else { return Ok(()) };
-            if deployment.view.extensions().pinned.contains(&id) {
+            if deployment.view.mesh().record(id).pinned {
                 let name = deployment.name();
                 return Err(invalid(format!(
                     "the model '{name}' is pinned; unload it with `coel model unload {name}`"
@@ -230,7 +230,7 @@ impl Service for Generator {
             update_node_metrics(deployments, metrics, self.memory_bytes);
             return metrics.text();
         }
-        let state = view.state();
+        let state = view.mesh();
         metrics.epoch.set(state.epoch().0 as i64);
         metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
         metrics.coverage.set(self.readiness().coverage);

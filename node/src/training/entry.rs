@@ -83,7 +83,7 @@ impl Training {
             Ask::Plan(job) => self.of(job.model)?.send_plan(link, job).await,
             Ask::Trunk { model, name, precision } => self.of(model)?.send_trunk(link, &name, precision).await,
             Ask::Stage(node) if node == self.deployments.view().node() => {
-                self.host(link, &self.deployments.view().state().labels().of(node)).await
+                self.host(link, &self.deployments.view().mesh().labels().of(node)).await
             }
             Ask::Stage(node) => relay(link, self.connect(node).await?).await,
         }
@@ -106,7 +106,7 @@ impl Training {
 
     async fn connect(&self, node: NodeId) -> Result<Link, Fault> {
         let view = self.deployments.view();
-        let peer = view.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
+        let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
         let peer = peer.ok_or_else(|| Fault::Lost("it has left the mesh".into()))?;
         let stream = view.gossip().open(peer, PROTOCOL).await;
         let stream = stream.map_err(|error| Fault::Lost(format!("it cannot be reached: {error}")))?;
@@ -130,12 +130,12 @@ impl ModelTraining<'_> {
 
     async fn model_files(&self) -> Result<ModelFiles, Fault> {
         let failed = |error: &dyn std::fmt::Display| Fault::Failed(error.to_string());
-        let (view, state, id) = (&self.node.view, self.node.view.state(), self.model);
-        let registered = state.models.get(&id).ok_or_else(|| failed(&"the model has been removed"))?;
-        let sources = view.sources(&state, id, None);
+        let (view, state, id) = (&self.node.view, self.node.view.mesh(), self.model);
+        let registered = state.registration(id).ok_or_else(|| failed(&"the model has been removed"))?;
+        let sources = view.blob_sources(&state, id, None);
         let meta = self.node.registry.obtain(id, registered, &sources).await.map_err(|error| failed(&error))?;
-        let extensions = view.extensions();
-        let extra = extensions.details.get(&id).into_iter().flat_map(|details| &details.files);
+
+        let extra = state.record(id).details.files.iter();
         let mut files: BTreeMap<_, _> = extra
             .filter(|(name, _)| is_extra(name))
             .map(|(name, text)| (name.clone(), ByteBuf::from(text.clone())))
@@ -212,7 +212,7 @@ impl ModelTraining<'_> {
         match self.deployment.state() {
             ModelState::Removing => Err(Fault::Failed("the model is being removed".into())),
             ModelState::Loaded => Ok(()),
-            _ if !view.state().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
+            _ if !view.mesh().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
             _ => Err(match run_blocking(move || view.why_not_loadable(model)).await {
                 Some(why) if self.node.view.down().is_empty() => Fault::Failed(why),
                 // A run outlasts the restart of a node.
@@ -239,9 +239,9 @@ impl ModelTraining<'_> {
                 Err(fault) => _ = refusals.insert(node, fault),
             }
         }
-        let labels = view.state().labels();
+        let labels = view.mesh().labels();
         let ranges = match self.route(&deployed, |node, is_usable| is_usable && !refusals.contains_key(&node)) {
-            Ok(ranges) if view.extensions().deployment(job.model).is_staged() => ranges,
+            Ok(ranges) if view.mesh().deployment(job.model).is_staged() => ranges,
             Ok(_) => plan::divide(&willing, deployed.layers),
             Err(gaps) if refusals.is_empty() => return Err(Fault::Lost(gaps)),
             Err(_) => {

@@ -66,7 +66,7 @@ impl Training {
         let mut sessions = JoinSet::new();
         while let Some((peer, stream)) = incoming.next().await {
             while sessions.try_join_next().is_some() {}
-            let state = self.deployments.view().state();
+            let state = self.deployments.view().mesh();
             let Some(node) = state.node_of(&ids::peer_key(peer)) else { continue };
             let (training, client) = (self.clone(), state.labels().of(node));
             sessions.spawn(async move {

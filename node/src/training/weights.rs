@@ -64,9 +64,9 @@ impl ModelTraining<'_> {
     /// The trunk and all experts of each layer, at the job's precision or else as they are served.
     pub(super) fn parts_by_layer<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<Vec<WantedPart<'a>>>, Fault> {
         let (view, loaded) = (&self.node.view, &self.node.loaded);
-        let (state, down, held, stages) = (view.state(), view.down(), loaded.held(), loaded.stages());
+        let (state, down, held, stages) = (view.mesh(), view.down(), loaded.held(), loaded.stages());
         let elsewhere = |expert: ExpertId| {
-            let replicas = state.placement.as_ref()?.replicas.get(&expert)?;
+            let replicas = state.placement()?.replicas.get(&expert)?;
             replicas.iter().filter(|(node, _)| !down.contains(node)).filter_map(|(_, replica)| replica.ready).max()
         };
         let of_layer = |layer: u16| {

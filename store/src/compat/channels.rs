@@ -3,12 +3,11 @@
 //! Invariant: extensions are published before the state, so a reader that is woken by the latter never finds an older version
 //! of the former.
 
-use super::convert::{only, write_extensions, write_state};
+use super::convert::{write_extensions, write_state};
 use crate::log::{Subscription, View};
 use crate::state::mesh::MeshState;
 use crate::sync::lock;
 use crate::{Extensions, Log, ModelId, Replicated, State};
-use std::collections::BTreeMap;
 use std::mem::replace;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
@@ -31,7 +30,7 @@ struct Buffers {
 
 impl View for Channels {
     fn new(whole: &MeshState, model: Option<ModelId>) -> Self {
-        let source = only(whole, model);
+        let source = whole.only(model);
         let first = Replicated::of(&source);
         Self {
             model,
@@ -44,8 +43,8 @@ impl View for Channels {
 
     fn publish(&self, whole: &MeshState) {
         let Buffers { source, spare } = &mut *lock(&self.buffers);
-        let before = replace(source, only(whole, self.model));
-        let is_changed = !is_same(before, source);
+        let before = replace(source, whole.only(self.model));
+        let is_changed = !before.is_same(source);
         let mut next = self.replicated.borrow().clone();
         write_state(source, Arc::make_mut(&mut spare.state));
         std::mem::swap(&mut next.state, &mut spare.state);
@@ -74,14 +73,6 @@ impl View for Channels {
     fn has_readers(&self) -> bool {
         !(self.replicated.is_closed() && self.state.is_closed() && self.extensions.is_closed())
     }
-}
-
-/// Whether they differ in `applied` at most. Records that they share are not compared.
-fn is_same(before: MeshState, after: &MeshState) -> bool {
-    let without_models = |state| MeshState { models: BTreeMap::new(), applied: after.applied, ..state };
-    before.models.keys().eq(after.models.keys())
-        && before.models.values().zip(after.models.values()).all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
-        && without_models(before) == without_models(after.clone())
 }
 
 impl Subscription {

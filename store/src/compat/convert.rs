@@ -4,7 +4,6 @@ use crate::state::legacy::snapshot::{StoredExtensions, StoredModel, StoredState,
 use crate::state::mesh::{MeshState, ModelRecord, PrecisionSettings};
 use crate::{Deployment, ExpertId, Extensions, ModelId, Precision, Replicated, State};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// Moves every field of a view into the stored layout, which has the same ones.
 macro_rules! stored {
@@ -15,7 +14,7 @@ macro_rules! stored {
 }
 
 /// The value that these views show.
-pub(super) fn gather(state: &State, extensions: &Extensions) -> MeshState {
+pub fn gather(state: &State, extensions: &Extensions) -> MeshState {
     let state = stored!(state: State => StoredState {
         mesh, members, next_node_id, invites, models, placement, precisions, preference, preferred, applied, former
     });
@@ -26,6 +25,11 @@ pub(super) fn gather(state: &State, extensions: &Extensions) -> MeshState {
     upgrade(state, extensions)
 }
 
+/// The views of `mesh`.
+pub fn views(mesh: &MeshState) -> Replicated {
+    Replicated::of(mesh)
+}
+
 impl Replicated {
     pub(crate) fn of(mesh: &MeshState) -> Self {
         let (mut state, mut extensions) = (State::default(), Extensions::default());
@@ -33,25 +37,6 @@ impl Replicated {
         write_extensions(mesh, &mut extensions);
         Self::new(state, extensions)
     }
-}
-
-/// The part of `whole` whose view is [`Extensions::project`] for `model`, or all of it.
-pub(super) fn only(whole: &MeshState, model: Option<ModelId>) -> MeshState {
-    let Some(model) = model else { return whole.clone() };
-    let default = whole.models.contains_key(&model).then_some(model);
-    let is_implied = whole.default == Some(model) && whole.implied.is_none();
-    let mut part = MeshState {
-        default,
-        implied: default.filter(|_| !is_implied),
-        loads: if is_implied { whole.loads } else { 0 },
-        revision: 0,
-        removed: BTreeMap::new(),
-        template: Arc::default(),
-        ..whole.clone()
-    };
-    part.models.retain(|id, _| *id == model);
-    part.aliases.retain(|_, id| *id == model);
-    part
 }
 
 fn set<T: Clone + PartialEq>(field: &mut T, value: &T) {
@@ -126,4 +111,10 @@ fn table(mesh: &MeshState, mut known: BTreeMap<ModelId, StoredModel>) -> Option<
         table.others.extend((other != StoredModel::default()).then_some((*id, other)));
     }
     Some(table)
+}
+
+/// The status field of that name, which is defined on the released view.
+pub fn state_hash(state: &MeshState) -> String {
+    let encoded = crate::cbor::to_vec(&*views(state).state).expect("the state is plain data");
+    blake3::hash(&encoded).to_hex().to_string()
 }

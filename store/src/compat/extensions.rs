@@ -4,17 +4,16 @@ use super::convert::gather;
 use super::views::State;
 use crate::ids::{ExpertId, ModelId};
 use crate::precision::Precision;
-use crate::state::command::Origin;
 use crate::state::extensions::{
-    Cause, Deployment, Move, Removed, ResidencyChange, Resident, Split, Update, UpdateRefusal, Wish,
+    Cause, Deployment, Move, Removed, ResidencyChange, Resident, Split, UpdateRefusal, Wish,
 };
 use crate::state::legacy::snapshot::{StoredModel, StoredTable};
-use crate::state::{Model, ModelDetails, Placement, mesh};
+use crate::state::{ModelDetails, Placement, mesh};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::LazyLock;
 
-/// The pure steps that apply an [`Update`] or a command to the state and its extensions.
+/// The pure steps that apply an [`Update`](crate::Update) or a command to the state and its extensions.
 pub mod apply {
     pub use crate::compat::steps::{apply_command, apply_update};
 }
@@ -28,7 +27,7 @@ pub struct Extensions {
     pub replicas: Option<u8>,
     /// The frozen precision of each expert of the default model. Experts that had no replica when it was frozen are absent.
     pub frozen: Option<(ModelId, BTreeMap<ExpertId, Precision>)>,
-    /// Popularity blended with live routing counts, `[layer][expert]` like [`Model::popularity`].
+    /// Popularity blended with live routing counts, `[layer][expert]` like [`Model::popularity`](crate::Model::popularity).
     pub routing: BTreeMap<ModelId, Vec<Vec<u32>>>,
     /// Blended routing counts that are newer than `routing` but not worth a new plan. The planner does not read them.
     pub routing_checkpoints: BTreeMap<ModelId, Vec<Vec<u32>>>,
@@ -197,12 +196,8 @@ impl Extensions {
     /// Checks before an import whether the model could be registered under this name now.
     ///
     /// # Errors
-    /// What [`Update::RegisterModel`] would be refused with: the name is taken or too long, or the mesh has too many models.
+    /// What [`Update::RegisterModel`](crate::Update::RegisterModel) would be refused with: the name is taken or too long, or the mesh has too many models.
     pub fn check_registration(&self, state: &State, id: ModelId, name: &str) -> Result<(), UpdateRefusal> {
-        let model = Model { name: name.into(), ..Model::default() };
-        let update = Update::RegisterModel { id, model, details: ModelDetails::default() };
-        // The limit on models applies only to entries with an author.
-        let origin = state.members.keys().next().map(|node| Origin { author: *node, leader: *node });
-        gather(state, self).apply_update(&update, origin).map(drop)
+        gather(state, self).check_registration(id, name)
     }
 }

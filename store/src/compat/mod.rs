@@ -4,7 +4,7 @@
 #![allow(deprecated)]
 
 mod channels;
-mod convert;
+pub(crate) mod convert;
 pub(crate) mod extensions;
 pub(crate) mod recovery;
 pub(crate) mod steps;

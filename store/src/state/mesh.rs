@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub(super) const FORMER_MAX: usize = 8;
 pub(crate) const REPLICAS_DEFAULT: u8 = 2;
 /// A placement lists every replica and must fit into one log entry.
-pub(crate) const REPLICAS_MAX: u8 = 16;
+pub const REPLICAS_MAX: u8 = 16;
 pub(crate) const MOVES_KEPT: usize = 64;
 
 /// Everything that the mesh has agreed on, as of one entry. `Default` is an empty log. A clone shares the model records.
@@ -44,11 +44,11 @@ pub struct MeshState {
     /// Counts the changes of everything that the residency is planned from, except for drain reports.
     pub revision: u64,
     /// The latest [`Resident::load`].
-    pub(crate) loads: u64,
+    pub loads: u64,
     /// Takes the settings that are made while there is no model, and becomes the first model's record.
-    pub(crate) template: Arc<ModelRecord>,
+    pub template: Arc<ModelRecord>,
     /// The model of entries that name none; see [`legacy`](super::legacy).
-    pub(crate) implied: Option<ModelId>,
+    pub implied: Option<ModelId>,
 }
 
 /// The settings that hold for every model.
@@ -109,21 +109,6 @@ impl ModelRecord {
 }
 
 impl MeshState {
-    /// The node id of a peer, if it is a member.
-    pub fn node_of(&self, peer: &Peer) -> Option<NodeId> {
-        self.members.iter().find(|(_, member)| member.peer == *peer).map(|(node, _)| *node)
-    }
-
-    /// The model that is registered under this name.
-    pub fn named(&self, name: &str) -> Option<ModelId> {
-        self.models.iter().find(|(_, record)| record.registration.name == name).map(|(id, _)| *id)
-    }
-
-    /// The default model's record, or the settings for the first model if there is none.
-    pub fn default_record(&self) -> &ModelRecord {
-        self.default.and_then(|id| self.models.get(&id)).unwrap_or(&self.template)
-    }
-
     pub(super) fn default_record_mut(&mut self) -> &mut ModelRecord {
         Arc::make_mut(self.default.and_then(|id| self.models.get_mut(&id)).unwrap_or(&mut self.template))
     }

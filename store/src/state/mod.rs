@@ -22,6 +22,7 @@ pub mod extensions;
 pub(crate) mod labels;
 pub(crate) mod legacy;
 pub(crate) mod mesh;
+mod queries;
 
 pub use crate::compat::views::{Replicated, State};
 

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use coel_node::budget::{Holdings, Offer};
 use coel_node::internal::hosting::Offering;
-use coel_node::placement::models::{Demand, Facts, NodeBudget, NodeFacts};
-use coel_node::placement::{Allowance, Liveness, MeshContext, MeshFacts};
-use coel_store::{Bounds, ModelId, NodeId, Replicated};
+use coel_node::placement::internal::{PlanFacts, ResidencyFacts};
+use coel_node::placement::models::{Demand, NodeBudget, NodeFacts};
+use coel_node::placement::{Allowance, Liveness};
+use coel_store::internal::mesh_state;
+use coel_store::{Bounds, ModelId, NodeId};
 
 use super::drivers::{Deployment, Driver};
 use super::{Bug, catalog};
@@ -83,7 +85,7 @@ impl Driver {
 
     /// Replaces the advert at once if somebody may be waiting for the change, after a second if the requests have changed.
     pub fn publish(&self) {
-        let (limits, registered) = (self.broker.limits(), self.whole().state);
+        let (limits, registered) = (self.broker.limits(), self.whole());
         let allowance = self.scene.truth().machines[self.machine()].allowance;
         let allowance = if self.scene.has(Bug::IgnoresPressure) { Allowance::default() } else { allowance };
         let is_stopping = self.is_stopping() && !self.scene.has(Bug::StopsUnannounced);
@@ -130,12 +132,17 @@ impl Driver {
     }
 
     /// The model planner's input.
-    pub fn facts(&self) -> Facts {
-        let (Replicated { state, mut extensions, .. }, members) = (self.whole(), self.members());
+    pub fn facts(&self) -> ResidencyFacts {
+        let (mut state, members) = (self.whole(), self.members());
         if self.scene.has(Bug::IgnoresPins) {
-            Arc::make_mut(&mut extensions).pinned.clear();
+            Arc::make_mut(&mut state).models.values_mut().for_each(|record| Arc::make_mut(record).pinned = false);
         }
-        let mut facts = Facts::new(members.node, members.leader, state.clone(), extensions);
+        let mut facts = ResidencyFacts {
+            node: members.node,
+            leader: members.leader,
+            state: state.clone(),
+            ..ResidencyFacts::default()
+        };
         for &id in state.models.keys() {
             facts.sizes.insert(id, catalog::facts(id).sizes.clone());
             facts.manifests.insert(id, catalog::facts(id).manifest.clone());
@@ -156,17 +163,16 @@ impl Driver {
     }
 
     /// The input of one model's hosting or planners. To a planner, a live member's offer for another load or share is none.
-    pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> (MeshFacts, MeshContext) {
-        let Replicated { state, extensions, .. } = self.scoped(id).replicated().borrow().clone();
-        let (resident, mut context) = (extensions.resident(&state, id), MeshContext::default());
+    pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> PlanFacts {
+        let state = mesh_state(self.scoped(id)).borrow().clone();
+        let resident = state.resident(id);
         let model = state.models.contains_key(&id).then(|| catalog::facts(id).clone());
-        let mut facts = MeshFacts { state, model, ..self.members() };
-        (context.extensions, context.expects_stage_offers) = (extensions, is_for_planning);
+        let mut facts = PlanFacts { state, model, expects_stage_offers: is_for_planning, ..self.members() };
         for (&node, member) in &mut facts.members {
             let (Some((advert, _)), is_down) = (self.advert_of(node), member.liveness == Liveness::Down) else {
                 continue;
             };
-            context.stopped.extend((advert.is_stopping && is_down).then_some(node));
+            facts.stopped.extend((advert.is_stopping && is_down).then_some(node));
             let Some(ModelAdvert { mut offer, mut offering, allowance }) = advert.models.get(&id).cloned() else {
                 continue;
             };
@@ -175,11 +181,11 @@ impl Driver {
                 Arc::make_mut(&mut offer).trunk = None;
             }
             member.offer = Some(offer);
-            context.allowances.insert(node, allowance);
-            context.trunk_accepts.insert(node, Bounds::AUTO);
-            context.round_trips_us.insert(node, 1000);
-            context.stage_offers.extend(offering.map(|it| (node, Arc::new(it.stages.clone()))));
+            facts.allowances.insert(node, allowance);
+            facts.trunk_accepts.insert(node, Bounds::AUTO);
+            facts.round_trips_us.insert(node, 1000);
+            facts.stage_offers.extend(offering.map(|it| (node, Arc::new(it.stages.clone()))));
         }
-        (facts, context)
+        facts
     }
 }

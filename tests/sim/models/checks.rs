@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use coel_node::placement::models::Facts;
+use coel_node::placement::internal::ResidencyFacts;
 use coel_node::placement::{Allowance, Liveness};
+use coel_store::internal::MeshState;
 use coel_store::simulation::Process;
-use coel_store::{ExpertId, Member, ModelId, NodeId, Precision, Replicated, ResidencyChange, Wish};
+use coel_store::{ExpertId, Member, ModelId, NodeId, Precision, ResidencyChange, Wish};
 
 use super::Bug;
 use super::adverts::Advert;
@@ -64,7 +65,7 @@ pub struct Truth {
     /// Every replica that a node has loaded.
     pub loaded: BTreeSet<(NodeId, ModelId, ExpertId, Precision)>,
     /// The newest entry that any node has applied.
-    pub latest: Replicated,
+    pub latest: Arc<MeshState>,
     pub tally: Tally,
 }
 
@@ -90,8 +91,8 @@ impl Truth {
     /// Checks that the other members have all that a machine which has left has.
     fn left(&mut self, machine: usize) -> Result<(), String> {
         self.count("nodes left");
-        let Replicated { state, extensions, .. } = &self.latest;
-        for &id in state.models.keys().filter(|id| extensions.wishes.get(id) != Some(&Wish::Remove)) {
+        let state = &self.latest;
+        for &id in state.models.keys().filter(|id| state.record(**id).wish != Some(Wish::Remove)) {
             for part in catalog::parts(id) {
                 let kept = state.members.values().map(|member| self.machines[machine_of(member)].disk.best(part)).max();
                 if let Some(had) = self.machines[machine].disk.best(part).filter(|had| kept.flatten() < Some(*had)) {
@@ -106,16 +107,16 @@ impl Truth {
     }
 
     /// Checks what a node has applied.
-    pub fn applied(&mut self, now: &Replicated) -> Result<(), String> {
-        let Replicated { state, extensions, .. } = now;
-        if state.applied.index == self.latest.state.applied.index && !state.members.is_empty() && *now != self.latest {
+    pub fn applied(&mut self, now: &Arc<MeshState>) -> Result<(), String> {
+        let state = now;
+        if state.applied.index == self.latest.applied.index && !state.members.is_empty() && *now != self.latest {
             return Err(format!("two nodes differ after entry {}", state.applied.index));
         }
-        if state.applied.index <= self.latest.state.applied.index {
+        if state.applied.index <= self.latest.applied.index {
             return Ok(());
         }
         let before = std::mem::replace(&mut self.latest, now.clone());
-        let residency = extensions.residency(state);
+        let residency = state.residency();
         for (node, member) in &state.members {
             let budget = self.machines[machine_of(member)].budget_max;
             let shares: u64 = residency.values().map(|resident| resident.share(*node).unwrap_or(budget)).sum();
@@ -123,19 +124,19 @@ impl Truth {
                 return Err(format!("shares of {shares} bytes exceed the budget of node {node}, {budget}"));
             }
         }
-        for machine in before.state.members.values().map(machine_of) {
+        for machine in before.members.values().map(machine_of) {
             if !self.machines[machine].is_lost && state.members.values().all(|member| machine_of(member) != machine) {
                 self.left(machine)?;
             }
         }
         // Between two entries that are further apart, a model may have been unpinned and pinned again.
-        let is_next = state.applied.index == before.state.applied.index + 1;
-        for id in before.extensions.pinned.intersection(&extensions.pinned).filter(|_| is_next) {
-            if before.extensions.resident(&before.state, *id).is_some() && !residency.contains_key(id) {
+        let is_next = state.applied.index == before.applied.index + 1;
+        for id in state.models.keys().filter(|id| is_next && state.record(**id).pinned && before.record(**id).pinned) {
+            if before.resident(*id).is_some() && !residency.contains_key(id) {
                 return Err(format!("{} is pinned and was evicted", name(*id)));
             }
         }
-        for placement in state.models.keys().filter_map(|id| extensions.placement(state, *id)) {
+        for placement in state.models.keys().filter_map(|id| state.placement_of(*id)) {
             let id = placement.model;
             for expert in placement.replicas.keys() {
                 for (node, precision) in placement.hosts(*expert) {
@@ -149,9 +150,9 @@ impl Truth {
     }
 
     /// Checks a change that the log has accepted against the `facts` that it was planned from.
-    pub fn changed(&mut self, facts: &Facts, change: &ResidencyChange) -> Result<(), String> {
+    pub fn changed(&mut self, facts: &ResidencyFacts, change: &ResidencyChange) -> Result<(), String> {
         let is_live = |node: &NodeId| facts.nodes.get(node).is_some_and(|node| node.liveness != Liveness::Down);
-        let before = facts.extensions.residency(&facts.state);
+        let before = facts.state.residency();
         change.loaded.keys().filter(|id| !before.contains_key(id)).for_each(|_| self.count("loads"));
         change.remove.iter().for_each(|_| self.count("removals"));
         for (id, resident) in before.iter().filter(|(id, _)| !change.loaded.contains_key(id)) {
@@ -165,7 +166,7 @@ impl Truth {
             if let Some(request) = running.find(|request| is_live(&request.node)) {
                 return Err(format!("a request for {} on node {} was cut off", name(*id), request.node));
             }
-            self.count(if facts.extensions.wishes.contains_key(id) { "unloads" } else { "evictions" });
+            self.count(if facts.state.record(*id).wish.is_some() { "unloads" } else { "evictions" });
             silent.first().iter().for_each(|_| self.count("unloads without a member"));
         }
         Ok(())
@@ -178,20 +179,20 @@ impl Truth {
 
     /// What a mesh that nothing disturbs has yet to do.
     pub fn unfinished(&self) -> Option<String> {
-        let Replicated { state, extensions, .. } = &self.latest;
+        let state = &self.latest;
         let stale = state.members.values().map(machine_of).find_map(|machine| {
             let id =
                 MODELS.iter().find(|id| !state.models.contains_key(id) && self.machines[machine].disk.has_any(**id))?;
             Some(format!("{} was removed and is still on the disk of machine {machine}", name(*id)))
         });
-        let residency = extensions.residency(state);
+        let residency = state.residency();
         // A new model whose weights no member has stays to be added until they turn up.
         let is_kept = |part| state.members.values().any(|it| self.machines[machine_of(it)].disk.best(part).is_some());
-        let is_due = |(id, wish): &(&ModelId, &Wish)| **wish != Wish::Added || catalog::parts(**id).all(is_kept);
-        let wish =
-            extensions.wishes.iter().find(is_due).map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
+        let is_due = |(id, wish): &(&ModelId, Wish)| *wish != Wish::Added || catalog::parts(**id).all(is_kept);
+        let mut wishes = state.models.iter().filter_map(|(id, record)| Some((id, record.wish?)));
+        let wish = wishes.find(is_due).map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
         let drain = residency.iter().find(|(_, it)| it.drain.is_some()).map(|(id, _)| format!("{} drains", name(*id)));
-        let removal = extensions.removed.keys().next().map(|id| format!("the removal of {} is open", name(*id)));
+        let removal = state.removed.keys().next().map(|id| format!("the removal of {} is open", name(*id)));
         self.unserved().or(stale).or(wish).or(drain).or(removal)
     }
 }

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use coel_node::budget::Holdings;
 use coel_node::ids::peer_id;
 use coel_node::internal::hosting::{Broker, EngineState, Holding, LastTrunk, Offering, Role};
+use coel_node::placement::internal::PlanFacts;
+use coel_node::placement::internal::{plan_members, plan_model, plan_residency};
 use coel_node::placement::models::ModelPlanner;
-use coel_node::placement::{
-    Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, MeshContext, MeshFacts, Residence, Ticket,
-};
-use coel_store::{Log, ModelId, Replicated, RunningStage, Update, UpdateRefusal};
+use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
+use coel_store::internal::{MeshState, mesh_state};
+use coel_store::{Log, ModelId, RunningStage, Update, UpdateRefusal};
 
 use super::Bug;
 use super::catalog::{self, MODELS, name};
@@ -136,8 +137,8 @@ impl Driver {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    pub fn whole(&self) -> Replicated {
-        self.log.replicated().borrow().clone()
+    pub fn whole(&self) -> Arc<MeshState> {
+        mesh_state(&self.log).borrow().clone()
     }
 
     pub fn check(&self, checked: Result<(), String>) {
@@ -149,9 +150,9 @@ impl Driver {
     }
 
     /// The members and their liveness, without offers.
-    pub fn members(&self) -> MeshFacts {
+    pub fn members(&self) -> PlanFacts {
         use coel_gossip::Liveness as Seen;
-        let (node, state, liveness) = (self.log.node_id(), self.whole().state, self.node.liveness.lock().unwrap());
+        let (node, state, liveness) = (self.log.node_id(), self.whole(), self.node.liveness.lock().unwrap());
         let members = state.members.iter().map(|(&id, member)| {
             let liveness = match peer_id(&member.peer).and_then(|peer| liveness.get(&peer)) {
                 _ if id == node => Liveness::Up,
@@ -162,7 +163,7 @@ impl Driver {
             (id, MemberFacts { liveness, offer: None })
         });
         let (members, leader) = (members.collect(), *self.log.leader().borrow());
-        MeshFacts { node, leader, members, state, model: None, reports: Arc::default() }
+        PlanFacts { node, leader, members, state, ..PlanFacts::default() }
     }
 
     /// The other members' machines that would answer a call now.
@@ -175,12 +176,12 @@ impl Driver {
 
     /// Has every version of the log checked, and the scoped handles against it.
     async fn observe(self) {
-        let (mut whole, scoped) = (self.log.replicated(), MODELS.map(|id| (id, self.log.for_model(id).replicated())));
+        let (mut whole, scoped) = (mesh_state(&self.log), MODELS.map(|id| (id, mesh_state(&self.log.for_model(id)))));
         loop {
             let now = whole.borrow_and_update().clone();
             let checked = self.scene.truth().applied(&now);
             self.check(checked);
-            if let Some((id, _)) = scoped.iter().find(|(id, scoped)| *scoped.borrow() != now.for_model(*id)) {
+            if let Some((id, _)) = scoped.iter().find(|(id, scoped)| **scoped.borrow() != now.only(Some(*id))) {
                 self.setup.checker.violated(format!("the scoped log of {} is not the projection", name(*id)));
             }
             if whole.changed().await.is_err() {
@@ -192,10 +193,10 @@ impl Driver {
     /// Starts hosting, and keeps the readiness and the advert current.
     async fn supervise(self) {
         loop {
-            let Replicated { state, extensions, .. } = self.whole();
+            let state = self.whole();
             for id in MODELS {
                 let is_hosting = self.with(id, |it| {
-                    it.admission.follow(Residence::of(extensions.resident(&state, id).as_ref(), self.log.node_id()));
+                    it.admission.follow(Residence::of(state.resident(id).as_ref(), self.log.node_id()));
                     if let Some(Duty::Start { load }) = it.admission.duty() {
                         it.admission.hosting_started(load);
                         self.setup.simulation.spawn(self.clone().host(id));
@@ -214,8 +215,8 @@ impl Driver {
     async fn report(self) {
         let (node, nothing) = (self.log.node_id(), BTreeMap::new());
         loop {
-            for &model in self.whole().state.models.keys() {
-                let Replicated { state, extensions, .. } = self.scoped(model).replicated().borrow().clone();
+            for &model in self.whole().models.keys() {
+                let state = mesh_state(self.scoped(model)).borrow().clone();
                 let reports = self.with(model, |it| match (it.admission.duty(), it.admission.residence()) {
                     (Some(Duty::ReportDrained { drain }), _) => vec![Update::Drained { model, node, drain }],
                     (_, Residence::Draining { drain, is_reported: false, .. })
@@ -233,7 +234,7 @@ impl Driver {
                             is_whole: it.is_whole(),
                             is_too_small: it.offering.as_ref().is_some_and(|offering| offering.trunk.is_none()),
                         };
-                        holding.reports(&state, &extensions)
+                        holding.reports(&state)
                     }
                 });
                 for report in reports {
@@ -250,7 +251,7 @@ impl Driver {
         let due = || {
             let is_stopped = |id: ModelId| self.with(id, |it| it.admission.hosted().is_none());
             let whole = self.whole();
-            let mut removed = whole.extensions.removed.iter();
+            let mut removed = whole.removed.iter();
             removed.find(|(id, it)| it.awaits(node) && is_stopped(**id)).map(|(id, it)| (*id, it.number))
         };
         loop {
@@ -269,7 +270,7 @@ impl Driver {
                 MODELS.into_iter().for_each(|id| self.take_inventory(id));
             }
             for id in MODELS {
-                let pending = self.whole().extensions.deployment(id).pending.clone();
+                let pending = self.whole().deployment(id).pending.clone();
                 if let Some(pending) = pending.filter(|pending| !pending.fetched.contains(&node)) {
                     self.prefetch(id, pending.revision, pending.layout).await;
                 }
@@ -283,7 +284,7 @@ impl Driver {
         let mut planner = ModelPlanner::default();
         loop {
             let facts = self.facts();
-            let step = planner.step(&facts, self.setup.simulation.now());
+            let step = plan_residency(&mut planner, &facts, self.setup.simulation.now());
             if let Some(update) = step.update {
                 let outcome = self.log.update(update.clone(), PROPOSE_DEADLINE).await;
                 trace(&format!("{:?} {}: {outcome:?}", self.setup.simulation.elapsed(), step.reason));
@@ -305,18 +306,18 @@ impl Driver {
         let (mut membership, mut leaders) = (Leader::default(), BTreeMap::<(ModelId, u64), Leader>::new());
         let reports = Arc::new(BTreeMap::from([(self.log.node_id(), HomeReport::default())]));
         loop {
-            for effect in membership.step_membership(&self.members(), &MeshContext::default(), self.now()) {
+            for effect in plan_members(&mut membership, &self.members(), self.now()) {
                 if let Effect::ReconcileVoters(presence) = effect {
                     let _ = self.log.reconcile(presence).await;
                 }
             }
             let whole = self.whole();
-            let residency = whole.extensions.residency(&whole.state);
+            let residency = whole.residency();
             leaders.retain(|(id, load), _| residency.get(id).is_some_and(|resident| resident.load == *load));
             for (id, resident) in residency {
-                let (facts, context) = self.inputs(id, true);
-                let facts = MeshFacts { reports: reports.clone(), ..facts };
-                let decisions = leaders.entry((id, resident.load)).or_default().step(&facts, &context, self.now());
+                let facts = self.inputs(id, true);
+                let facts = PlanFacts { reports: reports.clone(), ..facts };
+                let decisions = plan_model(leaders.entry((id, resident.load)).or_default(), &facts, self.now());
                 let note = |what: String| {
                     trace(&format!("{:?} leader, {}: {what}", self.setup.simulation.elapsed(), name(id)))
                 };

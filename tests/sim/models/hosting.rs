@@ -74,7 +74,7 @@ impl Driver {
     }
 
     fn surroundings(&self, id: ModelId, lease: &Lease) -> Surroundings {
-        let (mut facts, context) = self.inputs(id, false);
+        let mut facts = self.inputs(id, false);
         if self.scene.has(Bug::AssumesAnyTrunk) {
             facts.members.values_mut().flat_map(|it| &mut it.offer).for_each(|offer| Arc::make_mut(offer).holds = None);
         }
@@ -82,7 +82,6 @@ impl Driver {
         Surroundings {
             log_changes: facts.state.applied.index,
             facts,
-            context,
             leased_bytes,
             unleased_bytes,
             adapter_bytes: 0,
@@ -102,7 +101,7 @@ impl Driver {
             }
         }
         let mut truth = self.scene.truth();
-        let is_registered = truth.latest.state.models.contains_key(&id);
+        let is_registered = truth.latest.models.contains_key(&id);
         if is_registered {
             truth.machines[self.machine()].disk.add(part, precision);
         }

@@ -172,7 +172,7 @@ impl Run {
             }
             7 => vec![Update::Pin { model, pinned: false }],
             8 => vec![Update::SetDefault(model)],
-            9..30 if !driver.whole().state.models.contains_key(&model) => return driver.import(model),
+            9..30 if !driver.whole().models.contains_key(&model) => return driver.import(model),
             _ => {
                 return driver.request(
                     model,

@@ -21,7 +21,7 @@ const QUIET_S: u64 = 35;
 impl Run {
     /// The members that run.
     fn members(&self) -> Vec<Driver> {
-        let state = self.scene.truth().latest.state.clone();
+        let state = self.scene.truth().latest.clone();
         let running = state.members.values().filter_map(|member| self.driver(machine_of(member)));
         running.filter(|driver| state.members.contains_key(&driver.log.node_id())).collect()
     }
@@ -37,7 +37,7 @@ impl Run {
         let (fixed, experts) = (sizes.fixed_bytes(4096, Precision::Q4), sizes.experts_bytes(Precision::Q4));
         let spare = 2 * sizes.largest_expert_bytes(Precision::Exact);
         let beside = |bytes: u64| machines().map(|it| it.budget.saturating_sub(bytes + spare)).sum::<u64>();
-        let fits = match truth.latest.extensions.split {
+        let fits = match truth.latest.settings.split {
             Split::Experts => beside(fixed) > experts,
             _ => {
                 machines().any(|it| it.budget > fixed + experts + spare)
@@ -73,7 +73,7 @@ impl Run {
         for _ in 0..2 * REST_S {
             self.sleep(1000).await?;
             let truth = self.scene.truth();
-            let now = Some((truth.latest.state.applied.index, truth.changes));
+            let now = Some((truth.latest.applied.index, truth.changes));
             quiet_s = if std::mem::replace(&mut last, now) == now { quiet_s + 1 } else { 0 };
             if quiet_s == for_s {
                 return Ok(());
@@ -87,11 +87,9 @@ impl Run {
         self.world.heal();
         (0..self.world.hosts.len()).for_each(|machine| self.press(machine, 100));
         self.within(REST_S, "at rest", |run| {
-            let (members, latest) = (run.members(), run.scene.truth().latest.state.clone());
+            let (members, latest) = (run.members(), run.scene.truth().latest.clone());
             let is_done = |it: &Driver| {
-                it.whole().state.applied == latest.applied
-                    && !it.node.departs()
-                    && it.members().up().len() == members.len()
+                it.whole().applied == latest.applied && !it.node.departs() && it.members().up().len() == members.len()
             };
             let is_formed = members.len() == latest.members.len() && members.iter().all(is_done);
             run.scene.truth().unfinished().or((!is_formed).then(|| "the members do not agree".into()))
@@ -100,9 +98,15 @@ impl Run {
         // Without pins, requests for all models at once are all served.
         let (first, mut models) = (self.any_member()?, self.models.clone());
         first.operate(
-            first.whole().extensions.pinned.iter().map(|&model| Update::Pin { model, pinned: false }).collect(),
+            first
+                .whole()
+                .models
+                .iter()
+                .filter(|(_, it)| it.pinned)
+                .map(|(&model, _)| Update::Pin { model, pinned: false })
+                .collect(),
         );
-        models.retain(|id| first.whole().state.models.contains_key(id) && self.can_serve(*id, &self.members()));
+        models.retain(|id| first.whole().models.contains_key(id) && self.can_serve(*id, &self.members()));
         for &model in &models {
             self.any_member()?.request(model, Duration::from_secs(1), None);
         }
@@ -129,7 +133,7 @@ impl Run {
     /// In a quiet mesh, each node serves each loaded model or says what is missing.
     fn check_explained(&self) -> Result<(), String> {
         for node in self.members() {
-            let mut loaded = node.whole().extensions.residency(&node.whole().state).into_keys();
+            let mut loaded = node.whole().residency().into_keys();
             if let Some(id) = loaded.find(|id| !node.with(*id, |it| it.is_ready) && node.obstacle(*id).is_none()) {
                 return Err(format!(
                     "{} does not serve on machine {}, and no reason is shown",
@@ -173,7 +177,7 @@ impl Run {
             self.becomes_quiet(65).await?;
         }
         let (before, node) = (self.behaviour(), self.any_member()?);
-        let default = node.whole().extensions.default_model(&node.whole().state).expect("there is a model");
+        let default = node.whole().default.expect("there is a model");
         let pins = [true, false].map(|pinned| Update::Pin { model, pinned });
         let aliases = [Some(model), None].map(|model| Update::Alias { name: "alias".into(), model });
         self.note("commands that cancel out");
@@ -197,7 +201,7 @@ impl Run {
         {
             return Ok(());
         }
-        let loaded = going.whole().extensions.residency(&going.whole().state);
+        let loaded = going.whole().residency();
         let has_all = |node: &Driver| loaded.keys().all(|id| node.with(*id, |it| it.inventory.0));
         self.shut_down(going.machine()).await;
         self.sleep(1500).await?;
@@ -226,7 +230,7 @@ impl Run {
     async fn join_slowly(&mut self, model: ModelId) -> Result<(), String> {
         // A joiner may change the shares of loaded models, and one that moves pauses until it has been downloaded.
         let latest = self.scene.truth().latest.clone();
-        let may_move = latest.extensions.residency(&latest.state).len() > 1;
+        let may_move = latest.residency().len() > 1;
         if !may_move {
             self.scene.truth().download_time = Duration::from_secs(600);
         }
@@ -273,12 +277,11 @@ impl Run {
     /// The log and every engine, for the trace of a failed history.
     pub fn describe(&self) -> String {
         let (latest, mut lines) = (self.scene.truth().latest.clone(), vec![self.world.describe()]);
-        for &id in latest.state.models.keys() {
-            let (extensions, deployment) = (&latest.extensions, latest.extensions.deployment(id));
+        for &id in latest.models.keys() {
+            let (state, deployment) = (&latest, latest.deployment(id));
             let stages = Vec::from_iter(deployment.stages.iter().map(|(slot, it)| (slot.node.0, &it.layers, it.trunk)));
-            let placed = extensions.placement(&latest.state, id).map(|it| (it.missing().len(), &it.trunk_ready));
-            let (resident, pending) =
-                (extensions.resident(&latest.state, id), deployment.pending.as_ref().map(|it| &it.fetched));
+            let placed = state.placement_of(id).map(|it| (it.missing().len(), &it.trunk_ready));
+            let (resident, pending) = (state.resident(id), deployment.pending.as_ref().map(|it| &it.fetched));
             lines.push(format!(
                 "{}: {resident:?}, stages {stages:?}, pending {pending:?}, missing and trunks {placed:?}",
                 name(id)

@@ -1,13 +1,15 @@
 //! What clients and operators do on a node: requests, commands, imports and `coel leave`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coel_node::internal::{Handover, last_copies};
 use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
 use coel_node::weights::tools::parts::ModelPart;
-use coel_store::{Command, ModelId, NodeId, Outcome, Replicated, Update, Wish};
+use coel_store::internal::MeshState;
+use coel_store::{Command, ModelId, NodeId, Outcome, Update, Wish};
 
 use super::Bug;
 use super::catalog::{self, LAYERS};
@@ -22,11 +24,10 @@ const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
 impl Driver {
     /// Whether this node or live peers run every layer and every expert.
     pub fn has_route(&self, id: ModelId) -> bool {
-        let (Replicated { state, extensions, .. }, down, own) =
-            (self.whole(), self.members().down(), self.log.node_id());
-        let Some(placement) = extensions.placement(&state, id) else { return false };
-        let (deployment, is_peer) = (extensions.deployment(id), |node: &NodeId| *node != own && !down.contains(node));
-        let uses_peers = extensions.revision > 0 || !self.scene.has(Bug::UsesPeersOnlyAfterAPin);
+        let (state, down, own) = (self.whole(), self.members().down(), self.log.node_id());
+        let Some(placement) = state.placement_of(id) else { return false };
+        let (deployment, is_peer) = (state.deployment(id), |node: &NodeId| *node != own && !down.contains(node));
+        let uses_peers = state.revision > 0 || !self.scene.has(Bug::UsesPeersOnlyAfterAPin);
         self.with(id, |it| {
             let of_peers = deployment.running.iter().filter(|(slot, _)| is_peer(&slot.node)).map(|(_, stage)| stage);
             let ranges: BTreeSet<_> =
@@ -97,15 +98,14 @@ impl Driver {
     fn is_refused(&self, model: ModelId) -> bool {
         let facts = self.facts();
         !facts.state.models.contains_key(&model)
-            || facts.extensions.wishes.get(&model) == Some(&Wish::Remove)
+            || facts.state.record(model).wish == Some(Wish::Remove)
             || self.obstacle(model).is_some()
     }
 
     /// What `coel status` shows as the problem of a model that does not serve.
     pub fn obstacle(&self, model: ModelId) -> Option<String> {
         let facts = self.facts();
-        let is_hidden =
-            self.scene.has(Bug::TrustsALoadedModel) && facts.extensions.resident(&facts.state, model).is_some();
+        let is_hidden = self.scene.has(Bug::TrustsALoadedModel) && facts.state.resident(model).is_some();
         obstacle(&facts, model).filter(|_| !is_hidden)
     }
 
@@ -131,7 +131,7 @@ impl Driver {
         let this = self.clone();
         self.setup.simulation.spawn_in(self.setup.process, async move {
             if this.log.update(catalog::registration(model), PROPOSE_DEADLINE).await == Ok(Ok(()))
-                && this.scene.truth().latest.state.models.contains_key(&model)
+                && this.scene.truth().latest.models.contains_key(&model)
                 && !this.node.departs()
             {
                 this.scene.truth().machines[this.machine()].disk.import(model);
@@ -147,9 +147,7 @@ impl Driver {
             if this.node.departs.swap(true, Ordering::Relaxed) {
                 return;
             }
-            if this.hand_over_and_leave().await.is_none()
-                && this.whole().state.members.contains_key(&this.log.node_id())
-            {
+            if this.hand_over_and_leave().await.is_none() && this.whole().members.contains_key(&this.log.node_id()) {
                 return this.node.departs.store(false, Ordering::Relaxed);
             }
             this.log.vote_passed_on().await;
@@ -160,13 +158,11 @@ impl Driver {
     async fn hand_over_last_copies(&self) -> Option<()> {
         self.log.update(Update::Sync, PROPOSE_DEADLINE).await.ok()?.ok()?;
         let disk = |machine: usize| self.scene.truth().machines[machine].disk.0.clone();
-        let mut models = Vec::from_iter(self.whole().state.models.keys().copied());
+        let mut models = Vec::from_iter(self.whole().models.keys().copied());
         while let Some(&id) = models.last().filter(|_| !self.scene.has(Bug::LeavesWithLastCopies)) {
             let mut peers = Vec::from_iter(self.reachable().into_iter().map(|machine| (machine, disk(machine))));
             self.log.update(Update::Sync, PROPOSE_DEADLINE).await.ok()?.ok()?;
-            peers.retain(|(peer, _)| {
-                self.whole().state.members.values().any(|it| machine_of(it) == *peer && !it.leaving)
-            });
+            peers.retain(|(peer, _)| self.whole().members.values().any(|it| machine_of(it) == *peer && !it.leaving));
             let parts = ModelPart::all(&catalog::facts(id).manifest);
             let last =
                 last_copies(&parts, &disk(self.machine()), &peers.iter().flat_map(|(_, it)| it.clone()).collect());
@@ -174,7 +170,7 @@ impl Driver {
             for (index, precision) in last {
                 self.sleep(Duration::from_millis(50)).await;
                 let mut truth = self.scene.truth();
-                truth.latest.state.models.get(&id)?;
+                truth.latest.registration(id)?;
                 truth.machines[peers.first()?.0]
                     .disk
                     .0
@@ -189,10 +185,10 @@ impl Driver {
         self.facts().can_spare(node).ok()?;
         self.hand_over_last_copies().await?;
         self.log.propose(Command::Leaving { node, leaving: true }, PROPOSE_DEADLINE).await.ok()?;
-        let is_needed = |Replicated { state, extensions, .. }| {
-            let mut placed = extensions.residency(&state).into_keys().filter_map(|id| extensions.placement(&state, id));
+        let is_needed = |state: Arc<MeshState>| {
+            let mut placed = state.residency().into_keys().filter_map(|id| state.placement_of(id));
             placed.any(|placement| {
-                let handover = Handover { node, placement, deployment: extensions.deployment(placement.model) };
+                let handover = Handover { node, placement, deployment: state.deployment(placement.model) };
                 handover.is_assigned()
                     || (handover.runs_layers() && !handover.is_covered(LAYERS.into(), &self.members().down()))
             })

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use coel_store::internal::ModelRecord;
 use coel_store::{ExpertId, Loss, Precision};
 
 use crate::plan::Plan;
@@ -35,6 +36,13 @@ pub struct ExpectedLoss {
 }
 
 impl ExpectedLoss {
+    /// By a model's calibration, its preferred experts and its live routing counts.
+    pub(crate) fn of_record(record: &ModelRecord) -> Self {
+        let ModelRecord { registration, precision, routing, .. } = record;
+        let loss = Self::new(Popularity::new(registration.popularity.clone()), registration.sensitivity.clone());
+        loss.preferring(precision.preferred.clone()).with_routing(routing.as_deref())
+    }
+
     /// From popularity and sensitivity `[layers][experts]`; an empty sensitivity means that nothing was measured.
     pub fn new(popularity: Popularity, sensitivity: Vec<Vec<Loss>>) -> Self {
         let means = sensitivity.iter().map(|layer| mean(layer)).collect();

@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
 
-use super::context::MeshContext;
-use super::inputs::{Liveness, MemberFacts, MeshFacts, ModelFacts, candidate};
+use super::inputs::{Liveness, MemberFacts, ModelFacts, PlanFacts, candidate};
 use crate::budget::trunk_sources::best_trunk;
 use crate::budget::{ExpertSizes, ModelSizes, Offer, StageOffer};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::report::HomeReport;
 use crate::cost::speed::{Speeds, round_trip_s};
 use crate::experts::loss::ExpectedLoss;
-use crate::plan::Candidate;
 use crate::stages::{Device, GAIN_MIN, Pressure, StageInput};
 
 /// What a layout must respect: budgets, and the weights that can be obtained. Measurements are not part of it.
@@ -55,55 +53,47 @@ pub(crate) fn devices_of(
     each.collect()
 }
 
-impl MeshContext {
+impl PlanFacts {
     /// Whether members run stages. A mesh of simulated nodes does not.
     pub(crate) fn has_stages(&self) -> bool {
         self.expects_stage_offers || !self.stage_offers.is_empty()
     }
 
     /// Members that are up and have not said what they can hold, although there is a model to hold.
-    pub(crate) fn mute(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
-        let offered = self.stage_offers.keys().copied().chain(self.without_share(facts)).collect();
-        if !self.has_stages() || self.extensions.split == Split::Experts || facts.state.models.is_empty() {
-            return &facts.mute() - &offered;
+    pub(crate) fn mute(&self) -> BTreeSet<NodeId> {
+        if self.state.models.is_empty() {
+            return BTreeSet::new();
         }
-        let computes = |node: &NodeId| facts.offer(*node).is_none_or(|offer| !offer.store_only);
-        (&facts.up() - &offered).into_iter().filter(computes).collect()
+        let offered = self.stage_offers.keys().copied().chain(self.without_share()).collect();
+        if !self.has_stages() || self.state.settings.split == Split::Experts {
+            let is_mute = |node: &NodeId| self.members.get(node).is_some_and(|member| !member.has_room_known());
+            return (&self.up() - &offered).into_iter().filter(is_mute).collect();
+        }
+        let computes = |node: &NodeId| self.offer(*node).is_none_or(|offer| !offer.store_only);
+        (&self.up() - &offered).into_iter().filter(computes).collect()
     }
 
     /// Members that are too small for the whole trunk.
-    pub(crate) fn trunkless(&self, facts: &MeshFacts) -> BTreeSet<NodeId> {
-        let lacks_trunk = |node: &NodeId| facts.offer(*node).is_some_and(|offer| offer.trunk.is_none());
-        self.stage_offers.keys().copied().filter(lacks_trunk).chain(self.without_share(facts)).collect()
-    }
-
-    /// Like [`MeshFacts::candidates`]. Without stages, a member that is too small for the trunk holds nothing.
-    pub(crate) fn candidates(
-        &self,
-        facts: &MeshFacts,
-        model: &ModelFacts,
-        gone: &BTreeSet<NodeId>,
-        precisions: Bounds,
-    ) -> Option<Vec<Candidate>> {
-        facts.candidates(model, &(gone | &self.trunkless(facts)), precisions)
+    pub(crate) fn trunkless(&self) -> BTreeSet<NodeId> {
+        let lacks_trunk = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.trunk.is_none());
+        self.stage_offers.keys().copied().filter(lacks_trunk).chain(self.without_share()).collect()
     }
 
     /// What the members other than `gone` can give. `None` while one that is up, or that has a part in the layout, has not said.
     pub(crate) fn resources(
         &self,
-        facts: &MeshFacts,
         model: &ModelFacts,
         gone: &BTreeSet<NodeId>,
         precisions: Bounds,
     ) -> Option<Resources> {
-        let deployment = self.extensions.deployment(model.id);
+        let deployment = self.state.deployment(model.id);
         let has_part = |node: NodeId| {
             deployment.stages_of(node).next().is_some()
-                || facts.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
+                || self.state.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
         };
-        let (mut devices, out) = (Vec::new(), gone | &self.without_share(facts));
-        for (&node, _) in facts.state.members.iter().filter(|(node, member)| !member.leaving && !out.contains(node)) {
-            match (facts.members.get(&node), self.stage_offers.get(&node)) {
+        let (mut devices, out) = (Vec::new(), gone | &self.without_share());
+        for (&node, _) in self.state.members.iter().filter(|(node, member)| !member.leaving && !out.contains(node)) {
+            match (self.members.get(&node), self.stage_offers.get(&node)) {
                 (Some(MemberFacts { offer: Some(offer), .. }), _) if offer.store_only => {}
                 (Some(MemberFacts { offer: Some(offer), .. }), Some(stage_offer)) => {
                     let has_all = offer.has_all_of(model.id);
@@ -114,14 +104,13 @@ impl MeshContext {
                 _ => {}
             }
         }
-        let experts = self.plannable(model.id, facts.experts(model, gone), &facts.state);
-        Some(Resources { devices, experts, trunk_max: trunk_max(facts, model, deployment, gone) })
+        let experts = self.plannable(self.experts(model, gone));
+        Some(Resources { devices, experts, trunk_max: trunk_max(self, model, deployment, gone) })
     }
 
     /// The planner's input for `resources`, with the measurements of `reports`.
     pub(crate) fn stage_input<'a>(
         &self,
-        facts: &MeshFacts,
         model: &'a ModelFacts,
         resources: &'a Resources,
         loss: &'a ExpectedLoss,
@@ -129,8 +118,7 @@ impl MeshContext {
     ) -> StageInput<'a> {
         let mut links = Speeds::measured([], reports);
         // Until two nodes report the round trip between them, the one that is farther from this node decides it.
-        let ping_us =
-            |node: &NodeId| if *node == facts.node { Some(0) } else { self.round_trips_us.get(node).copied() };
+        let ping_us = |node: &NodeId| if *node == self.node { Some(0) } else { self.round_trips_us.get(node).copied() };
         let nodes: BTreeSet<NodeId> = resources.devices.iter().map(|device| device.slot.node).collect();
         for (a, b) in nodes.iter().flat_map(|a| nodes.range(a..).skip(1).map(move |b| (a, b))) {
             if let Some((one, other)) = ping_us(a).zip(ping_us(b)) {
@@ -138,10 +126,10 @@ impl MeshContext {
             }
         }
         let [mut speeds, at_start] = [reports, &BTreeMap::new()].map(|reports| -> Vec<_> {
-            resources.devices.iter().map(|device| self.speed(facts, model, device.slot, reports)).collect()
+            resources.devices.iter().map(|device| self.speed(model, device.slot, reports)).collect()
         });
         DeviceSpeed::extrapolate(&mut speeds, &at_start);
-        let has_all = |node: &NodeId| facts.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
+        let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
         StageInput {
             sizes: &model.sizes,
             experts: &resources.experts,
@@ -152,10 +140,10 @@ impl MeshContext {
             links,
             written: reports.iter().map(|(&node, report)| (node, f64::from(report.written))).collect(),
             sources: nodes.into_iter().filter(has_all).collect(),
-            split: self.extensions.split,
-            preference: facts.state.preference,
-            replicas: self.extensions.replicas(),
-            incumbents: self.incumbents(facts, model),
+            split: self.state.settings.split,
+            preference: self.state.precision().preference,
+            replicas: self.state.settings.replicas(),
+            incumbents: self.incumbents(model),
             gain_min: GAIN_MIN,
             is_held: false,
         }
@@ -164,14 +152,13 @@ impl MeshContext {
     /// The speed of a device. A report covers the node's first device, and is newer than the offer.
     pub(crate) fn speed(
         &self,
-        facts: &MeshFacts,
         model: &ModelFacts,
         Slot { node, device, .. }: Slot,
         reports: &BTreeMap<NodeId, HomeReport>,
     ) -> DeviceSpeed {
         let offered = self.stage_offers.get(&node).and_then(|offer| offer.devices.get(usize::from(device)));
         let first =
-            [reports.get(&node).and_then(|report| report.speed), facts.offer(node).and_then(|offer| offer.speed)];
+            [reports.get(&node).and_then(|report| report.speed), self.offer(node).and_then(|offer| offer.speed)];
         let [reported, at_start] = first.map(|speed| speed.filter(|_| device == 0));
         let known = [reported, offered.and_then(|device| device.speed), at_start];
         let measured = |speed| {
@@ -181,17 +168,17 @@ impl MeshContext {
     }
 
     /// Whether there is a placement that has every expert and fits beside the whole trunks.
-    pub(crate) fn is_whole_sound(&self, facts: &MeshFacts, model: &ModelFacts) -> bool {
-        facts.placement_of(model.id).is_some_and(|placed| {
+    pub(crate) fn is_whole_sound(&self, model: &ModelFacts) -> bool {
+        self.state.placement_of(model.id).is_some_and(|placed| {
             let fits = |(&node, offer): (&NodeId, &Offer)| {
                 let room = candidate(&model.sizes, node, offer, offer.has_all_of(model.id), Bounds::AUTO);
                 let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
                 held.sum::<u64>() <= room.expert_bytes_max.max(room.page_bytes_max)
             };
-            let without_share = self.without_share(facts);
-            let members = facts.members.iter().filter(|(node, _)| !without_share.contains(node));
+            let without_share = self.without_share();
+            let members = self.members.iter().filter(|(node, _)| !without_share.contains(node));
             let mut offers = members.filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
-            let down = &facts.down() | &without_share;
+            let down = &self.down() | &without_share;
             placed.replicas.values().all(|hosts| hosts.keys().any(|node| !down.contains(node)))
                 && offers.clone().any(|(node, offer)| offer.trunk.is_some() && !down.contains(node))
                 && offers.all(fits)
@@ -199,9 +186,9 @@ impl MeshContext {
     }
 
     /// The deployed and the pending stages. A placement without stages counts only if it is sound.
-    fn incumbents(&self, facts: &MeshFacts, model: &ModelFacts) -> Vec<Stages> {
-        let deployment = self.extensions.deployment(model.id);
-        let deployed = Some(&deployment.stages).filter(|_| deployment.is_staged() || self.is_whole_sound(facts, model));
+    fn incumbents(&self, model: &ModelFacts) -> Vec<Stages> {
+        let deployment = self.state.deployment(model.id);
+        let deployed = Some(&deployment.stages).filter(|_| deployment.is_staged() || self.is_whole_sound(model));
         deployed.into_iter().chain(deployment.pending.iter().map(|pending| &pending.layout.stages)).cloned().collect()
     }
 
@@ -219,7 +206,7 @@ impl MeshContext {
 /// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that is the
 /// best that a member stores or runs. If nobody does, it is what its absent or restarting node can bring back.
 fn trunk_max(
-    facts: &MeshFacts,
+    facts: &PlanFacts,
     model: &ModelFacts,
     deployment: &Deployment,
     gone: &BTreeSet<NodeId>,
@@ -229,7 +216,7 @@ fn trunk_max(
         !facts.state.members[node].leaving && facts.offer(**node).is_some_and(|offer| offer.has_all_of(model.id))
     };
     let has_source = present().any(|node| is_complete(&node))
-        || facts.state.models.get(&model.id).is_some_and(|registered| registered.source.is_some());
+        || facts.state.registration(model.id).is_some_and(|registered| registered.source.is_some());
     let (spec, layers) = (model.sizes.spec(), model.sizes.spec().layers().len());
     if has_source {
         return vec![Precision::Exact; layers];
@@ -237,7 +224,8 @@ fn trunk_max(
     let staying = present().filter(|node| !facts.state.members[node].leaving).map(|node| facts.offer(*node));
     let listed: Vec<_> = staying.filter(|offer| offer.is_some_and(|offer| offer.holds.is_some())).collect();
     let is_whole = |node: &&NodeId| {
-        !deployment.is_staged() && facts.placement_of(model.id).is_some_and(|placed| placed.trunk_ready.contains(node))
+        !deployment.is_staged()
+            && facts.state.placement_of(model.id).is_some_and(|placed| placed.trunk_ready.contains(node))
     };
     let whole = present().filter(is_whole).filter_map(|node| facts.offer(*node)?.trunk).max();
     let best = |layer: u16| {

@@ -1,19 +1,19 @@
 //! What the planner works on, made from what one node knows of the mesh; and whether a change of the mesh could be planned at all.
 //!
-//! Owns [`MeshFacts`], plain values at one moment, and [`can_spare`] and [`can_hold`]. It does not know where facts come from.
+//! Owns [`PlanFacts`], plain values at one moment. It does not know where facts come from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Bounds, Deployment, Manifest, Model, ModelId, NodeId, Placement, Precision, Split, State};
+use coel_store::internal::MeshState;
+use coel_store::{Bounds, Deployment, Manifest, Model, ModelId, NodeId, Placement, Precision, Split};
 
-use super::context::MeshContext;
-use crate::budget::{ExpertSizes, ModelSizes, Offer, SizeByPrecision};
+use super::governor::Allowance;
+use crate::budget::{ExpertSizes, ModelSizes, Offer, SizeByPrecision, StageOffer};
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::Load;
 use crate::cost::report::HomeReport;
 use crate::cost::speed::Speeds;
-use crate::experts::loss::ExpectedLoss;
 use crate::experts::obtainable::{explain_unobtainable, obtainable};
 use crate::experts::planner::plan;
 use crate::plan::{Candidate, Current};
@@ -43,7 +43,7 @@ pub struct MemberFacts {
 
 impl MemberFacts {
     /// Whether the member has said how it holds the trunk: only then is its room known. One that only stores weights has none.
-    fn has_room_known(&self) -> bool {
+    pub(super) fn has_room_known(&self) -> bool {
         self.offer.as_ref().is_some_and(|offer| offer.trunk.is_some() || offer.store_only)
     }
 }
@@ -59,24 +59,40 @@ pub struct ModelFacts {
     pub sizes: Arc<ModelSizes>,
 }
 
-/// What one node knows of the mesh at one moment.
-#[derive(Debug, Clone)]
-pub struct MeshFacts {
+/// What one node knows at one moment of the mesh and of one model, the default of `state`.
+#[derive(Debug, Clone, Default)]
+pub struct PlanFacts {
     /// This node.
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
     /// What was agreed.
-    pub state: Arc<State>,
+    pub state: Arc<MeshState>,
     /// The members that gossip knows, this node included. A member that is missing here is down.
     pub members: BTreeMap<NodeId, MemberFacts>,
     /// The model to serve, once this node has its manifest.
     pub model: Option<ModelFacts>,
     /// What each home has measured, as far as they have said.
     pub reports: Arc<BTreeMap<NodeId, HomeReport>>,
+    /// Members that run another release. `members` lists them as down, but they keep their votes and their experts.
+    pub incompatible: BTreeSet<NodeId>,
+    /// Members that are down after announcing their shutdown.
+    pub stopped: BTreeSet<NodeId>,
+    /// What each member offers while other programs need its machine.
+    pub allowances: BTreeMap<NodeId, Allowance>,
+    /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
+    pub compute: BTreeMap<NodeId, u8>,
+    /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
+    pub trunk_accepts: BTreeMap<NodeId, Bounds>,
+    /// What each member offers for stages, once it has measured its devices.
+    pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
+    /// Whether every member that computes will make such an offer, so that the leader must not plan before they have.
+    pub expects_stage_offers: bool,
+    /// Microseconds of a ping from this node to other members. Stages are planned with these until the members report theirs.
+    pub round_trips_us: BTreeMap<NodeId, u32>,
 }
 
-impl MeshFacts {
+impl PlanFacts {
     /// Whether this node leads.
     pub fn leads(&self) -> bool {
         self.leader == Some(self.node)
@@ -96,25 +112,10 @@ impl MeshFacts {
         self.state.members.keys().copied().filter(|node| *node != self.node && is_down(node)).collect()
     }
 
-    /// Members that are up and have not said what they can hold, although there is a model to hold.
-    pub fn mute(&self) -> BTreeSet<NodeId> {
-        if self.state.models.is_empty() {
-            return BTreeSet::new();
-        }
-        let members = self.members.iter().filter(|(node, _)| self.state.members.contains_key(node));
-        let mute = members.filter(|(_, facts)| facts.liveness == Liveness::Up && !facts.has_room_known());
-        mute.map(|(&node, _)| node).collect()
-    }
-
     /// The model to serve, as registered and as known here; `None` until both are there.
     pub(crate) fn served(&self) -> Option<(&Model, &ModelFacts)> {
-        let (id, registered) = model_to_serve(&self.state)?;
+        let (id, registered) = self.state.default_model()?;
         Some((registered, self.model.as_ref().filter(|model| model.id == id)?))
-    }
-
-    /// The placement of this model.
-    pub(crate) fn placement_of(&self, model: ModelId) -> Option<&Placement> {
-        self.state.placement.as_ref().filter(|placement| placement.model == model)
     }
 
     /// Nodes that may hold experts now, with the room their budgets leave. `None` while a member that is up has not said what it can
@@ -125,9 +126,10 @@ impl MeshFacts {
         gone: &BTreeSet<NodeId>,
         precisions: Bounds,
     ) -> Option<Vec<Candidate>> {
-        let placed = self.state.placement.iter().flat_map(|placement| placement.replicas.values());
+        let placed = self.state.placement().into_iter().flat_map(|placement| placement.replicas.values());
         let holders: BTreeSet<_> = placed.flat_map(|nodes| nodes.keys().copied()).collect();
-        let mut candidates = Vec::new();
+        // Without stages, a member that is too small for the trunk holds nothing.
+        let (mut candidates, gone) = (Vec::new(), gone | &self.trunkless());
         for (&node, member) in &self.state.members {
             if member.leaving || gone.contains(&node) {
                 continue;
@@ -162,7 +164,7 @@ impl MeshFacts {
             let holders: Vec<_> = members.iter().map(|(_, facts)| facts.offer.as_ref()?.holds.as_ref()).collect();
             let nodes: BTreeSet<_> = members.iter().map(|(node, _)| **node).collect();
             let serves = |expert| {
-                let hosts = self.placement_of(model.id)?.hosts(expert);
+                let hosts = self.state.placement_of(model.id)?.hosts(expert);
                 hosts.filter(|(node, _)| nodes.contains(node)).map(|(_, precision)| precision).max()
             };
             obtainable(model.id, &model.manifest, &holders, serves)
@@ -183,46 +185,47 @@ impl MeshFacts {
         nodes.map(|node| (node, model.sizes.trunk_bytes_read(trunk(node).unwrap_or(Precision::Exact)))).collect()
     }
 
-    fn could_place(
-        &self,
-        context: &MeshContext,
-        gone: &BTreeSet<NodeId>,
-        precisions: Bounds,
-    ) -> Result<(), Unplaceable> {
-        if model_to_serve(&self.state).is_none() {
+    /// Whether the other members could hold every expert without `node`, if need be beside smaller trunks.
+    pub fn can_spare(&self, node: NodeId) -> Result<(), Unplaceable> {
+        let (gone, bounds) = (self.down().into_iter().chain([node]).collect(), self.state.precision().bounds);
+        let placed = self.with_trunks_down_to(bounds.lowest()).could_place(&gone, bounds);
+        placed.map_err(|why| why.prefixed("without this node"))
+    }
+
+    /// Whether every expert could be held at these precisions.
+    pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
+        let placed = self.with_trunks_down_to(precisions.lowest()).could_place(&self.down(), precisions);
+        placed.map_err(|why| why.prefixed(&format!("at {precisions}")))
+    }
+
+    fn could_place(&self, gone: &BTreeSet<NodeId>, precisions: Bounds) -> Result<(), Unplaceable> {
+        if self.state.default.is_none() {
             return Ok(());
         }
-        let (registered, model) =
+        let (_, model) =
             self.served().ok_or(Unplaceable::NotYet("this node does not have the model's manifest yet"))?;
         let not_yet = || Unplaceable::NotYet("not every member has reported its budgets yet");
-        let loss = expected_loss(registered, &self.state);
-        let candidates = context.candidates(self, model, gone, precisions).ok_or_else(not_yet)?;
-        if context.has_stages() && context.extensions.split != Split::Experts {
-            let resources = context.resources(self, model, gone, precisions).ok_or_else(not_yet)?;
-            match context.stage_input(self, model, &resources, &loss, &self.reports).decide() {
+        let loss = self.expected_loss();
+        let candidates = self.candidates(model, gone, precisions).ok_or_else(not_yet)?;
+        if self.has_stages() && self.state.settings.split != Split::Experts {
+            let resources = self.resources(model, gone, precisions).ok_or_else(not_yet)?;
+            match self.stage_input(model, &resources, &loss, &self.reports).decide() {
                 Ok(Decision { mode: Mode::Staged(_), .. }) => return Ok(()),
                 Err(why) if candidates.is_empty() => {
-                    return Err(Unplaceable::Short(context.explain(model, why.to_string())));
+                    return Err(Unplaceable::Short(self.explain(model, why.to_string())));
                 }
                 _ => {}
             }
-        } else if context.has_stages() && candidates.is_empty() {
+        } else if self.has_stages() && candidates.is_empty() {
             return Err(Unplaceable::Short("no node would hold the trunk".into()));
         }
-        let experts = context.plannable(model.id, self.experts(model, gone), &self.state);
+        let experts = self.plannable(self.experts(model, gone));
         let planned = plan(&experts, &candidates, &Current::new(), &loss);
         planned.map(drop).map_err(|shortfall| {
             let why = why_unobtainable(model, &experts, &candidates);
-            Unplaceable::Short(context.explain(model, why.unwrap_or_else(|| shortfall.to_string())))
+            Unplaceable::Short(self.explain(model, why.unwrap_or_else(|| shortfall.to_string())))
         })
     }
-}
-
-/// The model that the mesh serves: the placed one, or the first registered before there is a placement.
-pub fn model_to_serve(state: &State) -> Option<(ModelId, &Model)> {
-    let placed = state.placement.as_ref().map(|placement| placement.model);
-    let id = placed.or_else(|| state.models.keys().next().copied())?;
-    state.models.get(&id).map(|model| (id, model))
 }
 
 /// Whether the nodes that are not `down` can run every layer and every expert now.
@@ -245,12 +248,6 @@ pub(crate) fn is_serving(
         false => !placed.trunk_ready.is_subset(down),
     };
     has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
-}
-
-/// The loss by which the model's experts are compared.
-pub(crate) fn expected_loss(registered: &Model, state: &State) -> ExpectedLoss {
-    let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
-    loss.preferring(state.preferred.clone())
 }
 
 /// What is known of the model's use and of the mesh's speed.
@@ -319,46 +316,5 @@ impl Unplaceable {
             Self::NotYet(what) => Self::NotYet(what),
             Self::Short(why) => Self::Short(format!("{prefix}, {why}")),
         }
-    }
-}
-
-/// Whether the other members could hold every expert without `node`, if need be beside smaller trunks.
-///
-/// # Errors
-/// [`Unplaceable`].
-pub fn can_spare(facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
-    MeshContext::default().can_spare(facts, node)
-}
-
-/// Whether every expert could be held at these precisions.
-///
-/// # Errors
-/// [`Unplaceable`].
-pub fn can_hold(facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable> {
-    MeshContext::default().can_hold(facts, precisions)
-}
-
-impl MeshContext {
-    /// Like [`can_spare`], with stages, a frozen assignment and the trunks that members would accept.
-    ///
-    /// # Errors
-    /// [`Unplaceable`].
-    pub fn can_spare(&self, facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
-        let gone = facts.down().into_iter().chain([node]).collect();
-        facts
-            .with_trunks_down_to_in(self, facts.state.precisions.lowest())
-            .could_place(self, &gone, facts.state.precisions)
-            .map_err(|why| why.prefixed("without this node"))
-    }
-
-    /// Like [`can_hold`], with stages, a frozen assignment and the trunks that members would accept.
-    ///
-    /// # Errors
-    /// [`Unplaceable`].
-    pub fn can_hold(&self, facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable> {
-        facts
-            .with_trunks_down_to_in(self, precisions.lowest())
-            .could_place(self, &facts.down(), precisions)
-            .map_err(|why| why.prefixed(&format!("at {precisions}")))
     }
 }

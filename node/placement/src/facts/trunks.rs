@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use coel_store::{Bounds, NodeId, Precision};
 
-use super::context::MeshContext;
-use super::inputs::{MeshFacts, ModelFacts};
+use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::{Limits, ModelSizes, Offer};
 use crate::experts::loss::{ExpectedLoss, TRUNK_SENSITIVITY};
 use crate::experts::planner::exchange_bytes;
@@ -175,7 +174,7 @@ impl ModelSizes {
     }
 }
 
-impl MeshFacts {
+impl PlanFacts {
     /// Whether every member but those that are `gone` has said what it offers.
     pub fn knows_offers(&self, gone: &BTreeSet<NodeId>) -> bool {
         self.members_with_trunks(gone).into_iter().all(|node| self.offer(node).is_some())
@@ -184,21 +183,16 @@ impl MeshFacts {
     /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
     /// node that is leaving. Members that are `gone` count only if nothing can be served without them. A member whose offer is not
     /// known counts as this node does.
-    pub fn trunk_precision_in(
-        &self,
-        context: &MeshContext,
-        limits: &Limits,
-        gone: &BTreeSet<NodeId>,
-    ) -> Option<Precision> {
+    pub fn trunk_precision(&self, limits: &Limits, gone: &BTreeSet<NodeId>) -> Option<Precision> {
         let (registered, ModelFacts { id, sizes, .. }) = self.served()?;
         let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
-        let resident = context.resident(self);
+        let resident = self.resident();
         let choices = |members: &[NodeId]| {
             let each = members.iter().map(|&node| {
                 let mut limits = self
                     .offer(node)
                     .filter(|_| node != self.node)
-                    .map_or(*limits, |offer| limits_of(offer, context.trunk_accepts.get(&node).copied()));
+                    .map_or(*limits, |offer| limits_of(offer, self.trunk_accepts.get(&node).copied()));
                 // Right after a load a peer's offer is not yet made for its share, and a trunk that is fixed now must leave room.
                 let share = resident.as_ref().and_then(|resident| resident.share(node));
                 if let Some(memory_bytes) = share.filter(|share| node != self.node && *share < limits.memory_bytes) {
@@ -206,11 +200,11 @@ impl MeshFacts {
                 }
                 let disk_bytes =
                     limits.disk_bytes.filter(|_| self.offer(node).is_none_or(|offer| !offer.has_all_of(*id)));
-                Choices::new(sizes, &limits, disk_bytes, members.len(), self.state.precisions)
+                Choices::new(sizes, &limits, disk_bytes, members.len(), self.state.precision().bounds)
             });
             each.collect::<Vec<_>>()
         };
-        let mut trunkless = context.trunkless(self);
+        let mut trunkless = self.trunkless();
         trunkless.remove(&self.node);
         let mut members = self.members_with_trunks(&(gone | &trunkless));
         let nodes = choices(&members);
@@ -235,12 +229,12 @@ impl MeshFacts {
     }
 
     /// The same facts once every node that can has shrunk its trunk to make room for experts, though not below `floor`.
-    pub(crate) fn with_trunks_down_to_in(&self, context: &MeshContext, floor: Precision) -> Self {
+    pub(crate) fn with_trunks_down_to(&self, floor: Precision) -> Self {
         let mut facts = self.clone();
         let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
         for (node, offer) in facts.members.iter_mut().filter_map(|(node, member)| Some((node, member.offer.as_mut()?)))
         {
-            let smallest = context.trunk_accepts.get(node).map(|accepts| accepts.lowest().max(floor)).filter(exists);
+            let smallest = self.trunk_accepts.get(node).map(|accepts| accepts.lowest().max(floor)).filter(exists);
             Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.map_or(now, |smallest| smallest.min(now)));
         }
         facts

@@ -13,8 +13,7 @@ use super::{Effect, Leader, LeaderReport};
 use crate::cost::report::HomeReport;
 use crate::experts::planner::{held_as, plan_replicated};
 use crate::experts::safe_step::{is_assigned, next_safe_step};
-use crate::facts::context::MeshContext;
-use crate::facts::inputs::{MeshFacts, ModelFacts, evidence, model_to_serve, why_unobtainable};
+use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
 use crate::plan::{Candidate, Current, Plan, assignment};
 use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
@@ -35,28 +34,27 @@ impl Leader {
     /// Plans, and says what to propose where that differs from the placement, with the records of what that begins.
     pub(super) fn place(
         &mut self,
-        facts: &MeshFacts,
-        context: &MeshContext,
+        facts: &PlanFacts,
         unavailable: Unavailable,
         report: &mut LeaderReport,
         now: Instant,
     ) -> Option<(Effect, Vec<Move>)> {
-        if model_to_serve(&facts.state).is_none() {
+        if facts.state.default.is_none() {
             *report = LeaderReport::default();
             return None;
         }
         let (registered, model) = facts.served()?;
         let absent = unavailable.all();
-        let candidates = context.candidates(facts, model, &absent, facts.state.precisions)?;
+        let candidates = facts.candidates(model, &absent, facts.state.precision().bounds)?;
         let leaving = facts.state.members.iter().filter(|(_, member)| member.leaving).map(|(&node, _)| node);
-        let settings = Settings::of(&facts.state, context, model.id);
-        let routing = context.extensions.routing.get(&model.id).cloned();
+        let settings = Settings::of(&facts.state);
+        let routing = facts.state.record(model.id).routing.as_deref().cloned();
         let inputs = PlanInputs {
-            loads: context.loads(facts, model, &candidates),
+            loads: facts.loads(model, &candidates),
             goal: Goal { model: model.id, experts: facts.experts(model, &absent), candidates, routing, settings },
             leaving: leaving.chain(unavailable.gone.iter().copied()).collect(),
             awaited: unavailable.waited_for,
-            placement: facts.placement_of(model.id).cloned(),
+            placement: facts.state.placement_of(model.id).cloned(),
             reports: self.reports.clone(),
         };
         if self.settled.as_ref() == Some(&inputs) {
@@ -92,8 +90,8 @@ impl Leader {
                 (wanted, moves)
             }
             // A new leader does not know yet how far the nodes are from one another. What is placed stays until they have said so.
-            Some(_) if facts.reports.is_empty() && !is_outgrown(facts, context, model, candidates) => return None,
-            _ => match self.planned(facts, context, model, &inputs, report, now) {
+            Some(_) if facts.reports.is_empty() && !is_outgrown(facts, model, candidates) => return None,
+            _ => match self.planned(facts, model, &inputs, report, now) {
                 Some(planned) => planned,
                 None => {
                     self.settled = Some(inputs);
@@ -118,8 +116,7 @@ impl Leader {
     /// The part of the plan for these inputs that may be proposed now, and the plan's records unless the log has them.
     fn planned(
         &mut self,
-        facts: &MeshFacts,
-        context: &MeshContext,
+        facts: &PlanFacts,
         model: &ModelFacts,
         inputs: &PlanInputs,
         report: &mut LeaderReport,
@@ -134,7 +131,7 @@ impl Leader {
             None => plan,
         };
         let previous = self.target.take();
-        let target = match self.retarget(previous, facts, context, model, inputs, now)? {
+        let target = match self.retarget(previous, facts, model, inputs, now)? {
             Ok(target) => target,
             Err((why, partial, reason)) => {
                 report.problem = Some(why);
@@ -145,7 +142,7 @@ impl Leader {
                 return Some((next, moves));
             }
         };
-        report.problem = context.frozen_problem(model.id, &target.plan);
+        report.problem = facts.frozen_problem(model.id, &target.plan);
         let planned = (step(target.plan.clone()), target.moves());
         self.target = Some(target);
         Some(planned)
@@ -157,8 +154,7 @@ impl Leader {
     fn retarget(
         &mut self,
         previous: Option<Target>,
-        facts: &MeshFacts,
-        context: &MeshContext,
+        facts: &PlanFacts,
         model: &ModelFacts,
         inputs: &PlanInputs,
         now: Instant,
@@ -172,16 +168,16 @@ impl Leader {
         if unchanged.is_some_and(|target| target.loads == *loads) {
             return previous.map(Ok);
         }
-        let registered = facts.state.models.get(&model.id)?;
+        let registered = facts.state.registration(model.id)?;
         let Goal { candidates, settings, .. } = goal;
-        let experts = &context.plannable(model.id, goal.experts.clone(), &facts.state);
+        let experts = &facts.plannable(goal.experts.clone());
         let nothing = Current::new();
         let homes = facts.trunk_bytes(model, candidates.iter().map(|candidate| candidate.node));
         let input = PlannerInput {
             experts,
             candidates,
             current: placed.as_ref().map_or(&nothing, |placed| &placed.replicas),
-            loss: &context.expected_loss(model.id, registered, &facts.state),
+            loss: &facts.expected_loss(),
             evidence: &evidence(registered, model, &facts.members, reports, homes.clone()),
             homes: &homes,
             preference: settings.preference,
@@ -217,7 +213,7 @@ impl Leader {
             Err(shortfall) => {
                 let why = why_unobtainable(model, experts, candidates).unwrap_or_else(|| shortfall.to_string());
                 let reason = reason(&shortfall.partial);
-                return Some(Err((context.explain(model, why), loads.shed(&shortfall.partial, &input), reason)));
+                return Some(Err((facts.explain(model, why), loads.shed(&shortfall.partial, &input), reason)));
             }
         };
         let (plan, reason) = (loads.shed(&full, &input), reason(&full));
@@ -241,12 +237,12 @@ impl Leader {
 }
 
 /// Whether the placement cannot serve from memory, and not because a member has only just vanished.
-fn is_outgrown(facts: &MeshFacts, context: &MeshContext, model: &ModelFacts, candidates: &[Candidate]) -> bool {
-    let placed = as_plan(facts.placement_of(model.id));
+fn is_outgrown(facts: &PlanFacts, model: &ModelFacts, candidates: &[Candidate]) -> bool {
+    let placed = as_plan(facts.state.placement_of(model.id));
     let pages = |node: &Candidate| placed.bytes_on(model.sizes.experts(), node.node) > node.expert_bytes_max;
     let down = facts.down();
     candidates.iter().all(|candidate| !down.contains(&candidate.node))
-        && (!context.is_whole_sound(facts, model) || candidates.iter().any(pages))
+        && (!facts.is_whole_sound(model) || candidates.iter().any(pages))
 }
 
 /// The replicas that are placed, at their wanted precisions.

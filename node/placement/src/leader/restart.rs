@@ -5,8 +5,7 @@ use std::time::Instant;
 
 use coel_store::{NodeId, Stages};
 
-use crate::facts::context::MeshContext;
-use crate::facts::inputs::MeshFacts;
+use crate::facts::inputs::PlanFacts;
 use crate::facts::since::REPLACE_AFTER;
 use crate::plan::Current;
 
@@ -21,16 +20,16 @@ pub(super) struct Restart {
 }
 
 impl Restart {
-    pub fn observe(&mut self, facts: &MeshFacts, context: &MeshContext, gone: &BTreeSet<NodeId>, now: Instant) {
+    pub fn observe(&mut self, facts: &PlanFacts, gone: &BTreeSet<NodeId>, now: Instant) {
         self.nodes.retain(|node| facts.state.members.contains_key(node));
         self.back_at = (!self.nodes.is_subset(gone)).then(|| self.back_at.unwrap_or(now));
         if self.back_at.is_some_and(|at| now >= at + REPLACE_AFTER) {
             *self = Self::default();
         }
-        let Some(placed) = &facts.state.placement else { return };
-        let deployment = context.extensions.deployment(placed.model);
+        let Some(placed) = facts.state.placement() else { return };
+        let deployment = facts.state.deployment(placed.model);
         let holds = |node: &NodeId| placed.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some();
-        let nodes: BTreeSet<_> = context.stopped.intersection(gone).copied().filter(holds).collect();
+        let nodes: BTreeSet<_> = facts.stopped.intersection(gone).copied().filter(holds).collect();
         if !nodes.is_subset(&self.nodes) {
             *self = Self { nodes, stages: deployment.stages.clone(), replicas: placed.replicas.clone(), back_at: None };
         }

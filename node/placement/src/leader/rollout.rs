@@ -13,8 +13,7 @@ use super::causes::Reason;
 use super::placing::as_plan;
 use super::staging::Aim;
 use crate::experts::safe_step::{is_assigned, next_safe_step};
-use crate::facts::context::MeshContext;
-use crate::facts::inputs::{MeshFacts, ModelFacts, is_serving};
+use crate::facts::inputs::{ModelFacts, PlanFacts, is_serving};
 use crate::plan::Plan;
 use crate::stages::{StageInput, StagedPlan};
 
@@ -61,16 +60,8 @@ pub(super) struct Rollout {
 }
 
 impl Rollout {
-    pub fn step(
-        &mut self,
-        facts: &MeshFacts,
-        context: &MeshContext,
-        model: &ModelFacts,
-        aim: &Aim,
-        reason: &Reason,
-        now: Instant,
-    ) -> Step {
-        let deployment = context.extensions.deployment(model.id);
+    pub fn step(&mut self, facts: &PlanFacts, model: &ModelFacts, aim: &Aim, reason: &Reason, now: Instant) -> Step {
+        let deployment = facts.state.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
         self.failed.take_if(|(stages, at, _)| {
             now >= *at + RETRY_AFTER || !matches!(aim, Aim::Layout { plan, .. } if plan.stages == *stages)
@@ -83,7 +74,7 @@ impl Rollout {
                 return Action { update: withdrawal, problem: Some(why.clone()), ..Action::default() }.into();
             }
         };
-        let placed = facts.placement_of(model.id);
+        let placed = facts.state.placement_of(model.id);
         let mut action = match placed.filter(|placed| {
             plan.stages == deployment.stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
         }) {
@@ -97,7 +88,7 @@ impl Rollout {
             Some(placed) => {
                 let present: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
                 // A node that is up and has no part any more serves its experts until their new hosts do.
-                let leaving = &(&facts.up() - &present) - &context.without_share(facts);
+                let leaving = &(&facts.up() - &present) - &facts.without_share();
                 let next =
                     next_safe_step(plan.experts.clone(), placed, &plan.candidates, &leaving, model.sizes.experts());
                 match (plan.stages == deployment.stages, withdrawal) {
@@ -114,7 +105,7 @@ impl Rollout {
                 }
             }
         };
-        action.problem = context.frozen_problem(model.id, &plan.experts);
+        action.problem = facts.frozen_problem(model.id, &plan.experts);
         action.into()
     }
 
@@ -124,15 +115,9 @@ impl Rollout {
     }
 
     /// Gives the layers of absent nodes to idle ones, and changes nothing else.
-    pub fn cover(
-        facts: &MeshFacts,
-        context: &MeshContext,
-        model: &ModelFacts,
-        input: &StageInput<'_>,
-        absent: &BTreeSet<NodeId>,
-    ) -> Step {
+    pub fn cover(facts: &PlanFacts, model: &ModelFacts, input: &StageInput<'_>, absent: &BTreeSet<NodeId>) -> Step {
         let (mut stages, before) =
-            (context.extensions.deployment(model.id).stages.clone(), as_plan(facts.placement_of(model.id)));
+            (facts.state.deployment(model.id).stages.clone(), as_plan(facts.state.placement_of(model.id)));
         stages.retain(|slot, _| facts.state.members.contains_key(&slot.node));
         let deployed = Layout::new(stages, before.replicas.clone());
         let layout = input.cover(&deployed);
@@ -149,7 +134,7 @@ impl Rollout {
     /// The step while `plan` is being downloaded; `None` once every node has its part.
     fn prepare(
         &mut self,
-        facts: &MeshFacts,
+        facts: &PlanFacts,
         model: &ModelFacts,
         deployment: &Deployment,
         plan: &StagedPlan,
@@ -196,14 +181,14 @@ impl Rollout {
 
     fn deploy(
         &mut self,
-        facts: &MeshFacts,
+        facts: &PlanFacts,
         model: &ModelFacts,
         deployment: &Deployment,
         plan: &StagedPlan,
         layout: Layout,
         reason: &Reason,
     ) -> Action {
-        let before = as_plan(facts.placement_of(model.id));
+        let before = as_plan(facts.state.placement_of(model.id));
         let moves = reason.stage_moves((&deployment.stages, &before), (&plan.stages, &plan.experts));
         self.recorded = Some((plan.experts.clone(), layout.replicas.clone()));
         let update = Some(Update::Deploy { expect: facts.state.epoch(), model: model.id, layout });
@@ -213,7 +198,7 @@ impl Rollout {
     /// A change of experts under the same stages. Only its first step carries records.
     fn place(
         &mut self,
-        facts: &MeshFacts,
+        facts: &PlanFacts,
         model: &ModelFacts,
         placed: &Placement,
         plan: &StagedPlan,
@@ -244,7 +229,7 @@ impl Rollout {
 }
 
 /// Whether `stages` restart the engines of a node that serves now.
-fn interrupts(facts: &MeshFacts, deployment: &Deployment, placed: &Placement, stages: &Stages) -> bool {
+fn interrupts(facts: &PlanFacts, deployment: &Deployment, placed: &Placement, stages: &Stages) -> bool {
     let ranges = |stages: &Stages, node: NodeId| -> Vec<_> {
         stages.iter().filter(|(slot, _)| slot.node == node).map(|(slot, stage)| (*slot, stage.layers.clone())).collect()
     };

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Cause, Layout, ModelId, NodeId, Split, Stages, State};
+use coel_store::internal::MeshState;
+use coel_store::{Cause, Layout, ModelId, NodeId, Split, Stages};
 
 use super::HOUR;
 use super::causes::Reason;
@@ -16,9 +17,8 @@ use super::rollout::{Rollout, Step};
 use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
 use crate::cost::report::HomeReport;
-use crate::facts::context::MeshContext;
 use crate::facts::devices::Resources;
-use crate::facts::inputs::{MeshFacts, ModelFacts, evidence, why_unobtainable};
+use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
 use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
 use crate::stages::{GAIN_MIN, Mode, Pressure, StagedPlan};
@@ -93,18 +93,17 @@ impl Staging {
     /// The next step towards the layout that the facts call for. `former` stages are preferred like the deployed ones.
     pub fn step(
         &mut self,
-        facts: &MeshFacts,
-        context: &MeshContext,
+        facts: &PlanFacts,
         unavailable: &Unavailable,
         reports: &Arc<BTreeMap<NodeId, HomeReport>>,
         former: Option<&Stages>,
         now: Instant,
     ) -> Step {
-        let Some((registered, model)) = facts.served() else { return Step::Experts };
-        let deployment = context.extensions.deployment(model.id);
-        if !deployment.is_staged() && (!context.has_stages() || context.extensions.split == Split::Experts) {
-            (self.target, self.was_forbidden) = (None, context.extensions.split == Split::Experts);
-            return self.rollout.step(facts, context, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
+        let Some((_, model)) = facts.served() else { return Step::Experts };
+        let deployment = facts.state.deployment(model.id);
+        if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
+            (self.target, self.was_forbidden) = (None, facts.state.settings.split == Split::Experts);
+            return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
         }
         if self.deployed.as_ref().is_none_or(|(stages, _)| *stages != deployment.stages) {
             self.deployed = Some((deployment.stages.clone(), now));
@@ -113,20 +112,20 @@ impl Staging {
         if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
             return Step::Experts;
         }
-        let Some(resources) = context.resources(facts, model, &absent, facts.state.precisions) else {
+        let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
             return Step::Wait;
         };
-        let loss = context.expected_loss(model.id, registered, &facts.state);
+        let loss = facts.expected_loss();
         if !unavailable.waited_for.is_empty() {
-            let input = context.stage_input(facts, model, &resources, &loss, reports);
-            return Rollout::cover(facts, context, model, &input, &unavailable.waited_for);
+            let input = facts.stage_input(model, &resources, &loss, reports);
+            return Rollout::cover(facts, model, &input, &unavailable.waited_for);
         }
         let goal = Goal {
             model: model.id,
-            split: context.extensions.split,
-            settings: Settings::of(&facts.state, context, model.id),
-            pressure: context.pressure(&resources.devices),
-            routing: context.extensions.routing.get(&model.id).cloned(),
+            split: facts.state.settings.split,
+            settings: Settings::of(&facts.state),
+            pressure: facts.pressure(&resources.devices),
+            routing: facts.state.record(model.id).routing.as_deref().cloned(),
             resources,
         };
         let seen = (reports.clone(), self.gain_min(now), deployment.stages.clone());
@@ -145,7 +144,7 @@ impl Staging {
             if !goal.nodes().is_disjoint(&facts.down()) {
                 return Step::Wait;
             }
-            let mut input = context.stage_input(facts, model, &goal.resources, &loss, reports).levelled();
+            let mut input = facts.stage_input(model, &goal.resources, &loss, reports).levelled();
             input.incumbents.extend(former.cloned());
             // Outside load moves layers where it binds, and its end moves them back. Any other change of it is no reason to.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
@@ -155,9 +154,9 @@ impl Staging {
             input.gain_min = if change.is_some() && (!is_by_load || self.is_displaced) { GAIN_MIN } else { seen.1 };
             // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
             input.is_held = input.gain_min.is_infinite() && self.target.is_some();
-            let is_pinged = |node: NodeId| node == facts.node || context.round_trips_us.contains_key(&node);
+            let is_pinged = |node: NodeId| node == facts.node || facts.round_trips_us.contains_key(&node);
             let is_known =
-                !context.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node));
+                !facts.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node));
             self.unpinged_since = (!is_known).then(|| self.unpinged_since.unwrap_or(now));
             if self.unpinged_since.is_some_and(|since| now < since + PING_WAIT) && !input.is_plainly_whole() {
                 return Step::Wait;
@@ -171,23 +170,25 @@ impl Staging {
             self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
             let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
             let can_wait = match deployment.is_staged() {
-                true => input
-                    .serves(&Layout::new(deployment.stages.clone(), as_plan(facts.placement_of(model.id)).replicas)),
-                false => context.is_whole_sound(facts, model),
+                true => input.serves(&Layout::new(
+                    deployment.stages.clone(),
+                    as_plan(facts.state.placement_of(model.id)).replicas,
+                )),
+                false => facts.is_whole_sound(model),
             };
             let aim = match decision.map(|decision| decision.mode) {
                 Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
                 Ok(Mode::Whole) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
                 Ok(Mode::Whole) if deployment.is_staged() => {
-                    without_stages(facts, context, model, &goal, &absent, reports, can_wait)
+                    without_stages(facts, model, &goal, &absent, reports, can_wait)
                 }
                 Ok(Mode::Whole) => Aim::Experts,
                 // The expert planner says what is missing, and keeps a partial placement true.
                 Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
-                Err(no_chain) => Aim::Problem(context.explain(model, no_chain.to_string())),
+                Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
             };
             let reason = match &self.target {
-                _ if facts.placement_of(model.id).is_none() => Reason::Mesh(Cause::FirstPlacement),
+                _ if facts.state.placement_of(model.id).is_none() => Reason::Mesh(Cause::FirstPlacement),
                 Some(target) if target.goal.routing != goal.routing => {
                     change.unwrap_or(Reason::Mesh(Cause::Popularity))
                 }
@@ -197,7 +198,7 @@ impl Staging {
             self.target = Some(Target { goal, seen, aim, reason });
         }
         let Some(Target { aim, reason, .. }) = &self.target else { return Step::Wait };
-        self.rollout.step(facts, context, model, aim, reason, now)
+        self.rollout.step(facts, model, aim, reason, now)
     }
 
     /// The gain for which measurements alone may move layers now.
@@ -214,16 +215,15 @@ impl Staging {
 
 /// The layout with which a mesh that has stages returns to the whole mode.
 fn without_stages(
-    facts: &MeshFacts,
-    context: &MeshContext,
+    facts: &PlanFacts,
     model: &ModelFacts,
     goal: &Goal,
     absent: &BTreeSet<NodeId>,
     reports: &BTreeMap<NodeId, HomeReport>,
     can_wait: bool,
 ) -> Aim {
-    let candidates = context.candidates(facts, model, absent, facts.state.precisions).unwrap_or_default();
-    let Some(registered) = facts.state.models.get(&model.id).filter(|_| !candidates.is_empty()) else {
+    let candidates = facts.candidates(model, absent, facts.state.precision().bounds).unwrap_or_default();
+    let Some(registered) = facts.state.registration(model.id).filter(|_| !candidates.is_empty()) else {
         return Aim::Problem(NO_TRUNK.into());
     };
     let (experts, nothing) = (&goal.resources.experts, Current::new());
@@ -231,8 +231,8 @@ fn without_stages(
     let input = PlannerInput {
         experts,
         candidates: &candidates,
-        current: facts.placement_of(model.id).map_or(&nothing, |placed| &placed.replicas),
-        loss: &context.expected_loss(model.id, registered, &facts.state),
+        current: facts.state.placement_of(model.id).map_or(&nothing, |placed| &placed.replicas),
+        loss: &facts.expected_loss(),
         evidence: &evidence(registered, model, &facts.members, reports, homes.clone()),
         homes: &homes,
         preference: goal.settings.preference,
@@ -240,12 +240,12 @@ fn without_stages(
     };
     match input.plan() {
         Ok(full) => {
-            let experts = context.loads(facts, model, &candidates).shed(&full, &input);
+            let experts = facts.loads(model, &candidates).shed(&full, &input);
             Aim::Layout { plan: StagedPlan { stages: Stages::new(), experts, candidates }, can_wait }
         }
         Err(shortfall) => {
             let why = why_unobtainable(model, experts, &candidates).unwrap_or_else(|| shortfall.to_string());
-            Aim::Problem(context.explain(model, format!("the stages stay, because without them {why}")))
+            Aim::Problem(facts.explain(model, format!("the stages stay, because without them {why}")))
         }
     }
 }
@@ -256,7 +256,7 @@ impl Goal {
     }
 
     /// Why `new` differs from this goal. Routing counts only change the precisions of experts, and do not count.
-    fn change_to(&self, new: &Self, state: &State) -> Option<Reason> {
+    fn change_to(&self, new: &Self, state: &MeshState) -> Option<Reason> {
         let (before, after) = (self.nodes(), new.nodes());
         let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));
         let members = absent.chain(after.difference(&before).map(|&node| (node, Cause::Joined))).collect();
@@ -281,7 +281,7 @@ impl Goal {
 }
 
 /// The likely reason for a change by a leader that has no earlier goal to compare with.
-fn first_reason(goal: &Goal, deployed: &Stages, state: &State) -> Reason {
+fn first_reason(goal: &Goal, deployed: &Stages, state: &MeshState) -> Reason {
     let present = goal.nodes();
     let absent = deployed.keys().filter(|slot| !present.contains(&slot.node));
     let causes: [BTreeMap<_, _>; 3] = [

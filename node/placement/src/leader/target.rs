@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference, State};
+use coel_store::internal::MeshState;
+use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference};
 
 use super::causes::{Reason, holders};
 use crate::budget::ExpertSizes;
 use crate::cost::report::HomeReport;
-use crate::facts::context::MeshContext;
 use crate::plan::{Candidate, Plan};
 use crate::search::shed::Loads;
 
@@ -34,13 +34,13 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub fn of(state: &State, context: &MeshContext, model: ModelId) -> Self {
+    pub fn of(state: &MeshState) -> Self {
         Self {
-            preferred: state.preferred.clone(),
-            preference: state.preference,
-            precisions: state.precisions,
-            replicas: context.extensions.replicas(),
-            frozen: context.extensions.frozen_for(model).cloned(),
+            preferred: state.precision().preferred.clone(),
+            preference: state.precision().preference,
+            precisions: state.precision().bounds,
+            replicas: state.settings.replicas(),
+            frozen: state.precision().frozen.clone(),
         }
     }
 }
@@ -76,7 +76,7 @@ impl Target {
     }
 
     /// Why a target for these inputs replaces this one.
-    pub fn replaced_because(&self, goal: &Goal, loads: &Loads, state: &State) -> Reason {
+    pub fn replaced_because(&self, goal: &Goal, loads: &Loads, state: &MeshState) -> Reason {
         if goal.model != self.goal.model {
             return Reason::Mesh(Cause::FirstPlacement);
         }
@@ -121,7 +121,7 @@ impl Target {
 }
 
 /// The likely reason for a change by a leader that has no earlier target to compare with.
-pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Plan, state: &State) -> Reason {
+pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Plan, state: &MeshState) -> Reason {
     let holding = holders(&placed.replicas);
     if holding.is_empty() {
         return Reason::Mesh(Cause::FirstPlacement);
@@ -139,6 +139,6 @@ pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Pla
     candidates.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Traffic), Reason::Nodes)
 }
 
-pub(super) fn why_absent(node: NodeId, state: &State) -> Cause {
+pub(super) fn why_absent(node: NodeId, state: &MeshState) -> Cause {
     if state.members.get(&node).is_none_or(|member| member.leaving) { Cause::Left } else { Cause::Down }
 }

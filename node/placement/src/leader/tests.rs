@@ -15,6 +15,7 @@ use super::*;
 use crate::Traffic;
 use crate::budget::{ModelSizes, Offer};
 use crate::{Liveness, MemberFacts, ModelFacts, Unplaceable, can_hold, can_spare};
+use crate::{MeshContext, MeshFacts};
 
 const MODEL: ModelId = ModelId([7; 32]);
 const EXPERTS: u16 = 4;

@@ -12,9 +12,8 @@ use std::time::Instant;
 use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Split};
 
 use crate::budget::{ExpertSizes, Offer};
-use crate::facts::context::MeshContext;
 use crate::facts::disks::Disks;
-use crate::facts::inputs::MeshFacts;
+use crate::facts::inputs::PlanFacts;
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 use crate::plan::Candidate;
 use crate::usage::popularity::Popularity;
@@ -54,42 +53,43 @@ impl Since {
 
 /// Which members the plans for a model wait for, and which they do without. The leader and each node's choice of trunk both
 /// follow this. `down_since` tracks the members that are down, other than those that only run another release.
-pub fn unavailable(facts: &MeshFacts, context: &MeshContext, down_since: &Since, now: Instant) -> Unavailable {
-    let (placed, without_share, down) = (facts.state.placement.as_ref(), context.without_share(facts), facts.down());
+pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unavailable {
+    let (placed, without_share, down) = (facts.state.placement(), facts.without_share(), facts.down());
     let holds = |node: &NodeId| {
         placed.filter(|_| !without_share.contains(node)).is_some_and(|placed| {
-            let mut stages = context.extensions.deployment(placed.model).stages_of(*node);
+            let mut stages = facts.state.deployment(placed.model).stages_of(*node);
             // The last node that runs all layers is the only source for stages that would replace it.
-            let is_last_whole = context.has_stages()
-                && context.extensions.split != Split::Experts
+            let is_last_whole = facts.has_stages()
+                && facts.state.settings.split != Split::Experts
                 && placed.trunk_ready.contains(node)
                 && placed.trunk_ready.is_subset(&down);
             placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
         })
     };
     let mut unavailable = down_since.unavailable_if(holds, now);
-    let stopped = &(&context.stopped & &down) - &context.incompatible;
-    if !stopped.is_subset(&unavailable.gone) && can_replace_from_disk(facts, context) {
+    let stopped = &(&facts.stopped & &down) - &facts.incompatible;
+    if !stopped.is_subset(&unavailable.gone) && can_replace_from_disk(facts) {
         unavailable.waited_for.retain(|node| !stopped.contains(node));
         unavailable.gone.extend(stopped);
     }
-    for &node in &context.incompatible {
+    for &node in &facts.incompatible {
         if holds(&node) { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
     }
     unavailable
 }
 
 /// Whether the live members can take over without a download, and are not plainly too small for that.
-fn can_replace_from_disk(facts: &MeshFacts, context: &MeshContext) -> bool {
+fn can_replace_from_disk(facts: &PlanFacts) -> bool {
     let Some((registered, model)) = facts.served() else { return false };
-    let (down, without_share, sizes) = (facts.down(), context.without_share(facts), &model.sizes);
+    let (down, without_share, sizes) = (facts.down(), facts.without_share(), &model.sizes);
     let live = facts.state.members.iter().filter(|(node, _)| !down.contains(node));
     let offers = live.clone().map(|(node, _)| facts.offer(*node)).collect();
     let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: registered.source.is_some(), offers };
     let hosts = live.filter(|(node, member)| !member.leaving && !without_share.contains(node));
     let hosts = hosts.map(|(node, _)| facts.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only));
     let fraction_held = |offer: &Offer| {
-        let lowest = sizes.expert_bounds(offer.accepts, facts.state.precisions).unwrap_or(offer.accepts).lowest();
+        let lowest =
+            sizes.expert_bounds(offer.accepts, facts.state.precision().bounds).unwrap_or(offer.accepts).lowest();
         let experts = if offer.disk_bytes.is_some() { 0 } else { sizes.experts_bytes(lowest) };
         let fixed = sizes.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), Precision::Q4);
         offer.memory_bytes as f64 / fixed.saturating_add(experts) as f64

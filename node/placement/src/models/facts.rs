@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{Bounds, Deployment, ExpertId, Extensions, Manifest, ModelId, NodeId, Placement, State};
+use coel_store::internal::MeshState;
+use coel_store::{Bounds, Deployment, ExpertId, Manifest, ModelId, NodeId, Placement};
 
 use super::demand::Demand;
 use super::division::within;
@@ -45,17 +46,15 @@ impl NodeFacts {
 }
 
 /// What one node knows of the mesh at one moment.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct Facts {
+#[derive(Debug, Clone, Default)]
+pub struct ResidencyFacts {
     /// This node.
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
     /// The whole log's state.
-    pub state: Arc<State>,
-    /// Its extensions, as of the same entry.
-    pub extensions: Arc<Extensions>,
+    pub state: Arc<MeshState>,
+
     /// The members that gossip knows, this node included. One that is missing is down.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The sizes of the models whose manifests this node has.
@@ -64,20 +63,7 @@ pub struct Facts {
     pub manifests: BTreeMap<ModelId, Arc<Manifest>>,
 }
 
-impl Facts {
-    /// The facts of a node that has heard of no member yet.
-    pub fn new(node: NodeId, leader: Option<NodeId>, state: Arc<State>, extensions: Arc<Extensions>) -> Self {
-        Self {
-            node,
-            leader,
-            state,
-            extensions,
-            nodes: BTreeMap::new(),
-            sizes: BTreeMap::new(),
-            manifests: BTreeMap::new(),
-        }
-    }
-
+impl ResidencyFacts {
     /// The members that are not down.
     pub(super) fn live(&self) -> impl Iterator<Item = (NodeId, &NodeFacts)> {
         let live = self.nodes.iter().filter(|(_, facts)| facts.liveness != Liveness::Down);
@@ -118,7 +104,7 @@ impl Facts {
     }
 
     fn disks(&self, model: ModelId) -> Option<Disks<'_>> {
-        let (manifest, has_origin) = (self.manifests.get(&model)?, self.state.models.get(&model)?.source.is_some());
+        let (manifest, has_origin) = (self.manifests.get(&model)?, self.state.registration(model)?.source.is_some());
         let offers = self.live().map(|(_, facts)| facts.offers.get(&model).map(Arc::as_ref)).collect();
         Some(Disks { model, manifest, has_origin, offers })
     }
@@ -136,12 +122,12 @@ impl Facts {
 
     /// Whether the live members other than `node` have loaded every layer and every expert of `model`.
     pub(super) fn is_served_without(&self, model: ModelId, node: NodeId) -> bool {
-        let (state, extensions) = self.extensions.project(&self.state, model);
-        let Some(resident) = extensions.resident(&state, model) else { return false };
+        let state = &self.state;
+        let Some(resident) = state.resident(model) else { return false };
         let going = state.members.iter().filter(|(id, member)| member.leaving || resident.share(**id) == Some(0));
         let out = going.map(|(id, _)| *id).chain(self.down()).chain([node]).collect();
-        let placed = state.placement.as_ref().zip(self.sizes.get(&model));
-        placed.is_some_and(|(placed, sizes)| is_serving(sizes, extensions.deployment(model), placed, &out))
+        let placed = state.placement_of(model).zip(self.sizes.get(&model));
+        placed.is_some_and(|(placed, sizes)| is_serving(sizes, state.deployment(model), placed, &out))
     }
 
     /// Each live member's use of `model`.
@@ -151,11 +137,11 @@ impl Facts {
 
     /// Whether `model` may not be evicted.
     pub(super) fn is_pinned(&self, model: ModelId) -> bool {
-        self.extensions.pinned.contains(&model) || self.demand(model).any(|(_, demand)| demand.kept)
+        self.state.record(model).pinned || self.demand(model).any(|(_, demand)| demand.kept)
     }
 
     pub(super) fn name(&self, model: ModelId) -> &str {
-        self.state.models.get(&model).map_or("", |registered| &registered.name)
+        self.state.registration(model).map_or("", |registered| &registered.name)
     }
 
     /// The nodes of `rooms` as they are for `model`, or for one that is not registered.
@@ -179,22 +165,22 @@ impl Facts {
         precisions: Option<Bounds>,
         former: &BTreeSet<NodeId>,
     ) -> Option<Tenant<'_>> {
-        let (sizes, (state, extensions)) = (self.sizes.get(&model)?, self.extensions.project(&self.state, model));
-        let frozen = extensions.frozen_for(model).filter(|_| precisions.is_none());
-        let (precisions, hosts) = (precisions.unwrap_or(state.precisions), self.hosts(Some(model), rooms));
+        let (sizes, state, settings) = (self.sizes.get(&model)?, &self.state, &self.state.record(model).precision);
+        let frozen = settings.frozen.as_ref().filter(|_| precisions.is_none());
+        let (precisions, hosts) = (precisions.unwrap_or(settings.bounds), self.hosts(Some(model), rooms));
         let complete = hosts.iter().filter(|(_, host)| host.is_complete).map(|(node, _)| *node).collect();
         let experts = frozen::restrict(sizes.experts().clone(), frozen, precisions);
-        let needs = Needs::new(sizes, experts, precisions, extensions.split, hosts);
-        let shares = extensions.resident(&state, model).map(|resident| {
+        let needs = Needs::new(sizes, experts, precisions, state.settings.split, hosts);
+        let shares = state.resident(model).map(|resident| {
             let share = |(&node, room): (&NodeId, &Room)| (node, resident.share(node).unwrap_or(room.memory_bytes));
             rooms.iter().map(share).filter(|(_, bytes)| *bytes > 0).collect::<Shares>()
         });
         let mut own = shares.as_ref().map_or_else(|| rooms.clone(), |shares| within(shares, rooms));
-        let deployment = extensions.deployment(model);
+        let deployment = state.deployment(model);
         if shares.is_none() && sizes.is_dense() && !deployment.is_staged() {
             own.retain(|node, _| former.contains(node));
         }
-        let placed = placed(sizes, &needs, &own, state.placement.as_ref(), deployment);
+        let placed = placed(sizes, &needs, &own, state.placement_of(model), deployment);
         let (is_pinned, is_staged) = (self.is_pinned(model), deployment.is_staged());
         Some(Tenant { is_pinned, shares, placed, is_staged, complete, ..Tenant::new(needs) })
     }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use coel_store::{ModelId, NodeId, Precision};
 
-use super::facts::Facts;
+use super::facts::ResidencyFacts;
 use super::shortage::Unloadable;
 use crate::budget::Limits;
 
 /// Why the members that are up cannot serve `model`, loaded or not: the machines or the bytes that are missing. `None` also
 /// while that is not known.
-pub fn obstacle(facts: &Facts, model: ModelId) -> Option<String> {
-    let has_origin = facts.state.models.get(&model)?.source.is_some();
+pub fn obstacle(facts: &ResidencyFacts, model: ModelId) -> Option<String> {
+    let has_origin = facts.state.registration(model)?.source.is_some();
     let is_alone = facts.live().all(|(node, _)| node == facts.node) && !facts.down().is_empty();
     if !facts.can_obtain(model) || (is_alone && !has_origin && !facts.sizes.contains_key(&model)) {
         let remedy = match facts.down() {
@@ -25,8 +25,8 @@ pub fn obstacle(facts: &Facts, model: ModelId) -> Option<String> {
 }
 
 /// Whether the present load of `model` cannot finish, because budgets have shrunk or members have gone since it got its shares.
-pub fn is_starved(facts: &Facts, model: ModelId) -> bool {
-    let (rooms, residency) = (facts.rooms(), facts.extensions.residency(&facts.state));
+pub fn is_starved(facts: &ResidencyFacts, model: ModelId) -> bool {
+    let (rooms, residency) = (facts.rooms(), facts.state.residency());
     let Some(tenant) = facts.tenant(model, &rooms, None, &BTreeSet::new()) else { return false };
     let given = |node: NodeId| residency.values().filter_map(|it| it.share(node)).fold(0, u64::saturating_add);
     tenant.shares.as_ref().is_some_and(|shares| {
@@ -36,8 +36,12 @@ pub fn is_starved(facts: &Facts, model: ModelId) -> bool {
 
 /// The KV pool that a request on this node would get if `model` were loaded alone, in the layout that it last had. `grows` says
 /// of a member and its smallest pool whether that was left to the default.
-pub fn expected_kv_tokens(facts: &Facts, model: ModelId, grows: impl Fn(NodeId, usize) -> bool) -> Option<usize> {
-    let (sizes, placement) = (facts.sizes.get(&model)?, facts.extensions.placement(&facts.state, model));
+pub fn expected_kv_tokens(
+    facts: &ResidencyFacts,
+    model: ModelId,
+    grows: impl Fn(NodeId, usize) -> bool,
+) -> Option<usize> {
+    let (sizes, placement) = (facts.sizes.get(&model)?, facts.state.placement_of(model));
     let pool = |node: NodeId, layers, trunk: Option<Precision>| {
         let limits = facts.nodes.get(&node)?.budget?.limits(u64::MAX);
         let (limits, sizes) =
@@ -49,7 +53,7 @@ pub fn expected_kv_tokens(facts: &Facts, model: ModelId, grows: impl Fn(NodeId, 
         let grown = grows(node, limits.kv_tokens).then(|| sizes.grown_kv_tokens(&limits, trunk, experts));
         Some(grown.unwrap_or_else(|| sizes.kv_tokens(limits.kv_tokens)))
     };
-    let stages = facts.extensions.deployment(model).stages.iter();
+    let stages = facts.state.deployment(model).stages.iter();
     let stages = stages.filter(|(_, stage)| usize::from(stage.layers.end) <= sizes.spec().layers().len());
     let staged =
         stages.filter_map(|(slot, it)| pool(slot.node, it.layers.start.into()..it.layers.end.into(), Some(it.trunk)));

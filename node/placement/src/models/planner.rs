@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{ModelId, NodeId, Resident, Update, Wish};
 
-use super::facts::Facts;
+use super::facts::ResidencyFacts;
 use super::round::{Round, Settled};
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 
@@ -80,8 +80,8 @@ pub(super) struct Missing {
 
 impl ModelPlanner {
     /// Takes note of the facts and says what to propose now. To be called whenever the log or a member's advert changes.
-    pub fn step(&mut self, facts: &Facts, now: Instant) -> Step {
-        let residency = facts.extensions.residency(&facts.state);
+    pub(crate) fn decide(&mut self, facts: &ResidencyFacts, now: Instant) -> Step {
+        let residency = facts.state.residency();
         let missing = self.note_missing(facts, &residency, now);
         self.note_models(facts, &residency, now);
         self.note_displaced(facts, &residency, now);
@@ -95,7 +95,12 @@ impl ModelPlanner {
         step
     }
 
-    fn note_missing(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) -> Missing {
+    fn note_missing(
+        &mut self,
+        facts: &ResidencyFacts,
+        residency: &BTreeMap<ModelId, Resident>,
+        now: Instant,
+    ) -> Missing {
         let down = facts.down();
         let missing = &down | &facts.mute();
         self.missing_since.update(&missing, now);
@@ -112,9 +117,9 @@ impl ModelPlanner {
     }
 
     /// Followers note this too, so that a new leader brings such models back.
-    fn note_displaced(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
+    fn note_displaced(&mut self, facts: &ResidencyFacts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
         let (allowed, before) = (facts.allowed_bytes(), std::mem::take(&mut self.displaced));
-        for (id, hosts) in self.former.iter().filter(|(id, _)| !facts.extensions.wishes.contains_key(id)) {
+        for (id, hosts) in self.former.iter().filter(|(id, _)| facts.state.record(**id).wish.is_none()) {
             let pressed_at = hosts.iter().any(|node| allowed.contains_key(node)).then_some(now);
             let at = match residency.get(id) {
                 Some(resident) => resident.drain.as_ref().and(pressed_at),
@@ -124,7 +129,7 @@ impl ModelPlanner {
         }
     }
 
-    fn note_models(&mut self, facts: &Facts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
+    fn note_models(&mut self, facts: &ResidencyFacts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
         self.stays.retain(|id, stay| residency.get(id).is_some_and(|resident| resident.load == stay.load));
         self.former.retain(|id, _| facts.state.models.contains_key(id));
         for (&id, resident) in residency {
@@ -135,10 +140,9 @@ impl ModelPlanner {
             let members = facts.state.members.keys().copied();
             self.former.insert(id, members.filter(|node| resident.share(*node) != Some(0)).collect());
         }
-        let extensions = &facts.extensions;
-        let wished = extensions.wishes.iter().filter(|(_, wish)| **wish == Wish::Load).map(|(id, _)| id);
-        let wished: BTreeSet<_> =
-            wished.chain(extensions.pinned.iter().filter(|id| !residency.contains_key(id))).collect();
+        let records = facts.state.models.iter();
+        let wished = records.filter(|(_, it)| it.wish == Some(Wish::Load) || (it.pinned && it.resident.is_none()));
+        let wished: BTreeSet<_> = wished.map(|(id, _)| id).collect();
         self.wished_since.retain(|id, _| wished.contains(id));
         for &id in wished {
             self.wished_since.entry(id).or_insert(now);

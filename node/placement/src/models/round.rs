@@ -13,7 +13,7 @@ use coel_store::{ModelId, NodeId, ResidencyChange, Resident, Update, Wish};
 
 use super::demand::Demand;
 use super::division::{Quality, divide, fit};
-use super::facts::Facts;
+use super::facts::ResidencyFacts;
 use super::needs::{BEST, Level, Rooms};
 use super::packing::{Shares, Tenant};
 use super::planner::{GAP, Missing, ModelPlanner, Step};
@@ -56,7 +56,7 @@ struct Standing {
 /// The facts of one moment, and the change that is being made from them.
 pub(super) struct Round<'a> {
     planner: &'a ModelPlanner,
-    facts: &'a Facts,
+    facts: &'a ResidencyFacts,
     residency: BTreeMap<ModelId, Resident>,
     missing: Missing,
     may_trade: bool,
@@ -77,7 +77,7 @@ pub(super) struct Round<'a> {
 impl<'a> Round<'a> {
     pub fn new(
         planner: &'a ModelPlanner,
-        facts: &'a Facts,
+        facts: &'a ResidencyFacts,
         residency: BTreeMap<ModelId, Resident>,
         missing: Missing,
         changed_at: Instant,
@@ -94,7 +94,7 @@ impl<'a> Round<'a> {
             allowed: facts.allowed_bytes(),
             stranded: BTreeSet::new(),
             tenants: BTreeMap::new(),
-            change: facts.extensions.unchanged_residency(&facts.state),
+            change: facts.state.unchanged_residency(),
             reasons: Vec::new(),
             again_in: None,
             settled: None,
@@ -132,7 +132,7 @@ impl<'a> Round<'a> {
     /// Drains, unloads and removes what operators have asked for. That needs no budgets, so nothing holds it up.
     fn follow_operators(&mut self) {
         // The log refuses every change in which a pinned model goes on draining.
-        for id in &self.facts.extensions.pinned {
+        for (id, _) in self.facts.state.models.iter().filter(|(_, record)| record.pinned) {
             if self.change.draining.remove(id) {
                 self.say(format!("{} stays loaded because it is pinned", self.facts.name(*id)));
             }
@@ -141,7 +141,7 @@ impl<'a> Round<'a> {
         let drained: Vec<ModelId> = going.iter().copied().filter(|id| self.is_drained(*id)).collect();
         for &id in &going {
             let is_unloaded = drained.contains(&id) || !self.residency.contains_key(&id);
-            if is_unloaded && self.facts.extensions.wishes[&id] == Wish::Remove {
+            if is_unloaded && self.facts.state.record(id).wish == Some(Wish::Remove) {
                 self.change.remove.insert(id);
                 self.say(format!("removed {}", self.facts.name(id)));
             } else if !is_unloaded && self.change.draining.insert(id) {
@@ -184,7 +184,7 @@ impl<'a> Round<'a> {
                     return true;
                 }
                 Some(victims) => next = next.or(Some((id, victims))),
-                None if self.missing.is_expected || !self.facts.extensions.wishes.contains_key(&id) => {}
+                None if self.missing.is_expected || self.facts.state.record(id).wish.is_none() => {}
                 None => {
                     self.change.dismiss.insert(id);
                     let why = if is_stranded { "is on no member that is up" } else { "does not fit" };
@@ -350,7 +350,7 @@ impl<'a> Round<'a> {
         fewest(&victims, &candidates, |victims| active_levels(victims) >= most && fits(victims)).or(Some(victims))
     }
 
-    /// The same if demand plays no part, as in [`Facts::can_load`]. Demand steers the packing, and a request that its node found
+    /// The same if demand plays no part, as in [`ResidencyFacts::can_load`]. Demand steers the packing, and a request that its node found
     /// loadable must not wait forever. If that succeeds, the rest of the round does without demand too.
     fn victims_without_demand(&mut self, newcomer: ModelId) -> Option<Vec<ModelId>> {
         let plain = |(&id, tenant): (&ModelId, &Tenant<'_>)| {
@@ -446,7 +446,7 @@ impl<'a> Round<'a> {
         }
         let ready_at = self.planner.stays.get(&model).and_then(|stay| stay.ready_at);
         if (tenant.weight > 1 || tenant.is_pinned) && ready_at.is_some_and(|at| self.now >= at + COPY_AFTER) {
-            tenant.copies = self.facts.extensions.replicas();
+            tenant.copies = self.facts.state.settings.replicas();
         }
         // A training run does not keep a model that an operator has unloaded.
         tenant.is_pinned &= !self.with_wish(&[Wish::Unload, Wish::Remove]).contains(&model);
@@ -462,7 +462,7 @@ impl<'a> Round<'a> {
             Standing { quality, weight, copies, entries: entries.clone(), is_active, may_give_way }
         };
         Settled {
-            revision: self.facts.extensions.revision,
+            revision: self.facts.state.revision,
             rooms: self.rooms.clone(),
             allowed: self.allowed.clone(),
             stranded: self.stranded.clone(),
@@ -478,7 +478,8 @@ impl<'a> Round<'a> {
     }
 
     fn with_wish(&self, wishes: &[Wish]) -> Vec<ModelId> {
-        self.facts.extensions.wishes.iter().filter(|(_, wish)| wishes.contains(wish)).map(|(id, _)| *id).collect()
+        let records = self.facts.state.models.iter();
+        records.filter(|(_, it)| it.wish.is_some_and(|wish| wishes.contains(&wish))).map(|(id, _)| *id).collect()
     }
 
     fn knows<'b>(&self, models: impl IntoIterator<Item = &'b ModelId>) -> bool {

@@ -6,7 +6,7 @@ use std::fmt;
 use coel_store::{Bounds, ModelId, NodeId, Split};
 
 use super::division::fit;
-use super::facts::Facts;
+use super::facts::ResidencyFacts;
 use super::needs::{FLOOR, Needs, Room, Rooms, least};
 use super::packing::{Tenant, pack};
 use crate::budget::ModelSizes;
@@ -20,7 +20,7 @@ const UNLIMITED: u64 = 1 << 60;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unloadable {
-    /// Facts are missing that arrive in a moment.
+    /// ResidencyFacts are missing that arrive in a moment.
     #[error("{0}")]
     NotYet(&'static str),
     /// It does not fit.
@@ -82,22 +82,16 @@ impl fmt::Display for Shortage {
     }
 }
 
-impl Facts {
+impl ResidencyFacts {
     /// Whether a registered model is loaded, or can be beside the pinned ones.
-    ///
-    /// # Errors
-    /// [`Unloadable`].
     pub fn can_load(&self, model: ModelId) -> Result<(), Unloadable> {
-        match self.extensions.resident(&self.state, model) {
+        match self.state.resident(model) {
             Some(_) => Ok(()),
             None => self.check(model, None, &self.rooms()),
         }
     }
 
     /// Whether it could be loaded with its experts at these precisions.
-    ///
-    /// # Errors
-    /// [`Unloadable`].
     pub fn can_hold(&self, model: ModelId, precisions: Bounds) -> Result<(), Unloadable> {
         self.check(model, Some(precisions), &self.rooms())
     }
@@ -109,21 +103,15 @@ impl Facts {
     pub fn can_spare(&self, node: NodeId) -> Result<(), Unloadable> {
         let mut rooms = self.rooms();
         rooms.remove(&node);
-        self.extensions.residency(&self.state).keys().try_for_each(|model| self.check(*model, None, &rooms))
+        self.state.residency().keys().try_for_each(|model| self.check(*model, None, &rooms))
     }
 
     /// Whether a model that has yet to be downloaded could run alone on the live members.
-    ///
-    /// # Errors
-    /// [`Unloadable`].
     pub fn can_add(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
         self.check_new(name, sizes, None)
     }
 
     /// The same for a checkpoint that this node reads in place, so that it takes none of this node's quota.
-    ///
-    /// # Errors
-    /// [`Unloadable`].
     pub fn can_import(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
         self.check_new(name, sizes, Some(self.node))
     }
@@ -132,13 +120,13 @@ impl Facts {
         let rooms = self.rooms();
         let mut hosts = self.hosts(None, &rooms);
         hosts.iter_mut().for_each(|(node, host)| host.is_complete = Some(*node) == source);
-        let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.extensions.split, hosts);
+        let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.state.settings.split, hosts);
         self.check_beside(name, &Tenant::new(needs), &[], &rooms)
     }
 
     pub(super) fn check(&self, model: ModelId, precisions: Option<Bounds>, rooms: &Rooms) -> Result<(), Unloadable> {
         let tenant = |model, precisions| self.tenant(model, rooms, precisions, &BTreeSet::new()).ok_or(NO_SIZES);
-        let loaded = self.extensions.residency(&self.state).into_keys();
+        let loaded = self.state.residency().into_keys();
         let pinned = loaded.filter(|other| *other != model && self.is_pinned(*other));
         let pinned = pinned.map(|other| Ok((other, tenant(other, None)?))).collect::<Result<Vec<_>, _>>()?;
         self.check_beside(self.name(model), &tenant(model, precisions)?, &pinned, rooms)
@@ -174,7 +162,7 @@ impl Facts {
             down: self.down().into_iter().filter_map(|node| labels.get(node).map(str::to_owned)).collect(),
             nodes: rooms.len(),
             is_dense: sizes.is_dense(),
-            split: self.extensions.split,
+            split: self.state.settings.split,
             quantized_remedy: sizes.quantized_remedy(),
         })))
     }

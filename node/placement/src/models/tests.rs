@@ -9,15 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_store::internal::MeshState;
 use coel_store::{
-    Bounds, Command, Extensions, Member, Model, ModelDetails, ModelId, NodeId, Peer, Precision, Resident, RunningStage,
-    Slot, Split, State, Update, Wish, apply_update,
+    Bounds, Command, Member, Model, ModelDetails, ModelId, NodeId, Peer, Precision, Resident, RunningStage, Slot,
+    Split, Update, Wish,
 };
 
 use super::*;
 use crate::budget::{DeviceOffer, Limits, ModelSizes, Offer, StageOffer};
+use crate::internal::{PlanFacts, ResidencyFacts};
 use crate::stages::tests::{DENSE, KV_TOKENS, SMALL, Shape};
-use crate::{Effect, Leader, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts};
+use crate::{Effect, Leader, Liveness, MemberFacts, ModelFacts};
 
 const TINY: Shape = Shape { layers: 4, hidden: 256, heads: [4, 2, 64], width: 256, ..SMALL };
 const A: ModelId = ModelId([1; 32]);
@@ -38,7 +40,7 @@ fn holding(times: f64, shape: Shape, precision: Precision) -> NodeBudget {
 
 /// A mesh as node 1, which leads it and has every blob, sees it.
 struct Mesh {
-    facts: Facts,
+    facts: ResidencyFacts,
     models: BTreeMap<ModelId, ModelFacts>,
     planner: ModelPlanner,
     now: Instant,
@@ -50,7 +52,7 @@ struct Mesh {
 
 impl Mesh {
     fn new(nodes: impl IntoIterator<Item = NodeBudget>) -> Self {
-        let facts = Facts::new(NodeId(1), Some(NodeId(1)), Arc::default(), Arc::default());
+        let facts = ResidencyFacts { node: NodeId(1), leader: Some(NodeId(1)), ..ResidencyFacts::default() };
         let (models, planner, slow, log) = Default::default();
         let mut mesh = Self { facts, models, planner, now: Instant::now(), slow, log };
         (1..).zip(nodes).for_each(|(id, budget)| mesh.start(id, budget));
@@ -88,7 +90,7 @@ impl Mesh {
         self.node(1).complete.insert(id);
     }
 
-    fn state(&mut self) -> &mut State {
+    fn state(&mut self) -> &mut MeshState {
         Arc::make_mut(&mut self.facts.state)
     }
 
@@ -102,8 +104,7 @@ impl Mesh {
 
     #[track_caller]
     fn update(&mut self, update: &Update) {
-        let Facts { state, extensions, .. } = &mut self.facts;
-        apply_update(Arc::make_mut(state), Arc::make_mut(extensions), update, None).unwrap();
+        self.state().apply_update(update, None).unwrap();
     }
 
     fn wish(&mut self, model: ModelId, wish: Wish) {
@@ -111,7 +112,7 @@ impl Mesh {
     }
 
     fn residency(&self) -> BTreeMap<ModelId, Resident> {
-        self.facts.extensions.residency(&self.facts.state)
+        self.facts.state.residency()
     }
 
     fn loaded(&self) -> Vec<ModelId> {
@@ -126,7 +127,7 @@ impl Mesh {
 
     /// One step of the model planner; whether it changed the log.
     fn step(&mut self) -> bool {
-        let (Step { update, reason, .. }, before) = (self.planner.step(&self.facts, self.now), self.residency());
+        let (Step { update, reason, .. }, before) = (self.planner.decide(&self.facts, self.now), self.residency());
         let Some(update) = update else { return false };
         self.update(&update);
         let after = self.residency();
@@ -209,21 +210,19 @@ impl Mesh {
 
     /// What the leader of `model` knows once every node has surveyed its share. Each has fixed its trunk before it heard of
     /// the others, as a node with a GPU or a disk quota does.
-    fn scoped(&self, model: ModelId) -> (MeshFacts, MeshContext) {
-        let ((state, extensions), sizes) =
-            (self.facts.extensions.project(&self.facts.state, model), &self.models[&model].sizes);
+    fn scoped(&self, model: ModelId) -> PlanFacts {
+        let (state, sizes) = (self.facts.state.only(Some(model)), &self.models[&model].sizes);
         let member =
             |(&node, facts): (&NodeId, &NodeFacts)| (node, MemberFacts { liveness: facts.liveness, offer: None });
-        let mut facts = MeshFacts {
+        let mut facts = PlanFacts {
             node: NodeId(1),
             leader: Some(NodeId(1)),
             state: Arc::new(state),
             members: self.facts.nodes.iter().map(member).collect(),
             model: Some(self.models[&model].clone()),
-            reports: Arc::default(),
+            expects_stage_offers: true,
+            ..PlanFacts::default()
         };
-        let mut context =
-            MeshContext { extensions: Arc::new(extensions), expects_stage_offers: true, ..MeshContext::default() };
         for (&node, own) in &self.facts.nodes {
             // Before its survey, a node offers its whole budget.
             let Some(budget) = own.budget else { continue };
@@ -235,9 +234,8 @@ impl Mesh {
         let unsurveyed = facts.clone();
         for (&node, own) in &self.facts.nodes {
             let Some(limits) = self.limits(node, model) else { continue };
-            let view = MeshFacts { node, ..unsurveyed.clone() };
-            let before = MeshContext { stage_offers: BTreeMap::new(), ..context.clone() };
-            let trunk = view.trunk_precision_in(&before, &limits, &view.down()).filter(|trunk| {
+            let view = PlanFacts { node, ..unsurveyed.clone() };
+            let trunk = view.trunk_precision(&limits, &view.down()).filter(|trunk| {
                 let quota = limits.disk_bytes.filter(|_| !own.complete.contains(&model));
                 sizes.check_memory("", &limits).is_ok()
                     && quota.is_none_or(|bytes| sizes.check_disk("", bytes, *trunk).is_ok())
@@ -250,10 +248,10 @@ impl Mesh {
                 DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() };
                 own.budget.unwrap().device_count()
             ];
-            context.stage_offers.insert(node, Arc::new(StageOffer { devices, trunk: sizes.trunk_bounds(&limits) }));
-            context.round_trips_us.insert(node, 100 + 900 * (node.0 as u32 % 3));
+            facts.stage_offers.insert(node, Arc::new(StageOffer { devices, trunk: sizes.trunk_bounds(&limits) }));
+            facts.round_trips_us.insert(node, 100 + 900 * (node.0 as u32 % 3));
         }
-        (facts, context)
+        facts
     }
 
     /// Lets a new leader of `model` place it, before any node has reported measurements, and checks that it serves within its
@@ -262,12 +260,12 @@ impl Mesh {
     fn place(&mut self, model: ModelId) -> (BTreeSet<Precision>, bool) {
         eprintln!("placing {}", self.facts.name(model));
         let mut leader = Leader::default();
-        leader.step(&MeshFacts { leader: None, ..self.scoped(model).0 }, &self.scoped(model).1, self.now);
+        leader.decide(&PlanFacts { leader: None, ..self.scoped(model) }, self.now);
         let later = self.now + Duration::from_secs(60);
         for round in 0.. {
             assert!(round < 40, "the leader does not come to rest");
-            let (facts, context) = self.scoped(model);
-            let decisions = leader.step(&facts, &context, later);
+            let facts = self.scoped(model);
+            let decisions = leader.decide(&facts, later);
             let commands = decisions.effects.into_iter().filter_map(|effect| match effect {
                 Effect::Propose { command, .. } => Some(Update::Command { model, command }),
                 _ => None,
@@ -278,7 +276,7 @@ impl Mesh {
                 break;
             }
         }
-        for (node, member) in self.scoped(model).0.members {
+        for (node, member) in self.scoped(model).members {
             self.node(node.0).offers.extend(member.offer.map(|offer| (model, offer)));
         }
         self.check(model)
@@ -286,11 +284,11 @@ impl Mesh {
 
     /// The nodes that have a share download and load what they are given. Whether that changed anything.
     fn load_weights(&mut self, model: ModelId) -> bool {
-        let ((facts, context), before) = (self.scoped(model), self.facts.extensions.project(&self.facts.state, model));
-        let (Some(placed), deployment) = (&facts.state.placement, context.extensions.deployment(model)) else {
+        let (facts, before) = (self.scoped(model), self.facts.state.models[&model].clone());
+        let (Some(placed), deployment) = (facts.state.placement(), facts.state.deployment(model)) else {
             return false;
         };
-        for &node in context.stage_offers.keys() {
+        for &node in facts.stage_offers.keys() {
             if let Some(pending) = &deployment.pending {
                 self.update(&Update::Fetched { model, node, revision: pending.revision });
             }
@@ -306,18 +304,17 @@ impl Mesh {
                 command: Command::Ready { node, epoch: placed.epoch, trunk, experts },
             });
         }
-        let after = self.facts.extensions.project(&self.facts.state, model);
-        (&before.0.placement, &before.1.deployments) != (&after.0.placement, &after.1.deployments)
+        let after = self.facts.state.models[&model].clone();
+        before != after
     }
 
     #[track_caller]
     fn check(&self, model: ModelId) -> (BTreeSet<Precision>, bool) {
-        let ((facts, context), sizes) = (self.scoped(model), &self.models[&model].sizes);
-        let (placed, deployment) =
-            (facts.state.placement.as_ref().expect("it is placed"), context.extensions.deployment(model));
+        let (facts, sizes) = (self.scoped(model), &self.models[&model].sizes);
+        let (placed, deployment) = (facts.state.placement().expect("it is placed"), facts.state.deployment(model));
         let (mut precisions, mut pages, mut reached) = (BTreeSet::new(), false, BTreeSet::from([0]));
         let mut ranges = Vec::new();
-        for (&node, offer) in &context.stage_offers {
+        for (&node, offer) in &facts.stage_offers {
             let limits = self.limits(node, model).unwrap();
             let device_of = |layer| {
                 deployment.stages_of(node).find(|(_, stage)| stage.layers.contains(&layer)).map_or(0, |(at, _)| at)
@@ -350,13 +347,9 @@ impl Mesh {
             reached.extend(reached.contains(&layers.start).then_some(layers.end));
         }
         assert!(reached.contains(&sizes.spec().layers().len()), "no route: {:?}", deployment.stages);
-        let is_served = |expert| placed.hosts(expert).any(|(node, _)| context.stage_offers.contains_key(&node));
+        let is_served = |expert| placed.hosts(expert).any(|(node, _)| facts.stage_offers.contains_key(&node));
         assert!(sizes.experts().keys().copied().all(is_served), "experts are missing");
         (precisions, pages)
-    }
-
-    fn extensions(&mut self) -> &mut Extensions {
-        Arc::make_mut(&mut self.facts.extensions)
     }
 }
 
@@ -364,7 +357,7 @@ impl Mesh {
 impl Drop for Mesh {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--split {}, after {:?}", self.facts.extensions.split, self.log.last());
+            eprintln!("--split {}, after {:?}", self.facts.state.settings.split, self.log.last());
             for (node, NodeFacts { liveness, budget, .. }) in &self.facts.nodes {
                 let NodeBudget { memory_bytes, vram_bytes, devices, disk_bytes, experts, .. } =
                     budget.unwrap_or_default();
@@ -373,7 +366,7 @@ impl Drop for Mesh {
                 );
             }
             for (id, resident) in self.residency() {
-                let (sizes, stages) = (&self.models[&id].sizes, &self.facts.extensions.deployment(id).stages);
+                let (sizes, stages) = (&self.models[&id].sizes, &self.facts.state.deployment(id).stages);
                 let shape =
                     (sizes.spec().layers().len(), sizes.trunk_bytes(Precision::Q4), sizes.experts_bytes(Precision::Q4));
                 eprintln!("{} {shape:?}: {:?} {stages:?}", self.facts.name(id), resident.shares);

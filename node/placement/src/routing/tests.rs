@@ -1,9 +1,12 @@
 //! Simulated traffic through the windows, the tracker and the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, Bounds, Epoch, ExpertId, NodeId, Placement, Precision, Replica, Update};
+use coel_store::{
+    Assignment, Bounds, Epoch, ExpertId, Extensions, Model, NodeId, Placement, Precision, Replica, Update,
+};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -52,11 +55,10 @@ fn routed(rows: &[Vec<u32>], gate: impl Fn(usize) -> f32) -> RoutedRows {
 
 /// Three nodes that were calibrated on `domain(0)`, and whose leader replans whenever `routing` changes.
 struct Mesh {
-    registered: Model,
     experts: ExpertSizes,
     candidates: Vec<Candidate>,
     placement: Placement,
-    extensions: Extensions,
+    record: ModelRecord,
     windows: [RoutingWindow; 3],
     tracker: RoutingTracker,
     now: Instant,
@@ -70,7 +72,6 @@ impl Mesh {
         let ids = (0..LAYERS as u16).flat_map(|layer| (0..EXPERTS as u16).map(move |index| ExpertId { layer, index }));
         let candidate = |node| Candidate { node, expert_bytes_max, page_bytes_max: 0, accepts: Bounds::AUTO };
         let mut mesh = Self {
-            registered: Model { popularity: rows(&domain(0), 900), ..Model::default() },
             experts: ids.map(|expert| (expert, SizeByPrecision::new([5, 9, 16].map(Some)))).collect(),
             candidates: [1, 2, 3].map(NodeId).map(candidate).into(),
             placement: Placement {
@@ -79,7 +80,10 @@ impl Mesh {
                 replicas: Current::new(),
                 trunk_ready: BTreeSet::new(),
             },
-            extensions: Extensions::default(),
+            record: ModelRecord {
+                registration: Arc::new(Model { popularity: rows(&domain(0), 900), ..Model::default() }),
+                ..ModelRecord::default()
+            },
             windows: Default::default(),
             tracker: RoutingTracker::default(),
             now: Instant::now(),
@@ -92,13 +96,13 @@ impl Mesh {
     }
 
     fn planned(&self, routing: Option<&Vec<Vec<u32>>>) -> Plan {
-        let loss = ExpectedLoss::new(Popularity::new(self.registered.popularity.clone()), Vec::new());
+        let loss = ExpectedLoss::new(Popularity::new(self.record.registration.popularity.clone()), Vec::new());
         plan(&self.experts, &self.candidates, &self.placement.replicas, &loss.with_routing(routing)).unwrap()
     }
 
     /// What the planner would place now.
     fn plan(&self) -> Plan {
-        self.planned(self.extensions.routing.get(&MODEL))
+        self.planned(self.record.routing.as_deref())
     }
 
     fn place(&mut self) {
@@ -110,7 +114,7 @@ impl Mesh {
     }
 
     fn base(&self) -> RoutingBase {
-        RoutingBase::new(MODEL, &self.registered, &self.extensions)
+        RoutingBase::of(MODEL, &self.record)
     }
 
     fn blend(&self) -> Vec<Vec<u32>> {
@@ -125,21 +129,20 @@ impl Mesh {
     fn wait(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         let inputs = Inputs {
-            registered: &self.registered,
+            record: &self.record,
             experts: &self.experts,
             placement: &self.placement,
             accepts: self.candidates.iter().map(|candidate| (candidate.node, candidate.accepts)).collect(),
-            preferred: &BTreeMap::new(),
         };
-        match self.tracker.decide(&inputs, &self.extensions, &self.windows.each_ref(), self.now) {
-            Some(Update::Routing { model, counts }) => {
-                self.extensions.routing.insert(model, counts);
-                self.extensions.routing_checkpoints.remove(&model);
+        match self.tracker.decide(&inputs, &self.windows.each_ref(), self.now) {
+            Some(Update::Routing { counts, .. }) => {
+                self.record.routing = Some(Arc::new(counts));
+                self.record.routing_checkpoint = None;
                 self.replans += 1;
                 self.place();
             }
-            Some(Update::RoutingCheckpoint { model, counts }) => {
-                self.extensions.routing_checkpoints.insert(model, counts);
+            Some(Update::RoutingCheckpoint { counts, .. }) => {
+                self.record.routing_checkpoint = Some(Arc::new(counts));
                 self.checkpoints += 1;
             }
             other => assert_eq!(other, None),
@@ -233,10 +236,10 @@ fn an_exact_mesh_only_checkpoints_and_uses_the_counts_once_memory_is_short() {
 #[test]
 fn a_frozen_mesh_keeps_counting_and_follows_once_it_is_unfrozen() {
     let mut mesh = Mesh::new(MIXED);
-    mesh.extensions.frozen = Some((MODEL, BTreeMap::new()));
+    mesh.record.precision.frozen = Some(BTreeMap::new());
     mesh.serve(&domain(1), 12);
     assert!(mesh.replans == 0 && mesh.checkpoints > 0);
-    mesh.extensions.frozen = None;
+    mesh.record.precision.frozen = None;
     mesh.wait(1);
     assert_eq!(mesh.replans, 1);
 }
@@ -263,7 +266,7 @@ fn a_request_counts_once_across_commits_leaders_and_restarts() {
     mesh.tracker = RoutingTracker::default();
     mesh.wait(1);
     mesh.wait(300);
-    assert_eq!(mesh.extensions.routing_checkpoints[&MODEL], blended);
+    assert_eq!(mesh.record.routing_checkpoint.as_deref(), Some(&blended));
     // Windows that arrive again are already part of the base. The rest is rounding.
     assert!(distance(&mesh.blend(), &blended) < 10);
     mesh.wait(600);

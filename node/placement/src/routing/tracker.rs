@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coel_store::{Bounds, Epoch, ExpertId, Extensions, Model, NodeId, Placement, Precision, Update};
+use coel_store::internal::ModelRecord;
+use coel_store::{Bounds, Epoch, NodeId, Placement, Update};
 
 use super::{RoutingBase, RoutingWindow, hash};
 use crate::budget::ExpertSizes;
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::table::Table;
 use crate::experts::upgrade::upgrade;
-use crate::facts::inputs::MeshFacts;
+use crate::facts::inputs::PlanFacts;
 use crate::plan::{Candidate, Current, Plan};
-use crate::usage::popularity::Popularity;
 
 /// The share of the expected loss that new precisions must save. Sampling noise stays below it (docs/design/quantization.md).
 const GAIN_MIN: f64 = 0.03;
@@ -40,52 +40,38 @@ pub struct RoutingTracker {
 
 /// What a decision is made from, besides the counts.
 pub(super) struct Inputs<'a> {
-    pub registered: &'a Model,
+    pub record: &'a ModelRecord,
     pub experts: &'a ExpertSizes,
     pub placement: &'a Placement,
     /// The precisions at which each node may hold experts.
     pub accepts: BTreeMap<NodeId, Bounds>,
-    pub preferred: &'a BTreeMap<ExpertId, Precision>,
 }
 
 impl RoutingTracker {
     /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones are ignored.
-    pub fn step(
-        &mut self,
-        facts: &MeshFacts,
-        extensions: &Extensions,
-        windows: &[&RoutingWindow],
-        now: Instant,
-    ) -> Option<Update> {
-        let (registered, model) = facts.served().filter(|_| facts.leads())?;
+    pub(crate) fn propose(&mut self, facts: &PlanFacts, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
+        let (_, model) = facts.served().filter(|_| facts.leads())?;
         let accepts = facts.members.iter().filter_map(|(&node, member)| {
             let own = member.offer.as_ref()?.accepts;
-            Some((node, model.sizes.expert_bounds(own, facts.state.precisions).unwrap_or(own)))
+            Some((node, model.sizes.expert_bounds(own, facts.state.precision().bounds).unwrap_or(own)))
         });
         let inputs = Inputs {
-            registered,
+            record: facts.state.default_record(),
             experts: model.sizes.experts(),
-            placement: facts.placement_of(model.id)?,
+            placement: facts.state.placement_of(model.id)?,
             accepts: accepts.collect(),
-            preferred: &facts.state.preferred,
         };
-        self.decide(&inputs, extensions, windows, now)
+        self.decide(&inputs, windows, now)
     }
 
-    pub(super) fn decide(
-        &mut self,
-        inputs: &Inputs<'_>,
-        extensions: &Extensions,
-        windows: &[&RoutingWindow],
-        now: Instant,
-    ) -> Option<Update> {
+    pub(super) fn decide(&mut self, inputs: &Inputs<'_>, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
         let model = inputs.placement.model;
-        let (counts, tokens) = RoutingBase::new(model, inputs.registered, extensions).blend(windows);
+        let (counts, tokens) = RoutingBase::of(model, inputs.record).blend(windows);
         self.unsaved_since = (tokens > 0.0).then(|| self.unsaved_since.unwrap_or(now));
-        let is_new = tokens > 0.0 || extensions.routing_checkpoints.contains_key(&model);
+        let is_new = tokens > 0.0 || inputs.record.routing_checkpoint.is_some();
         let judged = Some((hash(&counts), inputs.placement.epoch));
-        if is_new && extensions.frozen_for(model).is_none() && self.may_replan(now) && self.rejected != judged {
-            if inputs.is_worth_replanning(extensions.routing.get(&model), &counts) {
+        if is_new && inputs.record.precision.frozen.is_none() && self.may_replan(now) && self.rejected != judged {
+            if inputs.is_worth_replanning(&counts) {
                 self.replans.push(now);
                 self.unsaved_since = None;
                 return Some(Update::Routing { model, counts });
@@ -103,17 +89,16 @@ impl RoutingTracker {
 }
 
 impl Inputs<'_> {
-    /// Whether precisions chosen by the `blended` counts lose clearly less than those chosen by the `planned` ones. Both are chosen
+    /// Whether precisions chosen by the `blended` counts lose clearly less than those chosen by the planned ones. Both are chosen
     /// here, because a placement can be suboptimal for reasons that new counts would not fix.
-    fn is_worth_replanning(&self, planned: Option<&Vec<Vec<u32>>>, blended: &Vec<Vec<u32>>) -> bool {
+    fn is_worth_replanning(&self, blended: &[Vec<u32>]) -> bool {
         let mut precisions = self.placement.replicas.values().flatten().map(|(_, replica)| replica.precision);
         if precisions.next().is_none_or(|first| precisions.all(|precision| precision == first)) {
             return false;
         }
-        let Model { popularity, sensitivity, .. } = self.registered;
-        let loss = ExpectedLoss::new(Popularity::new(popularity.clone()), sensitivity.clone());
-        let loss = loss.preferring(self.preferred.clone());
-        let [old, new] = [planned, Some(blended)].map(|counts| loss.clone().with_routing(counts));
+        let old = ExpectedLoss::of_record(self.record);
+        let new =
+            ExpectedLoss::of_record(&ModelRecord { routing: Some(blended.to_vec().into()), ..self.record.clone() });
         new.saves(&self.reassigned(&new), &self.reassigned(&old), GAIN_MIN)
     }
 

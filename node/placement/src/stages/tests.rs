@@ -318,7 +318,8 @@ impl Mesh {
             let stages =
                 deployment.stages_of(node).map(|(device, stage)| (device, RunningStage::new(stage.clone(), 1024)));
             self.update(&Update::Running { model: MODEL, node, stages: stages.collect() });
-            let is_whole = !deployment.is_staged() && self.facts.offer(node).is_some_and(|offer| offer.trunk.is_some());
+            let is_whole = !deployment.is_staged()
+                && self.facts.members[&node].offer.as_ref().is_some_and(|offer| offer.trunk.is_some());
             let Some(placed) = &mut self.state().placement else { continue };
             placed.trunk_ready.extend(is_whole.then_some(node));
             let own = placed.replicas.values_mut().filter_map(|hosts| hosts.get_mut(&node));

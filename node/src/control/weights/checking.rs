@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, Slice};
 
-use super::{Did, FetchFrom, Report, Step, Stock, Stocks, Talk, count};
+use super::stock::Stock;
+use super::{Did, FetchFrom, Report, Step, Stocks, Talk, count};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;
 use crate::deployment::hosting::make_slices;

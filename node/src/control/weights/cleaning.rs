@@ -7,7 +7,8 @@ use coel_store::{BlobError, BlobId, Blobs, NodeId, Slice};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Did, Report, Shares, Step, Stock, Stocks, Talk};
+use super::stock::Stock;
+use super::{Did, Report, Shares, Step, Stocks, Talk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;

@@ -22,7 +22,8 @@ use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, part_kinds};
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Slice, free_disk_bytes, replace_file};
 
-use super::{Did, FetchFrom, Report, Step, Stock, Talk};
+use super::stock::Stock;
+use super::{Did, FetchFrom, Report, Step, Talk};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::held_extra_files;
@@ -72,7 +73,7 @@ async fn describing_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, Strin
     for file in &stock.manifest.files {
         let bytes = match &stock.running {
             Some(running) => {
-                let sources = running.view.sources(&stock.state, stock.model, None);
+                let sources = running.view.blob_sources(&stock.state, stock.model, None);
                 let read = running.fetcher.obtain(&file.name, &file.blob, &sources).await;
                 read.map_err(|error| error.to_string())?
             }
@@ -85,7 +86,7 @@ async fn describing_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, Strin
         files.push((file.name.clone(), bytes));
     }
     let extra = match &stock.running {
-        Some(running) => running.view.extensions().details.get(&stock.model).cloned().unwrap_or_default().files,
+        Some(running) => running.view.mesh().record(stock.model).details.files.clone(),
         None => held_extra_files(&stock.data, stock.model)?,
     };
     files.extend(extra.into_iter().filter(|(name, _)| is_extra(name)).map(|(name, text)| (name, text.into_bytes())));

@@ -12,7 +12,8 @@ use futures::stream::{self, StreamExt};
 use tokio::time::interval;
 
 use super::running::{Running, Sources};
-use super::{Did, FetchFrom, Report, Shares, Step, Stock, Talk, count};
+use super::stock::Stock;
+use super::{Did, FetchFrom, Report, Shares, Step, Talk, count};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
@@ -84,8 +85,8 @@ pub async fn prefer(
     precision: Precision,
 ) -> Result<Option<String>, String> {
     let view = &stock.running()?.view;
-    let state = view.state();
-    let Some(placement) = state.placement.as_ref().filter(|placement| placement.model == stock.model) else {
+    let state = view.mesh();
+    let Some(placement) = state.placement_of(stock.model) else {
         return Ok(None);
     };
     let is_lower = |expert: &ExpertId| {
@@ -100,19 +101,19 @@ pub async fn prefer(
     if experts.is_empty() {
         return Ok(None);
     }
-    if view.extensions().frozen_for(stock.model).is_some() {
+    if view.mesh().record(stock.model).precision.frozen.is_some() {
         return Ok(Some(
             "the mesh keeps serving them at their frozen precision; `coel model precision --unfreeze` changes that"
                 .into(),
         ));
     }
-    if !state.precisions.has(precision) {
+    if !state.precision().bounds.has(precision) {
         return Ok(Some(format!(
             "the mesh keeps serving experts at {}, as set by `coel model precision`",
-            state.precisions
+            state.precision().bounds
         )));
     }
-    if state.preference == Preference::Speed {
+    if state.precision().preference == Preference::Speed {
         return Ok(Some(
             "the mesh keeps serving them at their current precision, since it prefers speed; `coel model precision \
              --prefer exact` changes that"
@@ -127,7 +128,7 @@ pub async fn prefer(
     Ok(Some(format!(
         "the mesh frees memory to serve {count} of these experts at {precision}, before others; `coel model \
          precision {}` undoes that",
-        state.precisions
+        state.precision().bounds
     )))
 }
 

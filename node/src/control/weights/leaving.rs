@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use coel_store::{NodeId, Precision, Update};
 use tracing::info;
 
+use super::Talk;
 use super::pushing::{PARTS_MAX, push_parts};
-use super::{Stock, Talk};
+use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::parts::ModelPart;
@@ -14,7 +15,6 @@ use crate::config::Size;
 use crate::control::commands::CommandHandles;
 use crate::control::handover::last_copies;
 use crate::mesh::disk::Disk;
-use crate::placement::model_to_serve;
 
 /// How often last copies are handed over again because a peer that took them has dropped them or is leaving too.
 const ATTEMPTS: usize = 3;
@@ -25,8 +25,7 @@ const ATTEMPTS: usize = 3;
 /// In words, where a part cannot be copied, even if the model was pulled: its source may be gone.
 pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let importer = &node.importer;
-    let (model, blobs, registry) =
-        (model_to_serve(&node.view.state()).map(|(id, _)| id), importer.blobs.clone(), importer.registry.clone());
+    let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
     // Weights arrive after the manifest.
     if run_blocking(move || manifest_of(model?, &blobs, Some(&registry))).await.is_none() {
         return Ok(());
@@ -42,7 +41,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
         let mut held = disk.held_by_peers(&ids).await;
         // A peer that begins to leave after this entry finds these copies on its disk, and hands them on.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
-        held.retain(|peer, _| node.view.state().members.get(peer).is_some_and(|member| !member.leaving));
+        held.retain(|peer, _| node.view.mesh().members.get(peer).is_some_and(|member| !member.leaving));
         let last = last_copies(&parts, &here, &held.values().flatten().copied().collect());
         if last.is_empty() || fault.is_some() || attempts.next().is_none() {
             break last;

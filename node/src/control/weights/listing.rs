@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use coel_store::{BlobId, NodeId, Precision, Slice};
 use serde::{Deserialize, Serialize};
 
-use super::{Shares, Stock};
+use super::Shares;
+use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name};

@@ -21,10 +21,10 @@ mod fetching;
 mod leaving;
 mod listing;
 pub mod pushing;
-mod running;
+pub(crate) mod running;
 mod shares;
-mod stock;
-mod stocks;
+pub(crate) mod stock;
+pub(crate) mod stocks;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,11 +41,11 @@ use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::deployment::Deployments;
 
+pub use crate::compat::in_weights::{Stock, run};
 pub(crate) use leaving::hand_over;
 pub(crate) use listing::FullListing;
 pub use listing::{Group, Listing, SliceRow};
 use shares::Shares;
-pub use stock::Stock;
 use stocks::{Stocks, Wanted};
 
 /// What may be asked of the weight tools.
@@ -256,13 +256,13 @@ impl Talk {
 ///
 /// # Errors
 /// In words: why it was not begun, and what to do.
-pub async fn run(stock: &Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
     run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
 
 /// Does the task on the model that `node` is scoped to.
 pub(crate) async fn run_only(node: &CommandHandles, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
-    run(&Stock::of(node).await?, task, talk).await
+    run_one(&stock::Stock::of(node).await?, task, talk).await
 }
 
 /// Does a task that names no model: `verify` and `gc` on all of them, the others on the default one.
@@ -274,7 +274,7 @@ pub(crate) async fn run_all(
 ) -> Result<serde_json::Value, String> {
     let mut stocks = Vec::new();
     for deployment in if task.covers_disk() { deployments.all() } else { vec![deployments.default()] } {
-        stocks.push(Stock::of(&node.scoped(&deployment)).await.map(|stock| (stock, Deployment::default())));
+        stocks.push(stock::Stock::of(&node.scoped(&deployment)).await.map(|stock| (stock, Deployment::default())));
     }
     run_on(&Stocks::new(stocks).await?, task, talk).await
 }
@@ -302,9 +302,9 @@ async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::
 }
 
 /// Ends a task whose model is removed, so that it fetches nothing after the purge. Returns the message.
-async fn until_removed(stock: &Stock) -> String {
+async fn until_removed(stock: &stock::Stock) -> String {
     if let Some(running) = &stock.running
-        && running.view.log().state().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
+        && running.view.watch_mesh().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
     {
         return format!("the model '{}' was removed", stock.model_name());
     }
@@ -335,7 +335,7 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
         Task::Verify { repair } => checking::verify(stocks, repair, talk).await?,
         Task::Gc { keep_bytes, dry_run } => cleaning::clean(stocks, keep_bytes, dry_run, talk).await?,
         Task::Export { dir, shard_bytes } => exporting::export(stock, &dir, shard_bytes, talk).await?,
-        Task::Push { to, which, precision } => pushing::push(stock, &to, which, precision, talk).await?,
+        Task::Push { to, which, precision } => pushing::push_to(stock, &to, which, precision, talk).await?,
     };
     let skipped = stocks.skipped.as_ref().map(|why| format!("a model was left out: {why}"));
     let report = Report { fault: report.fault.or(skipped), ..report };

@@ -15,9 +15,12 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::fetching::fetch;
-use super::{FetchFrom, Report, Shares, Stock, Talk, until_removed};
+use super::stock::Stock;
+use super::{FetchFrom, Report, Shares, Talk, until_removed};
 use crate::base::ids;
 use crate::catalog::inventory::parts::{ModelPart, Selection};
+pub use crate::compat::in_weights::push;
+pub use crate::compat::tasks::serve_pushes as serve;
 use crate::control::Reply;
 use crate::control::commands::CommandHandles;
 use crate::deployment::Deployments;
@@ -62,7 +65,7 @@ fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String> {
 ///
 /// # Errors
 /// In words: no such member, or its own.
-pub async fn push(
+pub(crate) async fn push_to(
     stock: &Stock,
     to: &str,
     which: Selection,
@@ -114,16 +117,11 @@ async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) ->
 }
 
 /// Fetches what members push, until the swarm stops.
-pub async fn serve(incoming: Incoming, node: CommandHandles) {
-    accept(incoming, node, None).await;
-}
-
-/// Like [`serve`], for every model of the mesh.
 pub(crate) async fn serve_models(incoming: Incoming, node: CommandHandles, deployments: Deployments) {
     accept(incoming, node, Some(deployments)).await;
 }
 
-async fn accept(mut incoming: Incoming, node: CommandHandles, deployments: Option<Deployments>) {
+pub(crate) async fn accept(mut incoming: Incoming, node: CommandHandles, deployments: Option<Deployments>) {
     let places = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
         let Ok(place) = places.clone().try_acquire_owned() else { continue };

@@ -6,11 +6,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coel_store::{BlobEntry, BlobId, NodeId, Precision, Slice, State};
+use coel_store::internal::MeshState;
+use coel_store::{BlobEntry, BlobId, NodeId, Precision, Slice};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{FetchFrom, Stock};
+use super::FetchFrom;
+use super::stock::Stock;
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::{BorrowedCloud, CloudModels};
@@ -47,7 +49,7 @@ impl Sources {
     }
 
     /// Whether to try again after this fault: a peer that has not answered may be back in a moment.
-    fn may_come_back(&self, fault: &FetchError, state: &State) -> bool {
+    fn may_come_back(&self, fault: &FetchError, state: &MeshState) -> bool {
         let members = state.labels().into_map();
         // Somebody else may have asked for the same from the cloud.
         let is_silent = |(name, fault): &(String, SourceFault)| {
@@ -157,13 +159,13 @@ impl Running {
         cloud: Option<&BlobSource>,
     ) -> Result<(), FetchError> {
         let only = only.and_then(|node| ids::peer_id(&stock.state.members.get(&node)?.peer));
-        let state = self.view.state();
+        let state = self.view.mesh();
         let sources = |slice: Slice| {
             let expert = match &part.name {
                 PartName::Expert(expert) => Some((*expert, slice)),
                 PartName::File(_) | PartName::Trunk(_) => None,
             };
-            let mut sources = self.view.peer_sources(&state, stock.model, expert);
+            let mut sources = self.view.blob_peers(&state, stock.model, expert);
             sources.retain(|known| only.is_none_or(|only| known.source == Source::Peer(only)));
             sources.extend(cloud.cloned().filter(|_| slice == Slice::Exact));
             sources

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_model::weights::config::ModelSpec;
 use coel_store::{Deployment, NodeId, Precision, Stage, Stages};
 
-use super::Stock;
+use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Holders;
 use crate::catalog::inventory::share::Share;
@@ -30,7 +30,7 @@ impl Shares {
             return Self { deployment: logged, spec: spec.await, too_small: BTreeSet::new() };
         };
         Self {
-            deployment: running.view.extensions().deployment(stock.model).clone(),
+            deployment: running.view.mesh().deployment(stock.model).clone(),
             spec: Some(running.meta.sizes.spec().clone()),
             too_small: running.view.too_small_for_trunk(),
         }

@@ -4,18 +4,19 @@
 //! the log said when the node stopped, and asks nobody.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
-use coel_store::{BlobEntry, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices, State};
+use coel_store::internal::MeshState;
+use coel_store::{BlobEntry, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices};
 
 use super::running::Running;
-use super::stocks::{Stocks, Wanted};
+
 use crate::base::ids;
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, PartName};
-use crate::control::commands::{CommandHandles, member_named};
+use crate::control::commands::{CommandHandles, find_member};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
 
@@ -31,7 +32,7 @@ pub struct Stock {
     /// Its blobs.
     pub manifest: Arc<Manifest>,
     /// What was agreed, as far as this node knows.
-    pub state: Arc<State>,
+    pub state: Arc<MeshState>,
     /// The node, if the folder belongs to one.
     pub node: Option<NodeId>,
     /// The node's parts, while it runs.
@@ -44,12 +45,12 @@ impl Stock {
     /// # Errors
     /// In words, where the mesh has no model, or this node cannot get to know it.
     pub async fn of(node: &CommandHandles) -> Result<Self, String> {
-        let log = node.view.log().replicated().borrow().clone();
-        let model = log.extensions.default_model(&log.state).ok_or(NO_MODEL)?;
+        let log = node.view.mesh();
+        let model = log.default.ok_or(NO_MODEL)?;
         let (view, importer) = (node.view.for_model(model), &node.importer);
-        let state = view.state();
-        let registered = state.models.get(&model).ok_or(NO_MODEL)?;
-        let sources = view.sources(&state, model, None);
+        let state = view.mesh();
+        let registered = state.registration(model).ok_or(NO_MODEL)?;
+        let sources = view.blob_sources(&state, model, None);
         let meta = importer.registry.obtain(model, registered, &sources).await.map_err(|error| error.to_string())?;
         let running = Running {
             meta: meta.clone(),
@@ -73,18 +74,9 @@ impl Stock {
         })
     }
 
-    /// The default model's weights in the data folder of a node that does not run. The caller holds the folder's lock. Which model
-    /// that is, the log says; without a log, the manifest of which most lies there.
-    ///
-    /// # Errors
-    /// In words, where the folder has no weights, or cannot be read.
-    pub async fn open(data: &Path) -> Result<Self, String> {
-        Ok(Stocks::open(data, Wanted::Default).await?.any().clone())
-    }
-
     /// The model's name, or its id where no log knows it.
     pub(super) fn model_name(&self) -> String {
-        self.state.models.get(&self.model).map_or_else(|| self.model.to_string(), |model| model.name.clone())
+        self.state.registration(self.model).map_or_else(|| self.model.to_string(), |model| model.name.clone())
     }
 
     /// The running node.
@@ -98,7 +90,7 @@ impl Stock {
 
     /// The placement of the model.
     pub fn placement(&self) -> Option<&Placement> {
-        self.state.placement.as_ref().filter(|placement| placement.model == self.model)
+        self.state.placement_of(self.model)
     }
 
     /// What this node is to have if it runs all layers: what the placement gives to it, or everything, where it only stores
@@ -139,7 +131,7 @@ impl Stock {
     pub fn copies(&self) -> Copies<'_> {
         let others = match &self.running {
             Some(running) => {
-                let members = running.view.facts().members.into_iter();
+                let members = running.view.plan_facts().members.into_iter();
                 let there = members.filter(|(_, facts)| facts.liveness != Liveness::Down);
                 there.map(|(node, facts)| (node, facts.offer)).collect()
             }
@@ -155,7 +147,7 @@ impl Stock {
 
     /// Where the model came from, if that was the cloud.
     pub fn source(&self) -> Option<&String> {
-        self.state.models.get(&self.model)?.source.as_ref()
+        self.state.registration(self.model)?.source.as_ref()
     }
 
     /// A member's name, with its id if that is needed to tell it from another.
@@ -168,21 +160,23 @@ impl Stock {
     /// # Errors
     /// In words, where there is none or there are several.
     pub fn member(&self, called: &str) -> Result<NodeId, String> {
-        member_named(&self.state, called)
+        find_member(&self.state, called)
     }
 
     /// The slices of a part of the weights, and what slicing calls it. A file has none.
     pub fn slices(&self, part: &PartName) -> Option<(PartKind, &Slices)> {
-        match part {
-            PartName::File(_) => None,
-            PartName::Trunk(name) => {
-                let part = self.manifest.trunk.iter().find(|part| part.name == *name)?;
-                Some((PartKind::Trunk { name: name.clone() }, &part.slices))
-            }
-            PartName::Expert(expert) => {
-                Some((PartKind::Expert(ids::to_model(*expert)), self.manifest.experts.get(expert)?))
-            }
+        slices_of(&self.manifest, part)
+    }
+}
+
+pub(crate) fn slices_of<'a>(manifest: &'a Manifest, part: &PartName) -> Option<(PartKind, &'a Slices)> {
+    match part {
+        PartName::File(_) => None,
+        PartName::Trunk(name) => {
+            let part = manifest.trunk.iter().find(|part| part.name == *name)?;
+            Some((PartKind::Trunk { name: name.clone() }, &part.slices))
         }
+        PartName::Expert(expert) => Some((PartKind::Expert(ids::to_model(*expert)), manifest.experts.get(expert)?)),
     }
 }
 

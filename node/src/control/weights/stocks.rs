@@ -3,28 +3,31 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coel_store::{Blobs, Deployment, Log, Manifest, ModelId, Recovery, Replicated};
+use coel_store::internal::MeshState;
+use coel_store::internal::Recovery;
+use coel_store::{Blobs, Deployment, Log, Manifest, ModelId};
 use tracing::warn;
 
 use super::stock::NO_MODEL;
-use super::{Shares, Step, Stock};
+use super::stock::Stock;
+use super::{Shares, Step};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{UsedBlobs, manifest_of, models_on_disk};
 
 /// One or more models on one node's disk.
 #[derive(Clone)]
-pub(super) struct Stocks {
+pub(crate) struct Stocks {
     /// Never empty.
-    pub models: Vec<(Stock, Shares)>,
+    pub(super) models: Vec<(Stock, Shares)>,
     /// Why a model that the task should cover is not among them.
     pub skipped: Option<String>,
     /// A stopped node's whole log, if that lists models.
-    logged: Option<Replicated>,
+    logged: Option<Arc<MeshState>>,
 }
 
 /// Which models of a data folder to open.
 #[derive(Clone, Copy)]
-pub(super) enum Wanted<'a> {
+pub(crate) enum Wanted<'a> {
     Default,
     /// By name, id or alias.
     Named(&'a str),
@@ -56,10 +59,7 @@ impl Stocks {
         let (log, node) = match Log::exists(data) {
             false => Default::default(),
             true => match Recovery::open(data).await {
-                Ok(log) => {
-                    let (state, extensions) = (Arc::new(log.state().clone()), Arc::new(log.extensions().clone()));
-                    (Replicated::new(state, extensions), Some(log.node()))
-                }
+                Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
                 Err(error) => {
                     warn!(%error, "the log has no assignment for this node");
                     Default::default()
@@ -76,7 +76,7 @@ impl Stocks {
         if found.is_empty() {
             return Err(format!("{}: {NO_MODEL}", data.display()));
         }
-        let is_logged = !log.state.models.is_empty();
+        let is_logged = !log.models.is_empty();
         match wanted {
             Wanted::All => {}
             Wanted::Default => found.truncate(1),
@@ -87,10 +87,9 @@ impl Stocks {
             }
         }
         let stock = |(model, manifest): (ModelId, Option<Arc<Manifest>>)| {
-            let own = if is_logged { log.for_model(model) } else { log.clone() };
-            let (manifest, deployment) =
-                (manifest.ok_or_else(|| no_manifest(model))?, own.extensions.deployment(model));
-            let (data, blobs, state) = (data.to_owned(), blobs.clone(), own.state.clone());
+            let own = Arc::new(log.only(Some(model)));
+            let (manifest, deployment) = (manifest.ok_or_else(|| no_manifest(model))?, own.deployment(model));
+            let (data, blobs, state) = (data.to_owned(), blobs.clone(), own.clone());
             Ok((Stock { data, blobs, model, manifest, state, node, running: None }, deployment.clone()))
         };
         let stocks = Self::new(found.into_iter().map(stock).collect()).await?;
@@ -105,13 +104,13 @@ impl Stocks {
     /// The blobs of the models that the task does not cover. Reads files.
     pub fn others(&self) -> UsedBlobs {
         let Stock { blobs, running, .. } = self.any();
-        let live = running.as_ref().map(|running| running.view.log().unscoped().replicated().borrow().clone());
+        let live = running.as_ref().map(|running| running.view.unscoped().mesh());
         let (models, log) = match live.or_else(|| self.logged.clone()) {
-            Some(log) => (log.state.models.keys().copied().collect::<Vec<_>>(), log),
-            None => (models_on_disk(blobs).into_iter().map(|(id, _)| id).collect(), Replicated::default()),
+            Some(log) => (log.models.keys().copied().collect::<Vec<_>>(), log),
+            None => (models_on_disk(blobs).into_iter().map(|(id, _)| id).collect(), Arc::default()),
         };
         let others = models.into_iter().filter(|id| self.models.iter().all(|(stock, _)| stock.model != *id));
-        UsedBlobs::of(others, &log.extensions, blobs, None)
+        UsedBlobs::of(others, &log, blobs, None)
     }
 
     /// A step with a part of `stock`'s model, which it names if there are several.
@@ -124,9 +123,9 @@ impl Stocks {
 }
 
 /// The models of a stopped node, the default first, each with its manifest if that is here.
-fn models_of(log: &Replicated, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
-    if let Some(default) = log.extensions.default_model(&log.state) {
-        let others = log.state.models.keys().copied().filter(|id| *id != default);
+fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
+    if let Some(default) = log.default {
+        let others = log.models.keys().copied().filter(|id| *id != default);
         return [default].into_iter().chain(others).map(|id| (id, manifest_of(id, blobs, None))).collect();
     }
     let mut found = models_on_disk(blobs);
@@ -138,14 +137,13 @@ fn models_of(log: &Replicated, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manife
 }
 
 /// The model that `asked` means: by the log's names, or by the beginning of its id. The default is the first of `models`.
-fn named(log: &Replicated, models: &[ModelId], asked: &str) -> Result<ModelId, String> {
+fn named(log: &MeshState, models: &[ModelId], asked: &str) -> Result<ModelId, String> {
     let by_id: Vec<_> = models.iter().filter(|id| !asked.is_empty() && id.to_string().starts_with(asked)).collect();
-    match (log.extensions.find(&log.state, asked), &by_id[..]) {
+    match (log.find(asked), &by_id[..]) {
         (Some(model), _) | (None, &[&model]) => Ok(model),
         _ if asked == "default" => Ok(models[0]),
         _ => {
-            let name =
-                |id: &ModelId| log.state.models.get(id).map_or_else(|| id.to_string(), |model| model.name.clone());
+            let name = |id: &ModelId| log.registration(*id).map_or_else(|| id.to_string(), |model| model.name.clone());
             let names: Vec<_> = models.iter().map(name).collect();
             Err(format!("unknown model '{asked}'; this data folder has: {}", names.join(", ")))
         }

@@ -110,7 +110,7 @@ impl ExpertSource for Caller {
 
     fn arrangement(&self) -> Arrangement {
         let view = &self.handles.view;
-        let state = view.state();
+        let state = view.mesh();
         self.arrangement.of(view.node(), &state, &live_hosts(&state, &view.peers()))
     }
 

@@ -20,7 +20,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::{ExpertId, NodeId, Precision, State};
+use coel_store::internal::MeshState;
+use coel_store::{ExpertId, NodeId, Precision};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -60,18 +61,19 @@ pub struct LayerReplicas {
 
 impl LayerReplicas {
     /// The replicas of `experts`, by the agreed placement and by what this node holds itself.
-    pub fn new(
+    pub(crate) fn from_state(
         home: NodeId,
         layer: u16,
         experts: impl IntoIterator<Item = u16>,
-        state: &State,
+        state: &MeshState,
         held: &BTreeMap<ExpertId, Precision>,
         live: BTreeMap<NodeId, Option<Duration>>,
     ) -> Self {
         let (mut holders, mut loading) = (BTreeMap::new(), BTreeMap::new());
         for index in experts {
             let expert = ExpertId { layer, index };
-            let placed = || state.placement.iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
+            let placed =
+                || state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
             let others = placed().filter(|(node, _)| **node != home);
             let others = others.filter_map(|(&node, replica)| Some((node, replica.ready?)));
             let ready: BTreeMap<_, _> = others.chain(held.get(&expert).map(|&precision| (home, precision))).collect();
@@ -322,6 +324,8 @@ mod tests {
     use rand::rngs::SmallRng;
 
     use super::super::hosts::Answered;
+    use coel_store::State;
+
     use super::*;
 
     /// Replicas and hosts as a test sets them; the home is node 1.

@@ -19,6 +19,7 @@ use super::class;
 use super::wire::{Call, CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply, model_tag};
 use crate::base::ids;
 use crate::base::metrics::Metrics;
+pub use crate::compat::tasks::serve_experts as serve;
 use crate::deployment::adapters::AdapterError;
 use crate::deployment::hosting::Loaded;
 use coel_transfer::uploads::Uploads;
@@ -47,13 +48,7 @@ pub(crate) struct Hosts {
     pub uploads: Uploads,
 }
 
-/// Serves expert calls until the swarm stops. The calls of one stream are answered in order.
-pub async fn serve(incoming: Incoming, handles: HostHandles) {
-    let HostHandles { loaded, metrics, uploads } = handles;
-    serve_models(incoming, Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads }).await;
-}
-
-/// Like [`serve`]. A stream may carry calls for any model, so it outlasts their loads.
+/// Serves expert calls until the swarm stops. A stream carries calls for any model in order, so it outlasts their loads.
 pub(crate) async fn serve_models(mut incoming: Incoming, handles: Hosts) {
     let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, stream)) = incoming.next().await {

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use coel_gossip::{Liveness, PeerId, PeerView, Peers};
 use coel_model::serve::expert_source::Arrangement;
-use coel_store::{NodeId, State};
+use coel_store::NodeId;
+use coel_store::internal::MeshState;
 use tokio::sync::watch;
 
 use super::dispatch::LayerReplicas;
@@ -26,7 +27,7 @@ pub(super) struct ReplicaWatch {
     layer: u16,
     experts: Vec<u16>,
     held: watch::Receiver<Arc<HeldExperts>>,
-    state: watch::Receiver<Arc<State>>,
+    state: watch::Receiver<Arc<MeshState>>,
     peers: watch::Receiver<Peers>,
     releases: Releases,
     /// The gossiped compute byte of each live host, as of the last look.
@@ -43,7 +44,7 @@ impl ReplicaWatch {
             layer,
             experts,
             held: loaded.held_changes(),
-            state: view.log().state(),
+            state: view.watch_mesh(),
             peers: view.gossip().peers(),
             releases: view.releases().clone(),
             compute: Vec::new(),
@@ -62,7 +63,7 @@ impl ReplicaWatch {
         replicas
     }
 
-    fn look(&mut self) -> (Arc<State>, LayerReplicas) {
+    fn look(&mut self) -> (Arc<MeshState>, LayerReplicas) {
         let held = self.held.borrow_and_update().clone();
         let state = self.state.borrow_and_update().clone();
         let peers = self.peers.borrow_and_update().clone();
@@ -73,7 +74,8 @@ impl ReplicaWatch {
             live.insert(node, round_trip(view));
             self.compute.extend(view.status.map(|status| (node, status.compute)));
         }
-        let replicas = LayerReplicas::new(self.home, self.layer, self.experts.iter().copied(), &state, &held, live);
+        let replicas =
+            LayerReplicas::from_state(self.home, self.layer, self.experts.iter().copied(), &state, &held, live);
         (state, replicas)
     }
 
@@ -121,7 +123,7 @@ impl Default for KnownArrangement {
 struct Known {
     arrangement: Arrangement,
     /// What it was made of: it is asked for with every batch and every call.
-    from: Option<(Arc<State>, Vec<NodeId>)>,
+    from: Option<(Arc<MeshState>, Vec<NodeId>)>,
 }
 
 impl KnownArrangement {
@@ -130,10 +132,10 @@ impl KnownArrangement {
     }
 
     /// The arrangement of this state, seen from `home`, with those that are live.
-    pub fn of(&self, home: NodeId, state: &Arc<State>, live: &LiveHosts) -> Arrangement {
+    pub fn of(&self, home: NodeId, state: &Arc<MeshState>, live: &LiveHosts) -> Arrangement {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known =
-            |(known, there): &(Arc<State>, Vec<NodeId>)| Arc::ptr_eq(known, state) && there.iter().eq(live.keys());
+            |(known, there): &(Arc<MeshState>, Vec<NodeId>)| Arc::ptr_eq(known, state) && there.iter().eq(live.keys());
         if !known.from.as_ref().is_some_and(is_known) {
             let id = arrangement(home, &self.layers, state, live);
             known.arrangement.changes += u64::from(known.arrangement.id != id);
@@ -145,9 +147,9 @@ impl KnownArrangement {
 }
 
 /// A number for who is asked for each expert of `layers`, which is the same while nothing of that changes.
-fn arrangement(home: NodeId, layers: &Range<usize>, state: &State, live: &LiveHosts) -> u64 {
+fn arrangement(home: NodeId, layers: &Range<usize>, state: &MeshState, live: &LiveHosts) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let placed = state.placement.iter().flat_map(|placement| &placement.replicas);
+    let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
     for (expert, replicas) in placed.filter(|(expert, _)| layers.contains(&usize::from(expert.layer))) {
         let others = replicas.iter().filter(|(node, _)| **node != home && live.contains_key(node));
         let ready: Vec<_> = others.filter_map(|(node, replica)| Some((replica.ready?, *node))).collect();
@@ -160,12 +162,12 @@ fn arrangement(home: NodeId, layers: &Range<usize>, state: &State, live: &LiveHo
 }
 
 /// The members that gossip does not consider down, and their smoothed round trips.
-pub(super) fn live_hosts(state: &State, peers: &BTreeMap<PeerId, PeerView>) -> LiveHosts {
+pub(super) fn live_hosts(state: &MeshState, peers: &BTreeMap<PeerId, PeerView>) -> LiveHosts {
     live_views(state, peers).map(|(node, view)| (node, round_trip(view))).collect()
 }
 
 fn live_views<'a>(
-    state: &'a State,
+    state: &'a MeshState,
     peers: &'a BTreeMap<PeerId, PeerView>,
 ) -> impl Iterator<Item = (NodeId, &'a PeerView)> {
     state.members.iter().filter_map(|(&node, member)| {
@@ -184,17 +186,22 @@ mod tests {
 
     use coel_store::{Epoch, ExpertId, ModelId, Placement, Precision, Replica};
 
+    use coel_store::internal::ModelRecord;
+
     use super::*;
 
     const Q4: Option<Precision> = Some(Precision::Q4);
     const EXACT: Option<Precision> = Some(Precision::Exact);
 
     /// One expert with these replicas.
-    fn state(replicas: &[(u64, Option<Precision>)]) -> Arc<State> {
+    fn state(replicas: &[(u64, Option<Precision>)]) -> Arc<MeshState> {
         let replica = |&(node, ready)| (NodeId(node), Replica { precision: Precision::Exact, ready });
         let replicas = [(ExpertId::new(2, 0), replicas.iter().map(replica).collect())].into();
         let placement = Placement { epoch: Epoch(4), model: ModelId([1; 32]), replicas, trunk_ready: BTreeSet::new() };
-        Arc::new(State { placement: Some(placement), ..State::default() })
+        Arc::new(MeshState {
+            template: ModelRecord { placement: Some(placement), ..ModelRecord::default() }.into(),
+            ..MeshState::default()
+        })
     }
 
     fn live(nodes: &[u64]) -> LiveHosts {

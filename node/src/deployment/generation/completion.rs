@@ -147,7 +147,7 @@ impl Completion {
     pub async fn finish(&self, reason: FinishReason, counted: sequence::Usage) -> Result<(), End> {
         let sequence::Usage { prompt_tokens, completion_tokens } = counted;
         let usage = Usage { prompt_tokens, completion_tokens, ..self.usage.clone() };
-        let labels = self.node.view.state().labels();
+        let labels = self.node.view.mesh().labels();
         let stages =
             self.hops.iter().map(|(slot, layers)| RouteStage::new(labels.of(slot.node), slot.device, layers.clone()));
         let route = self.route.get_or_init(|| {

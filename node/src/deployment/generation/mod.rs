@@ -46,7 +46,6 @@ use crate::deployment::readiness::ReadinessView;
 use crate::deployment::stages::Stages;
 use crate::mesh::MeshView;
 use crate::mesh::reports::OwnTraffic;
-use crate::placement::model_to_serve;
 use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
 use completion::Completion;
@@ -146,20 +145,20 @@ impl Requests {
 
     /// All models that are registered.
     pub fn models(&self) -> Vec<ModelInfo> {
-        let state = self.node.view.log().unscoped().state().borrow().clone();
-        state.models.iter().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
+        let state = self.node.view.unscoped().mesh();
+        state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
     }
 
     /// The adapters of the model that is served.
     pub fn adapters(&self) -> Vec<AdapterInfo> {
-        let Some((model, _)) = model_to_serve(&self.node.view.state()) else { return Vec::new() };
-        let adapters = self.node.view.extensions().deployment(model).adapters.clone();
+        let Some(model) = self.node.view.mesh().default else { return Vec::new() };
+        let adapters = self.node.view.mesh().deployment(model).adapters.clone();
         adapters.into_iter().map(|(name, versions)| AdapterInfo::new(model.to_string(), name, versions)).collect()
     }
 
     /// Most tokens of a prompt and its completion together, once the model is known here.
     pub fn max_model_len(&self, model: &str) -> Option<usize> {
-        let meta = self.node.view.model_meta(self.node.view.state().model(model)?.0)?;
+        let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
         // Clients read this once, so it must not depend on whether the model is loaded.
         let RequestHandles { view, grows_kv, kv_tokens, .. } = &self.node;
         let grows = |node, tokens| if node == view.node() { *grows_kv } else { tokens == KV_TOKENS };
@@ -170,7 +169,7 @@ impl Requests {
 
     /// The type of a model's source, if that is quantized.
     pub fn source_type(&self, model: &str) -> Option<String> {
-        let meta = self.node.view.model_meta(self.node.view.state().model(model)?.0)?;
+        let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
         meta.sizes.spec().quantization().map(Into::into)
     }
 
@@ -185,7 +184,7 @@ impl Requests {
 
     /// Empty for an unknown model or token.
     pub fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
-        let meta = self.node.view.state().model(model).and_then(|(id, _)| self.node.view.model_meta(id));
+        let meta = self.node.view.mesh().find(model).and_then(|id| self.node.view.model_meta(id));
         meta.map(|meta| meta.text.tokenizer.token_bytes(token).to_vec()).unwrap_or_default()
     }
 
@@ -211,17 +210,17 @@ impl Requests {
 
     /// The model of this id or name, if it is the one that is served.
     fn model(&self, asked: &str) -> Result<Arc<ModelMeta>, ServiceError> {
-        let state = self.node.view.state();
-        if !self.node.view.is_caught_up(&state) {
+        let state = self.node.view.mesh();
+        if !self.node.view.is_member(&state) {
             return Err(self.not_ready());
         }
-        let named = state.model(asked).map(|(id, _)| id).ok_or_else(|| ServiceError::UnknownModel {
+        let named = state.find(asked).ok_or_else(|| ServiceError::UnknownModel {
             asked: asked.to_owned(),
             known: self.models().into_iter().map(|model| model.name).collect(),
         })?;
         let loaded = self.node.loaded.model().map(|model| model.meta.id);
-        if let Some(served) = loaded.or(model_to_serve(&state).map(|(id, _)| id)).filter(|served| *served != named) {
-            let served = state.models.get(&served).map_or("another model", |model| model.name.as_str());
+        if let Some(served) = loaded.or(state.default).filter(|served| *served != named) {
+            let served = state.registration(served).map_or("another model", |model| model.name.as_str());
             return Err(ServiceError::NotReady(format!("the mesh serves '{served}' only")));
         }
         self.node.view.model_meta(named).ok_or_else(|| self.not_ready())

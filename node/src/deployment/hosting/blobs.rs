@@ -11,7 +11,8 @@ use coel_model::weights::memory::Buffer;
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::PartBlobs;
-use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, PartEntry, Precision, Slice, Slices, State};
+use coel_store::internal::MeshState;
+use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, PartEntry, Precision, Slice, Slices};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, MutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
@@ -89,7 +90,7 @@ impl HostingHandles {
     pub(super) async fn get(
         &self,
         wanted: &WantedPart<'_>,
-        state: &State,
+        state: &MeshState,
         meta: &ModelMeta,
     ) -> Result<PartBlobs, HostingError> {
         // Not on the heap: what is dropped later, by another thread, has to go back to the system for --memory to be hard.
@@ -103,7 +104,7 @@ impl HostingHandles {
     pub(super) async fn checked<T: Send + 'static>(
         &self,
         wanted: &WantedPart<'_>,
-        state: &State,
+        state: &MeshState,
         meta: &ModelMeta,
         read: fn(&Blobs, &BlobEntry) -> Result<T, BlobError>,
     ) -> Result<Vec<T>, HostingError> {
@@ -126,7 +127,7 @@ impl HostingHandles {
     /// Gets again what should lie on the disk and does not, although it is loaded: other nodes ask for it, and this one needs it after a
     /// restart.
     pub(super) async fn restore_files(&self, model: &Hosted) -> Result<(), HostingError> {
-        let (meta, state, (held, _)) = (&model.meta, &self.view.state(), self.loaded.held_on(model.device));
+        let (meta, state, (held, _)) = (&model.meta, &self.view.mesh(), self.loaded.held_on(model.device));
         let trunk = trunk_parts(meta, &model.role, model.trunk).into_iter().map(Ok);
         let experts = held.iter().map(|(&expert, &precision)| WantedPart::expert(meta, expert, precision));
         let parts = trunk.chain(experts).collect::<Result<Vec<_>, _>>()?;
@@ -153,7 +154,7 @@ impl HostingHandles {
     pub(super) async fn hold(
         &self,
         wanted: &WantedPart<'_>,
-        state: &State,
+        state: &MeshState,
         meta: &ModelMeta,
     ) -> Result<(), HostingError> {
         self.hold_at(wanted, state, meta, self.priority(wanted, state)).await
@@ -163,7 +164,7 @@ impl HostingHandles {
     pub(super) async fn hold_at(
         &self,
         wanted: &WantedPart<'_>,
-        state: &State,
+        state: &MeshState,
         meta: &ModelMeta,
         priority: Priority,
     ) -> Result<(), HostingError> {
@@ -186,13 +187,11 @@ impl HostingHandles {
     }
 
     /// How much hangs on a part: most where nobody serves it.
-    fn priority(&self, wanted: &WantedPart<'_>, state: &State) -> Priority {
+    fn priority(&self, wanted: &WantedPart<'_>, state: &MeshState) -> Priority {
         let Some(expert) = wanted.expert else { return Priority::Unserved };
         let down = self.view.down();
-        let is_served = state
-            .placement
-            .as_ref()
-            .is_some_and(|placement| placement.hosts(expert).any(|(host, _)| !down.contains(&host)));
+        let is_served =
+            state.placement().is_some_and(|placement| placement.hosts(expert).any(|(host, _)| !down.contains(&host)));
         match self.loaded.held().contains_key(&expert) {
             true => Priority::Finer,
             false if is_served => Priority::Placed,

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use coel_store::{Command, ModelId, NodeId, Replicated, State};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::machine::reports::{Holding, correction_with};
-use super::{HeldExperts, Loaded, steps};
+use super::machine::reports::Holding;
+use super::{Loaded, steps};
+pub use crate::compat::views::correction;
 use crate::mesh::MeshView;
 
 /// How long to gather experts for one log entry. Others can use the first while the last are being loaded.
@@ -23,13 +23,13 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Reports to the log until the node stops.
 pub async fn follow(view: MeshView, loaded: Loaded) {
-    let (mut log, mut held, mut model) = (view.log().replicated(), loaded.held_changes(), loaded.model_changes());
+    let (mut log, mut held, mut model) = (view.watch_mesh(), loaded.held_changes(), loaded.model_changes());
     let (mut offer, mut running) = (view.offer().subscribe(), loaded.running());
     'reports: loop {
         offer.mark_unchanged();
         // Read before the experts, so that a stage is reported after the experts that it had loaded.
         let stages = running.borrow_and_update().clone();
-        let Replicated { state, extensions, .. } = log.borrow_and_update().clone();
+        let state = log.borrow_and_update().clone();
         let holding = Holding {
             node: view.node(),
             stages,
@@ -38,7 +38,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
             is_whole: loaded.whole().is_some(),
             is_too_small: view.offer().stage_offer().is_some() && view.offer().trunk().is_none(),
         };
-        for report in holding.reports(&state, &extensions) {
+        for report in holding.reports(&state) {
             // A node that restarts during an election must not withdraw what it has loaded again by the end of it.
             let reported = tokio::select! {
                 reported = view.update(report) => reported,
@@ -80,14 +80,8 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
 
 /// Whether the node holds all that it is assigned, so that there is nothing more to gather.
 fn is_complete(view: &MeshView, loaded: &Loaded) -> bool {
-    let assigned = loaded.model().and_then(|model| steps::assigned(&view.state(), model.meta.id, view.node()));
+    let assigned = loaded.model().and_then(|model| steps::assigned_to(&view.mesh(), model.meta.id, view.node()));
     assigned.is_some_and(|assigned| assigned == *loaded.held())
-}
-
-/// What to tell the log where it is wrong about `node`, which holds these experts of the model that it serves. What is no longer held is
-/// taken back first, so that nobody asks in vain.
-pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Option<ModelId>) -> Option<Command> {
-    correction_with(state, node, held, serving, true)
 }
 
 #[cfg(test)]
@@ -99,7 +93,11 @@ mod tests {
     };
 
     use super::super::machine::reports::stage_correction;
-    use super::*;
+    use super::correction;
+    use crate::deployment::hosting::HeldExperts;
+    use crate::deployment::hosting::machine::reports::correction_with;
+    use coel_store::internal::gather;
+    use coel_store::{Command, ModelId, NodeId, State};
 
     const NODE: NodeId = NodeId(2);
     const MODEL: ModelId = ModelId([1; 32]);
@@ -139,8 +137,8 @@ mod tests {
     fn a_node_without_the_whole_trunk_reports_only_its_experts() {
         let (state, now) = (placed(&[(0, None)], false), held(&[(0, Precision::Q8)]));
         let ready = Command::Ready { node: NODE, epoch: Epoch(3), experts: now.clone(), trunk: false };
-        assert_eq!(correction_with(&state, NODE, &now, Some(MODEL), false), Some(ready));
-        assert_eq!(correction_with(&state, NODE, &held(&[]), Some(MODEL), false), None);
+        assert_eq!(correction_with(&gather(&state, &Default::default()), NODE, &now, Some(MODEL), false), Some(ready));
+        assert_eq!(correction_with(&gather(&state, &Default::default()), NODE, &held(&[]), Some(MODEL), false), None);
     }
 
     #[test]

@@ -69,22 +69,22 @@ impl HostingHandles {
         let (held, sizes) = (self.loaded.held(), meta.sizes.clone());
         // A node that has not made its offer yet may still load the whole trunk.
         let trunk = self.offer.trunk().or(self.offer.stage_offer().is_none().then_some(Precision::Exact));
-        let under_pressure = spares_last_copies || !short_members(&self.view.facts(), &self.view.context()).is_empty();
+        let under_pressure = spares_last_copies || !short_members(&self.view.plan_facts()).is_empty();
         let (adapters, shared) = (self.loaded.adapters().clone(), self.disk());
         let freed = run_blocking(move || {
             // In this order: when an import ends, the log lists its model.
             let (_tracker, mut files, importing) = (blobs.track(), blobs.files()?, imports.is_running());
             let (others, running) = (shared.used_by_others(Some(model)), shared.used_by_running(model));
-            let (state, extensions) = (view.state(), view.extensions());
+            let state = view.mesh();
             let (there, complete) = view.others(model);
-            let adapters = AdapterBlobs::of(&blobs, extensions.deployment(model), Some(&adapters));
+            let adapters = AdapterBlobs::of(&blobs, state.deployment(model), Some(&adapters));
             let disk = DiskView {
                 model,
                 manifest: &manifest,
-                placement: state.placement.as_ref().filter(|placement| placement.model == model),
+                placement: state.placement_of(model),
                 node: view.node(),
                 spec: sizes.spec(),
-                deployment: extensions.deployment(model),
+                deployment: state.deployment(model),
                 trunk,
                 held: &held,
                 there,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_store::ModelId;
+use coel_store::internal::MeshState;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
@@ -28,10 +29,10 @@ impl HostingHandles {
     }
 
     async fn keep_files(&self, model: ModelId) {
-        let (mut log, mut pause) = (self.view.log().replicated(), RETRY);
-        let described = |log: &coel_store::Replicated| {
-            let source = log.state.models.get(&model).map(|registered| registered.source.clone());
-            (source, log.extensions.details.get(&model).map(|details| details.files.clone()))
+        let (mut log, mut pause) = (self.view.watch_mesh(), RETRY);
+        let described = |log: &MeshState| {
+            let source = log.registration(model).map(|registered| registered.source.clone());
+            (source, log.record(model).details.files.clone())
         };
         loop {
             let seen = described(&log.borrow_and_update());
@@ -79,9 +80,9 @@ impl HostingHandles {
         if self.limits.disk_bytes.is_none() {
             return;
         }
-        let (disk, mut extensions, mut offered) = (self.disk(), self.view.unscoped().log().extensions(), None);
+        let (disk, mut state, mut offered) = (self.disk(), self.view.unscoped().watch_mesh(), None);
         loop {
-            let revision = extensions.borrow().revision;
+            let revision = state.borrow().revision;
             let known = self.registry.subscribe().borrow().len();
             let seen = (revision, known, self.blobs.usage().used_bytes, self.view.members_there().len());
             if offered.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK) {
@@ -90,7 +91,7 @@ impl HostingHandles {
                 self.offer.set_disk_use(kept_bytes, used_bytes);
                 offered = Some((seen, Instant::now()));
             }
-            let changed = async { extensions.wait_for(|now| now.revision != revision).await.is_ok() };
+            let changed = async { state.wait_for(|now| now.revision != revision).await.is_ok() };
             if timeout(PERIOD, changed).await == Ok(false) {
                 return;
             }

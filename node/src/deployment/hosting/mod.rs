@@ -36,9 +36,7 @@ use std::time::Duration;
 
 use coel_model::serve::device::Device;
 use coel_model::serve::expert_source::ExpertSource;
-use coel_model::serve::setup::ExecutorKind;
 use coel_store::{BlobId, Blobs, Split};
-use tokio_util::sync::CancellationToken;
 
 pub use blobs::{PartStore, WantedPart};
 pub(crate) use broker::Broker;
@@ -60,10 +58,10 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
 pub use crate::compat::in_hosting::*;
+pub use crate::compat::tasks::host_model as run;
 use crate::config::Limits;
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
-use crate::placement::model_to_serve;
 use coel_transfer::fetch::{FetchError, Fetcher};
 
 /// How often the bytes that have arrived are counted.
@@ -164,34 +162,18 @@ impl HostingError {
     }
 }
 
-/// Follows the placement until the node stops.
-pub async fn run(node: HostingHandles) {
-    let (limits, device, executor) = (node.limits, node.device, ExecutorKind::default());
-    let request =
-        Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
-    let source = node.remote_experts.clone();
-    let source_for = Box::new(move |_| source.clone());
-    let settings =
-        Settings { request, devices: vec![device], split: None, source_for, broker: Broker::new(vec![limits]) };
-    tokio::select! {
-        biased;
-        () = keep(node.clone(), request, vec![device]) => {}
-        () = run_until(node, settings, CancellationToken::new()) => {}
-    }
-}
-
 impl HostingHandles {
     /// The view's model without its tensors; `None` if it is not registered.
     async fn obtain(&self) -> Result<Option<Arc<ModelMeta>>, HostingError> {
-        let state = self.view.state();
-        let Some((id, registered)) = model_to_serve(&state) else { return Ok(None) };
+        let state = self.view.mesh();
+        let Some((id, registered)) = state.default_model() else { return Ok(None) };
         if self.loaded.model().is_some_and(|model| model.meta.id != id) {
             return Err(HostingError::load(
                 format!("the model {id}"),
                 "this node has loaded another model; restart it",
             ));
         }
-        let meta = self.registry.obtain(id, registered, &self.view.sources(&state, id, None)).await?;
+        let meta = self.registry.obtain(id, registered, &self.view.blob_sources(&state, id, None)).await?;
         if let Some(location) = registered.source.as_ref().and_then(|source| source.parse().ok()) {
             self.cloud.serve_from(location, &meta.manifest);
         }

@@ -53,7 +53,7 @@ impl HostingHandles {
         // The first check may find damage, which the second fetch repairs.
         for _ in 0..2 {
             // Downloads for serving go first.
-            self.hold_at(part, &self.view.state(), meta, Priority::Finer).await?;
+            self.hold_at(part, &self.view.mesh(), meta, Priority::Finer).await?;
             let _turn = checks.acquire().await;
             let mut is_sound = true;
             for (_, blob) in &blobs {

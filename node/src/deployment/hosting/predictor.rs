@@ -89,8 +89,8 @@ pub(crate) fn files_of(data: &Path, model: ModelId) -> Vec<PathBuf> {
 }
 
 fn default_model(view: &MeshView) -> Option<ModelId> {
-    let mesh = view.log().unscoped().replicated().borrow().clone();
-    mesh.extensions.default_model(&mesh.state)
+    let mesh = view.unscoped().mesh();
+    mesh.default
 }
 
 /// Runs until the node stops.

@@ -16,7 +16,6 @@ use super::roles::Role;
 use super::{HostingError, HostingHandles, RETRY};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
-use crate::placement::model_to_serve;
 
 /// How often a node that has just started checks whether it knows the model and its devices.
 pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);
@@ -39,18 +38,15 @@ impl HostingHandles {
 
     /// Waits until `is_met` for the pending layout that this node has yet to report, and returns that layout.
     async fn until(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
-        let (mut states, mut changes) = (self.view.log().state(), self.view.log().extensions());
+        let mut states = self.view.watch_mesh();
         loop {
-            let (state, extensions) = (states.borrow_and_update().clone(), changes.borrow_and_update().clone());
-            let due =
-                model_to_serve(&state).and_then(|(id, _)| Some((id, extensions.deployment(id).pending.as_ref()?)));
+            let state = states.borrow_and_update().clone();
+            let due = state.default.and_then(|id| Some((id, state.deployment(id).pending.as_ref()?)));
             let due = due.filter(|(_, pending)| !pending.fetched.contains(&self.view.node()));
             if is_met(due.map(|(_, pending)| pending)) {
                 return due.map(|(id, pending)| (id, pending.clone()));
             }
-            let changed =
-                tokio::select! { changed = states.changed() => changed, changed = changes.changed() => changed };
-            if changed.is_err() {
+            if states.changed().await.is_err() {
                 // The node is ending.
                 return std::future::pending().await;
             }
@@ -118,7 +114,7 @@ impl HostingHandles {
         }
         let (parts, bytes) = within(missing, room);
         debug!(size = %Size(bytes), of = %Size(all), "fetching the weights of the next layout");
-        let state = self.view.state();
+        let state = self.view.mesh();
         let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Placed)).collect();
         let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
         fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)?;

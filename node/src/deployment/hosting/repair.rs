@@ -75,7 +75,7 @@ impl RepairHandles {
     /// Repairs a blob from the sources of any registered model that has it. Returns whether nothing is left to do.
     async fn repair_in_any(&self, blob: BlobId) -> bool {
         let mut is_done = true;
-        for model in self.view.state().models.keys() {
+        for model in self.view.mesh().models.keys() {
             match self.registry.get(*model) {
                 Some(meta) if meta.manifest.blob(&blob).is_none() => {}
                 Some(meta) if self.repair(&meta, blob).await => return true,
@@ -116,9 +116,9 @@ impl RepairHandles {
             }
         }
         let view = self.view.for_model(meta.id);
-        let state = view.state();
+        let state = view.mesh();
         let expert = if let PartName::Expert(expert) = name { Some(*expert) } else { None };
-        let sources = |slice| view.sources(&state, meta.id, expert.map(|expert| (expert, slice)));
+        let sources = |slice| view.blob_sources(&state, meta.id, expert.map(|expert| (expert, slice)));
         let trunk = |name: &String| meta.manifest.trunk.iter().find(|part| part.name == *name);
         let wanted = match name {
             PartName::File(_) => None,

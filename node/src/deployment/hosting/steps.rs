@@ -5,14 +5,16 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{ExpertId, ModelId, NodeId, Precision, State};
+use coel_store::internal::MeshState;
+use coel_store::{ExpertId, ModelId, NodeId, Precision};
 
 use super::HeldExperts;
+pub use crate::compat::views::assigned;
 use crate::placement::Popularity;
 
 /// The experts of `model` that a node is to hold; `None` while nothing of it is placed.
-pub fn assigned(state: &State, model: ModelId, node: NodeId) -> Option<HeldExperts> {
-    let placement = state.placement.as_ref().filter(|placement| placement.model == model)?;
+pub(crate) fn assigned_to(state: &MeshState, model: ModelId, node: NodeId) -> Option<HeldExperts> {
+    let placement = state.placement_of(model)?;
     Some(placement.of(node).map(|(expert, replica)| (expert, replica.precision)).collect())
 }
 
@@ -37,8 +39,8 @@ pub fn to_load(
 }
 
 /// Whether a live node other than `node` serves the expert and keeps it. Two nodes that exchange it must not both drop it.
-pub(super) fn stays_elsewhere(state: &State, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
-    let replicas = state.placement.iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
+pub(super) fn stays_elsewhere(state: &MeshState, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
+    let replicas = state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
     let mut others =
         replicas.filter(|(host, replica)| **host != node && !down.contains(host) && replica.ready.is_some());
     others.any(|(host, replica)| *host < node || replica.is_settled())

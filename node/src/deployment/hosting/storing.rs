@@ -5,7 +5,8 @@
 
 use std::cmp::Reverse;
 
-use coel_store::{BlobEntry, Precision, Slice, State};
+use coel_store::internal::MeshState;
+use coel_store::{BlobEntry, Precision, Slice};
 use futures::{StreamExt, stream};
 use tokio::time::sleep;
 use tracing::debug;
@@ -20,7 +21,7 @@ use coel_transfer::sources::{Likelihood, Priority};
 impl HostingHandles {
     /// One pass towards a copy of everything.
     pub(super) async fn store(&self) -> Result<(), HostingError> {
-        let (Some(meta), state) = (self.obtain().await?, &self.view.state()) else { return Ok(()) };
+        let (Some(meta), state) = (self.obtain().await?, &self.view.mesh()) else { return Ok(()) };
         self.take_inventory(&meta).await;
         let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, Precision::Exact)));
         let experts = meta.manifest.experts.keys().map(|&expert| WantedPart::expert(&meta, expert, Precision::Exact));
@@ -71,20 +72,20 @@ impl HostingHandles {
     }
 
     /// How many other members are known to have the part exactly.
-    fn others_with(&self, state: &State, meta: &ModelMeta, part: &WantedPart<'_>) -> usize {
-        let sources = self.view.sources(state, meta.id, part.expert.map(|expert| (expert, Slice::Exact)));
+    fn others_with(&self, state: &MeshState, meta: &ModelMeta, part: &WantedPart<'_>) -> usize {
+        let sources = self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, Slice::Exact)));
         sources.iter().filter(|source| source.likelihood <= Likelihood::Complete).count()
     }
 
     /// Gets a part's exact weights here, or its slices where nobody has more.
     async fn copy(
         &self,
-        state: &State,
+        state: &MeshState,
         meta: &ModelMeta,
         part: WantedPart<'_>,
         exact: &BlobEntry,
     ) -> Result<(), HostingError> {
-        let sources = |slice| self.view.sources(state, meta.id, part.expert.map(|expert| (expert, slice)));
+        let sources = |slice| self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice)));
         match self.parts.bring(&part, &[(Slice::Exact, exact)], &sources, Priority::Finer).await {
             Err(error @ (FetchError::NoSource { .. } | FetchError::Lost { .. })) => {
                 let sliced = part.at(Precision::Q8);

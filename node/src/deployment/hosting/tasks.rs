@@ -8,7 +8,6 @@ use coel_model::serve::scratch::{executor_bytes, gpu_memory};
 use super::budget::Request;
 use super::{HostingHandles, prefetch};
 use crate::base::system::run_blocking;
-use crate::placement::model_to_serve;
 
 /// What a registered model needs whether it is loaded or not: its adapters, and its scratch memory in the offer. Never returns.
 pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<Device>) {
@@ -25,7 +24,7 @@ async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Dev
         return;
     }
     let meta = loop {
-        match model_to_serve(&node.view.state()).and_then(|(id, _)| node.registry.get(id)) {
+        match node.view.mesh().default.and_then(|id| node.registry.get(id)) {
             Some(meta) => break meta,
             None => tokio::time::sleep(prefetch::OFFER_PERIOD).await,
         }

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use coel_store::{ModelId, NodeId, Replicated, Update, Wish};
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId, Update, Wish};
 use tokio::time::timeout;
 
 use super::Deployments;
@@ -23,7 +24,7 @@ impl Deployments {
     pub async fn load(&self, id: ModelId) -> Result<(), String> {
         let deployment = self.registered(id)?;
         let residence = deployment.admitter.with(|state| state.admission.residence());
-        if !matches!(residence, Residence::Loaded { .. }) || self.replicated().extensions.wishes.contains_key(&id) {
+        if !matches!(residence, Residence::Loaded { .. }) || self.view().mesh().record(id).wish.is_some() {
             let view = self.view().clone();
             // Another node may just have lifted a pin.
             view.catch_up().await;
@@ -39,9 +40,9 @@ impl Deployments {
     pub async fn unload(&self, id: ModelId) -> Result<(), String> {
         let deployment = self.registered(id)?;
         self.wish(id, Wish::Unload).await?;
-        let load_in = |log: &Replicated| log.extensions.resident(&log.state, id).map(|resident| resident.load);
-        let is_pending = |log: &Replicated| matches!(log.extensions.wishes.get(&id), Some(Wish::Unload | Wish::Remove));
-        let draining = Some(self.replicated()).filter(is_pending).and_then(|log| load_in(&log));
+        let load_in = |log: &MeshState| log.resident(id).map(|resident| resident.load);
+        let is_pending = |log: &MeshState| matches!(log.record(id).wish, Some(Wish::Unload | Wish::Remove));
+        let draining = Some(self.view().mesh()).filter(|log| is_pending(log)).and_then(|log| load_in(&log));
         let load = self.until(|log| (!is_pending(log)).then(|| load_in(log))).await?;
         if draining.is_some() && load == draining {
             return Err("the unload was cancelled by a later `coel model load`".into());
@@ -57,11 +58,11 @@ impl Deployments {
     /// have yet to.
     pub async fn remove(&self, id: ModelId) -> Result<BTreeSet<NodeId>, String> {
         self.wish(id, Wish::Remove).await?;
-        self.until(|log| (log.extensions.wishes.get(&id) != Some(&Wish::Remove)).then_some(())).await?;
+        self.until(|log| (log.record(id).wish != Some(Wish::Remove)).then_some(())).await?;
         let removed_at = Instant::now();
         self.until(|log| {
-            let removed = log.extensions.removed.get(&id);
-            let members = log.state.members.keys().copied();
+            let removed = log.removed.get(&id);
+            let members = log.members.keys().copied();
             let awaited: BTreeSet<_> = members.filter(|node| removed.is_some_and(|it| it.awaits(*node))).collect();
             (awaited.is_subset(&self.view().down()) || removed_at.elapsed() > FREEING_MAX).then_some(awaited)
         })
@@ -81,8 +82,8 @@ impl Deployments {
     }
 
     /// Waits until the log shows something, for as long as it can advance.
-    async fn until<T>(&self, found: impl Fn(&Replicated) -> Option<T>) -> Result<T, String> {
-        let mut log = self.view().log().replicated();
+    async fn until<T>(&self, found: impl Fn(&MeshState) -> Option<T>) -> Result<T, String> {
+        let mut log = self.view().watch_mesh();
         loop {
             let now = log.borrow_and_update().clone();
             if let Some(found) = found(&now) {

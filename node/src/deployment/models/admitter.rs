@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use coel_api::service::ServiceError;
 use coel_placement::internal::{is_starved, requeue};
-use coel_store::{ModelId, NodeId, Replicated, Resident, Wish};
+use coel_store::{ModelId, NodeId, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
@@ -120,12 +120,11 @@ impl Admitter {
 
     fn follow_log(&self, state: &mut State) {
         let Some(model) = self.0.model else { return };
-        let Replicated { state: agreed, extensions, .. } = self.view().log().replicated().borrow().clone();
-        let resident = extensions.resident(&agreed, model).filter(|_| !state.is_retired);
+        let agreed = self.view().mesh();
+        let resident = agreed.resident(model).filter(|_| !state.is_retired);
         state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
-        state.is_removing = state.is_retired
-            || !agreed.models.contains_key(&model)
-            || extensions.wishes.get(&model) == Some(&Wish::Remove);
+        state.is_removing =
+            state.is_retired || !agreed.models.contains_key(&model) || agreed.record(model).wish == Some(Wish::Remove);
     }
 
     pub(super) fn changes(&self) -> watch::Receiver<State> {
@@ -225,9 +224,9 @@ impl Admitter {
 
     /// The error for a request whose model is removed.
     fn unknown(&self, model: ModelId) -> ServiceError {
-        let state = self.0.whole_mesh.state();
-        let asked = state.models.get(&model).map_or_else(|| model.to_string(), |it| it.name.clone());
-        let others = state.models.iter().filter(|(id, _)| **id != model);
+        let state = self.0.whole_mesh.mesh();
+        let asked = state.registration(model).map_or_else(|| model.to_string(), |it| it.name.clone());
+        let others = state.registrations().filter(|(id, _)| *id != model);
         ServiceError::UnknownModel { asked, known: others.map(|(_, other)| other.name.clone()).collect() }
     }
 
@@ -236,7 +235,7 @@ impl Admitter {
         let members = self.0.model.map(|model| view.members_of(model)).unwrap_or_default();
         let (no_quorum, is_member_down) = (view.quorum_lost(), !view.down().is_empty());
         if turn == Turn::Queued {
-            let Replicated { state, extensions, .. } = self.0.whole_mesh.log().replicated().borrow().clone();
+            let state = self.0.whole_mesh.mesh();
             // A member that cannot write to the log never reports its drain, even without requests.
             let has_requests = |(model, resident): (&ModelId, &Resident)| {
                 let Some(drain) = &resident.drain else { return false };
@@ -245,14 +244,14 @@ impl Admitter {
             };
             return Observed {
                 status: "the leader has not loaded it".into(),
-                progress: extensions.revision,
-                is_behind_requests: extensions.residency(&state).iter().any(has_requests),
+                progress: state.revision,
+                is_behind_requests: state.residency().iter().any(has_requests),
                 blocked: no_quorum.map(|why| format!("the model cannot be loaded now: {why}")),
                 is_refusal_final: !is_member_down,
                 ..Observed::default()
             };
         }
-        let labels = view.state().labels();
+        let labels = view.mesh().labels();
         let problem_of =
             |(&node, it): (&NodeId, &ModelMember)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?));
         let of_peer = members.iter().find_map(problem_of);

@@ -18,7 +18,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
-use coel_store::{ModelId, Replicated};
+use coel_store::ModelId;
+use coel_store::internal::MeshState;
 use tokio::sync::{mpsc, watch};
 
 use super::{Deployment, DeploymentHandles};
@@ -77,9 +78,9 @@ impl Deployments {
     /// The model with this name, alias, id or prefix of an id; the default without one.
     pub fn find(&self, asked: Option<&str>) -> Result<Deployment, String> {
         let Some(asked) = asked else { return Ok(self.default()) };
-        let log = self.replicated();
+        let log = self.view().mesh();
         resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| {
-            let mut names: Vec<_> = log.state.models.values().map(|model| model.name.as_str()).collect();
+            let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.as_str()).collect();
             names.sort_unstable();
             match names.join(", ") {
                 names if names.is_empty() => format!("unknown model '{asked}'; the mesh has no models"),
@@ -90,8 +91,8 @@ impl Deployments {
 
     /// The default model, or the placeholder.
     pub fn default(&self) -> Deployment {
-        let Replicated { state, extensions, .. } = self.replicated();
-        extensions.default_model(&state).and_then(|id| self.get(id)).unwrap_or_else(|| self.placeholder().clone())
+        let state = self.view().mesh();
+        state.default.and_then(|id| self.get(id)).unwrap_or_else(|| self.placeholder().clone())
     }
 
     /// The registered models.
@@ -125,18 +126,14 @@ impl Deployments {
         let _ = self.0.retired.subscribe().wait_for(is_stopped).await;
     }
 
-    fn replicated(&self) -> Replicated {
-        self.view().log().replicated().borrow().clone()
-    }
-
     /// Creates and retires deployments. Every reader does this first, so that none lags behind the log.
     fn follow_log(&self) {
-        if self.0.registered.borrow().keys().eq(self.replicated().state.models.keys()) {
+        if self.0.registered.borrow().keys().eq(self.view().mesh().models.keys()) {
             return;
         }
         self.0.registered.send_modify(|registered| {
             // Read under the lock, so that an older state never replaces a newer one.
-            let state = self.replicated().state;
+            let state = self.view().mesh();
             for (_, deployment) in registered.extract_if(.., |id, _| !state.models.contains_key(id)) {
                 self.0.retired.send_modify(|retired| retired.push(deployment.clone()));
                 deployment.admitter.retire();
@@ -154,15 +151,14 @@ impl Deployments {
 }
 
 /// Accepts what the API does, and also the beginning of an id.
-fn resolve(log: &Replicated, asked: &str) -> Option<ModelId> {
-    let Replicated { state, extensions, .. } = log;
-    let default = || extensions.default_model(state).filter(|_| DEFAULT_NAMES.contains(&asked));
+fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
+    let default = || state.default.filter(|_| DEFAULT_NAMES.contains(&asked));
     let similar = || {
-        let each = state.models.iter().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() });
+        let each = state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() });
         let models: Vec<_> = each.collect();
         let mut prefixed = models.iter().filter(|model| asked.len() >= ID_PREFIX_MIN && model.id.starts_with(asked));
         let found = ModelInfo::find(&models, Some(asked)).or_else(|| prefixed.next().filter(|_| prefixed.count() == 0));
-        Some(state.model(&found?.id)?.0)
+        state.find(&found?.id)
     };
-    extensions.find(state, asked).or_else(default).or_else(similar)
+    state.find(asked).or_else(default).or_else(similar)
 }

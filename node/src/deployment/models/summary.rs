@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_store::{NodeId, Precision, Replicated};
+use coel_store::{NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::Deployments;
@@ -124,8 +124,8 @@ impl Deployments {
 impl Deployment {
     /// The model's name; empty for the placeholder and after a removal.
     pub(crate) fn name(&self) -> String {
-        let state = self.view.state();
-        self.model.and_then(|id| state.models.get(&id)).map(|model| model.name.clone()).unwrap_or_default()
+        let state = self.view.mesh();
+        self.model.and_then(|id| state.registration(id)).map(|model| model.name.clone()).unwrap_or_default()
     }
 
     pub(crate) fn state(&self) -> ModelState {
@@ -148,8 +148,8 @@ impl Deployment {
     pub(crate) fn summary(&self) -> ModelSummary {
         let Some(id) = self.model else { return ModelSummary::default() };
         let (view, own) = (&self.view, self.view.node());
-        let Replicated { state: agreed, extensions, .. } = view.log().unscoped().replicated().borrow().clone();
-        let (labels, resident, meta) = (agreed.labels(), extensions.resident(&agreed, id), view.model_meta(id));
+        let agreed = view.unscoped().mesh();
+        let (labels, resident, meta) = (agreed.labels(), agreed.resident(id), view.model_meta(id));
         self.admitter.check_ready();
         let (state, counts, progress) = (self.state(), self.counts(), self.loaded.progress());
         let mut peers = view.members_of(id);
@@ -159,9 +159,9 @@ impl Deployment {
             let bytes = resident.as_ref()?.share(node).or_else(|| view.budget_of(node))?;
             (bytes > 0).then(|| ModelShare { node, name: member.name.clone(), bytes })
         });
-        let placement = extensions.placement(&agreed, id);
+        let placement = agreed.placement_of(id);
         let holds = |node: &&NodeId| {
-            extensions.deployment(id).running.keys().any(|slot| slot.node == **node)
+            agreed.deployment(id).running.keys().any(|slot| slot.node == **node)
                 || placement.is_some_and(|placement| {
                     placement.trunk_ready.contains(node) || placement.of(**node).any(|(_, it)| it.ready.is_some())
                 })
@@ -178,9 +178,9 @@ impl Deployment {
         ModelSummary {
             id: id.to_string(),
             name: self.name(),
-            aliases: extensions.aliases_of(id).map(Into::into).collect(),
-            default: extensions.default_model(&agreed) == Some(id),
-            pinned: extensions.pinned.contains(&id),
+            aliases: agreed.aliases.iter().filter(|(_, of)| **of == id).map(|(alias, _)| alias.clone()).collect(),
+            default: agreed.default == Some(id),
+            pinned: agreed.record(id).pinned,
             state,
             waiting_for: (state == ModelState::Loading).then(|| self.readiness.of_loaded().waiting_for).flatten(),
             problem,

@@ -37,7 +37,7 @@ impl Supervisor {
     /// Runs until the node stops. If a deployment's task fails, the node does.
     pub async fn run(self, uploads: Uploads) {
         let Self { deployments, mut unsupervised } = self;
-        let (mut log, mut running) = (deployments.view().log().replicated(), JoinSet::new());
+        let (mut log, mut running) = (deployments.view().watch_mesh(), JoinSet::new());
         loop {
             log.mark_unchanged();
             deployments.follow_log();
@@ -89,7 +89,7 @@ fn failure(ended: Result<&str, JoinError>) -> String {
 /// Starts and stops hosting, until the deployment is retired. A store-only node stores a model whether or not it is loaded.
 async fn host(deployment: &Deployment) -> Result<(), String> {
     let admitter = &deployment.admitter;
-    let (mut changes, mut log) = (admitter.changes(), deployment.view.log().replicated());
+    let (mut changes, mut log) = (admitter.changes(), deployment.view.watch_mesh());
     let (mut task, mut stop, is_store_only) = (JoinSet::new(), CancellationToken::new(), admitter.is_store_only());
     loop {
         changes.mark_unchanged();

@@ -68,7 +68,7 @@ impl Link {
 /// Sends what is queued, until that fails.
 async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::convert::Infallible, String> {
     let (view, metrics) = (&stages.0.node.view, &stages.0.node.metrics);
-    let peer = view.state().members.get(&node).and_then(|member| ids::peer_id(&member.peer)).ok_or("not a member")?;
+    let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer)).ok_or("not a member")?;
     let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
     stream.send(&Frame::new(model_header(view.model()), Bytes::new())).await.map_err(|error| error.to_string())?;
     let error = loop {
@@ -106,7 +106,7 @@ pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Opt
 async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
     let first = timeout(NAME_WITHIN, stream.recv()).await.ok()?.ok()??;
     let stages = find(model_of(&first)?)?;
-    let node = stages.0.node.view.state().node_of(&ids::peer_key(peer))?;
+    let node = stages.0.node.view.mesh().node_of(&ids::peer_key(peer))?;
     if let Err(error) = stages.0.stopped.run_until_cancelled(read(&stages, node, stream)).await? {
         debug!(%node, error, "a stage stream ended");
     }

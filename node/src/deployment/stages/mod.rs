@@ -93,7 +93,7 @@ impl Stages {
 
     async fn follow(&self) {
         let StageHandles { view, loaded, .. } = &self.0.node;
-        let (mut mesh, mut extensions, mut engines) = (view.changes(), view.log().extensions(), loaded.model_changes());
+        let (mut mesh, mut engines) = (view.changes(), loaded.model_changes());
         loop {
             let (is_busy, is_loaded) = (self.switchboard().is_busy(), view.resident().is_some());
             // A node that runs the whole model and has no guests needs no routes.
@@ -107,7 +107,6 @@ impl Stages {
             }
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,
-                changed = extensions.changed() => changed.is_ok(),
                 changed = engines.changed() => changed.is_ok(),
             };
             if !is_running {

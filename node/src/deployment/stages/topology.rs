@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerView};
 use coel_pipeline::{Candidate, Entry, NoRoute, Route, Settings, Topology};
-use coel_store::{ModelId, NodeId, Precision, Preference, Slot, State};
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId, Precision, Preference, Slot};
 
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::MeshView;
 use crate::mesh::advert::ModelAdvert;
-use crate::placement::{SpeedReport, model_to_serve};
+use crate::placement::SpeedReport;
 
 /// Assumed for a device that has not been measured.
 const BYTES_PER_SECOND_UNKNOWN: u64 = 5_000_000_000;
@@ -39,15 +40,15 @@ pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<
 }
 
 pub(super) fn of_served_model(view: &MeshView, loaded: &Loaded) -> Topology {
-    model_to_serve(&view.state()).map(|(model, _)| of_model(view, loaded, model)).unwrap_or_default()
+    view.mesh().default.map(|model| of_model(view, loaded, model)).unwrap_or_default()
 }
 
 /// The stages of `model`, or the nodes that run all of its layers.
 pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topology {
     let Some(meta) = view.model_meta(model) else { return Topology::default() };
-    let (state, extensions, peers) = (view.state(), view.extensions(), view.peers());
+    let (state, peers) = (view.mesh(), view.peers());
     let peer = |node: NodeId| peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?);
-    let (deployment, layers) = (extensions.deployment(model), meta.config.num_hidden_layers as u16);
+    let (deployment, layers) = (state.deployment(model), meta.config.num_hidden_layers as u16);
     let mut stages = Vec::new();
     for (&slot, stage) in &deployment.stages {
         let running = deployment.running.get(&slot).filter(|running| running.stage.layers == stage.layers);
@@ -71,20 +72,20 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     let mut topology = Topology::new(model_tag(model), layers, stages);
     topology.round_trips = round_trips(view, &topology.stages);
     topology.names = state.labels().into_map();
-    topology.prefers_exact = state.preference == Preference::Exact;
+    topology.prefers_exact = state.precision().preference == Preference::Exact;
     topology
 }
 
 /// A node that runs all layers is a route of one stage.
 fn whole_node(
     view: &MeshView,
-    state: &State,
+    state: &MeshState,
     meta: &ModelMeta,
     node: NodeId,
     peer: Option<&PeerView>,
 ) -> Option<Candidate> {
     let offer = view.offer_of(node, peer).filter(|offer| !offer.store_only)?;
-    let placement = state.placement.as_ref().filter(|placement| placement.model == meta.id);
+    let placement = state.placement_of(meta.id);
     let layers = 0..meta.config.num_hidden_layers as u16;
     let mut candidate = Candidate::new(Slot::new(node, 0), layers, meta.sizes.kv_tokens(offer.kv_tokens as usize));
     candidate.trunk = offer.trunk?;

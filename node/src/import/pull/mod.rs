@@ -102,9 +102,9 @@ pub async fn pull(
     let application = Application::new(importer, name.clone(), called.clone()).await;
     // Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
     let is_meant = |model: &Known| name.as_ref().is_none_or(|name| *name == model.name);
-    let state = importer.view.state();
+    let state = importer.view.mesh();
     let is_from_there = |model: &&Known| {
-        let registered = state.models.get(&model.meta.id);
+        let registered = state.registration(model.meta.id);
         source.is_some() && registered.is_some_and(|registered| registered.source == source)
     };
     let is_pinned = checkpoint.location().is_pinned();
@@ -165,7 +165,7 @@ pub async fn pull(
         assemble(&blobs, describe(&blobs, architecture, &files, parts, &candidates)?, &files)
     });
     let meta = made.await.map_err(|why| format!("{location}: {why}"))?;
-    let registered = importer.view.state().models.get(&meta.id).cloned();
+    let registered = importer.view.mesh().registration(meta.id).cloned();
     let (found, details) = match (registered, found.transpose()?, measurement) {
         (Some(registered), ..) => (registered, ModelDetails::default()),
         (None, Some(found), _) => registration(called, &meta, &found),
@@ -204,11 +204,11 @@ async fn candidates(
 
 /// The answer to a pull of a model that the mesh has, unless that is being removed.
 fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
-    let (log, id) = (importer.view.log().replicated().borrow().clone(), model.meta.id);
-    if !log.state.models.contains_key(&id) {
+    let (log, id) = (importer.view.mesh(), model.meta.id);
+    if !log.models.contains_key(&id) {
         return Err("the mesh has just removed this model; pull it again".into());
     }
-    let allowed = log.extensions.check_registration(&log.state, id, &model.name);
+    let allowed = log.check_registration(id, &model.name);
     allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
     Ok(ModelInfo { id: id.to_string(), name: model.name.clone() })
 }

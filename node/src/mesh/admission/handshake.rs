@@ -14,12 +14,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coel_gossip::PeerId;
-use coel_store::{Command, Invite, Log, MeshId, NodeId, Peer, Refusal, State, TokenHash};
+use coel_store::internal::{MeshState, mesh_state};
+use coel_store::{Command, Invite, Log, MeshId, NodeId, Peer, Refusal, TokenHash};
 use humantime::format_rfc3339_seconds;
 use serde::{Deserialize, Serialize};
 
 use super::formats;
 use crate::base::ids;
+pub use crate::compat::views::check_hello;
 use crate::config::NAME_BYTES_MAX;
 
 /// Nodes of version 1 do not say what they speak.
@@ -92,7 +94,13 @@ pub enum Exclusion {
 impl Exclusion {
     /// Host: what this log says of a peer that was the member `node` of `mesh`. Once a log says that a member was removed, it does so for good:
     /// no id is used twice. One that was put back, or is behind, may not know the member yet, and gives no reason.
-    pub fn find(state: &State, voters: &BTreeSet<NodeId>, mesh: MeshId, node: NodeId, peer: &Peer) -> Option<Self> {
+    pub(crate) fn of(
+        state: &MeshState,
+        voters: &BTreeSet<NodeId>,
+        mesh: MeshId,
+        node: NodeId,
+        peer: &Peer,
+    ) -> Option<Self> {
         let was_admitted = state.mesh == mesh && node.0 < state.next_node_id;
         let is_gone = state.node_of(peer).is_none() && !state.members.contains_key(&node) && !voters.contains(&node);
         if state.follows(mesh) { Some(Self::Succeeded) } else { (was_admitted && is_gone).then_some(Self::Removed) }
@@ -133,7 +141,7 @@ pub struct Greeted {
 impl Greeted {
     /// All members that a log knows, and those that have left and whose votes still count: it may be one of them that leads.
     pub fn all(log: &Log) -> Vec<Self> {
-        let state = log.state().borrow().clone();
+        let state = mesh_state(log).borrow().clone();
         let mut known = log.peers();
         known.extend(state.members.iter().map(|(&node, member)| (node, member.peer.clone())));
         let addresses = |node| state.members.get(&node).map(|member| member.addresses.clone()).unwrap_or_default();
@@ -145,7 +153,7 @@ impl Greeted {
 ///
 /// # Errors
 /// Why not, for the stranger.
-pub fn check_hello(hello: &Message, mesh: MeshId, state: &State) -> Result<(), String> {
+pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> Result<(), String> {
     match hello {
         Message::Hello { version: VERSION, mesh: asked, speaks } if *asked == mesh => {
             formats::check(speaks, "this node", "the mesh")
@@ -203,7 +211,7 @@ impl Handshake {
     }
 
     /// Host: whether its log has the invite that an answer was made with. Another member may have issued it a moment ago.
-    pub fn knows(&self, answer: &Message, state: &State) -> bool {
+    pub(crate) fn has_invite(&self, answer: &Message, state: &MeshState) -> bool {
         matches!(answer, Message::Proof { proof, .. } if self.find_invite(state.invites.keys(), *proof).is_some())
     }
 
@@ -211,7 +219,7 @@ impl Handshake {
     ///
     /// # Errors
     /// Why it is not admitted, for the joiner.
-    pub fn admit(&self, answer: Message, state: &State, now_ms: u64) -> Result<Command, String> {
+    pub(crate) fn admission(&self, answer: Message, state: &MeshState, now_ms: u64) -> Result<Command, String> {
         let Message::Proof { proof, name, addresses, former, anew } = answer else {
             return Err("expected Proof".into());
         };
@@ -260,6 +268,8 @@ fn check_invite(invite: &Invite, now_ms: u64) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use coel_store::{FormerMesh, Member};
+
+    use coel_store::State;
 
     use super::*;
     use crate::mesh::admission::invite::token_hash;

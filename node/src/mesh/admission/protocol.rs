@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_gossip::{DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, PeerId, Protocol, relay_of};
+use coel_store::internal::mesh_state;
 use coel_store::{Command, Log, Member, NodeId, Outcome, cbor};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::handshake::{
-    ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, check_hello,
+    ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, accept_hello,
 };
 use super::invite::{Invite, token_hash};
 use super::places::Places;
@@ -124,10 +125,10 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
     let hello = hear(stream, MESSAGE_DEADLINE).await?;
     if let Message::Missed { mesh, node } = hello {
         let voters = view.log().voters().borrow().clone();
-        let (state, peer) = (view.state(), ids::peer_key(stranger));
-        let why = Exclusion::find(&state, &voters, mesh, node, &peer);
+        let (state, peer) = (view.mesh(), ids::peer_key(stranger));
+        let why = Exclusion::of(&state, &voters, mesh, node, &peer);
         // Without a leader, this node's log may simply be behind.
-        let is_current = view.is_caught_up(&state) && view.leader().is_some();
+        let is_current = view.is_member(&state) && view.leader().is_some();
         let is_known = state.node_of(&peer).is_some() || view.log().peers().values().any(|known| *known == peer);
         let reply = if why.is_none() && state.mesh == mesh && is_current && !is_known {
             Message::Refused { reason: NO_RECORD.into(), for_now: false }
@@ -139,13 +140,13 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
         let _ = hear(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
     }
-    check_hello(&hello, mesh, &view.state())?;
+    accept_hello(&hello, mesh, &view.mesh())?;
     let handshake = Handshake { mesh, joiner: stranger, host: view.gossip().local_peer_id(), nonce: rand::random() };
     say(stream, &Message::Challenge { nonce: handshake.nonce }).await?;
     let answer = hear(stream, MESSAGE_DEADLINE).await?;
-    let mut state = view.log().state();
-    let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.knows(&answer, state))).await;
-    handshake.admit(answer, &view.state(), now_ms()).map(Some)
+    let mut state = view.watch_mesh();
+    let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.has_invite(&answer, state))).await;
+    handshake.admission(answer, &view.mesh(), now_ms()).map(Some)
 }
 
 /// Why a stranger is not admitted, and whether that may pass.
@@ -170,7 +171,7 @@ async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Resu
 
 /// The members, once this node has applied the newcomer's admission itself.
 async fn greet(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
-    let mut state = log.state();
+    let mut state = mesh_state(log);
     let applied = state.wait_for(|state| state.members.contains_key(&newcomer));
     // A follower applies a moment after the leader; what is missing then, the newcomer learns from the log itself.
     let _ = timeout(MESSAGE_DEADLINE, applied).await;
@@ -324,7 +325,7 @@ fn by_path(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
 
 /// A new invite of this node, which names some other members that are up, too. The log must have it before anyone gets the line.
 pub fn new_invite(view: &MeshView) -> Invite {
-    let (state, own, down) = (view.state(), view.node(), view.down());
+    let (state, own, down) = (view.mesh(), view.node(), view.down());
     let listening = members::own_addresses(view.gossip(), &[]);
     // The log entry adds the announced addresses. They go first, so that truncation never drops them.
     let mut addresses = state.members.get(&own).map(|member| member.addresses.clone()).unwrap_or_default();

@@ -51,7 +51,7 @@ async fn send(view: &MeshView) {
         if sends.len() >= IN_FLIGHT_MAX {
             continue;
         }
-        let (state, leader, down) = (view.state(), view.leader(), view.down());
+        let (state, leader, down) = (view.mesh(), view.leader(), view.down());
         let to_all = changes_offers && state.members.len() <= ALL_NODES_MAX;
         let payload = Bytes::from(cbor::to_vec(&*adverts).expect("adverts are plain data"));
         for (&node, member) in &state.members {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coel_gossip::membership::overlay::FULL_MAX;
 use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
+use coel_store::internal::mesh_state;
 use coel_store::{Log, ModelId};
 use tokio::time::sleep_until;
 use tracing::warn;
@@ -26,14 +27,14 @@ const URGENT_FOR: Duration = Duration::from_secs(2);
 /// Whether the others need to hear at once how far this node's log has got. By that they notice a disk that was put back, which does harm where the
 /// node votes. In a large mesh few do, and everybody hears of everybody: there the others say it along with their next offer.
 fn tells_progress(log: &Log) -> bool {
-    log.voters().borrow().contains(&log.node_id()) || log.state().borrow().members.len() <= FULL_MAX
+    log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
 }
 
 /// This node's addresses, where the log cannot be relied on to spread them: it does not have them, or this node leads it. Who does not find the
 /// leader neither hears of an entry nor can propose one.
 fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
     let own = log.node_id();
-    let is_logged = log.state().borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
+    let is_logged = mesh_state(log).borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
     if is_logged && *log.leader().borrow() != Some(own) { Vec::new() } else { addresses }
 }
 
@@ -47,13 +48,13 @@ struct Said {
 }
 
 fn registered(log: &Log) -> Vec<ModelId> {
-    log.state().borrow().models.keys().copied().collect()
+    mesh_state(log).borrow().models.keys().copied().collect()
 }
 
 /// Whether a request could evict a model, because it may be for one that is not loaded.
 fn may_evict(log: &Log) -> bool {
-    let now = log.replicated().borrow().clone();
-    now.state.models.keys().any(|id| now.extensions.resident(&now.state, *id).is_none())
+    let now = mesh_state(log).borrow().clone();
+    now.models.values().any(|record| record.resident.is_none())
 }
 
 /// The latest advert. Publishing ends only when the node stops, so dropping it announces the shutdown. Gossip sends that
@@ -167,7 +168,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
     let (own, log) = (own.whole(), log.unscoped());
     let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
     let (mut changes, mut standing) = (own.any_changes(), log.standing());
-    let (mut state, mut voters) = (log.state(), log.voters());
+    let (mut state, mut voters) = (mesh_state(&log), log.voters());
     let (mut said, mut models) = (Said::new(), Vec::new());
     let mut latest = Latest(&gossip, Facts::default());
     loop {

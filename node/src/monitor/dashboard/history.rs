@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::{NodeId, NodeLabels, Placement, Stages, State};
+use coel_store::internal::MeshState;
+use coel_store::{NodeId, NodeLabels, Placement, Stages};
 use serde::Serialize;
 
 use super::parts::{Machine, Presence};
@@ -69,7 +70,7 @@ pub struct Entry {
 /// What is known at one moment.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    state: Arc<State>,
+    state: Arc<MeshState>,
     leader: Option<NodeId>,
     down: BTreeSet<NodeId>,
     stages: Stages,
@@ -79,7 +80,7 @@ pub struct Seen {
 
 impl Seen {
     /// What these say.
-    pub fn new(state: Arc<State>, leader: Option<NodeId>, machines: &BTreeMap<NodeId, Machine>) -> Self {
+    pub fn new(state: Arc<MeshState>, leader: Option<NodeId>, machines: &BTreeMap<NodeId, Machine>) -> Self {
         let down = machines.iter().filter(|(_, machine)| machine.presence == Presence::Down);
         let fetched =
             machines.iter().filter_map(|(&node, machine)| Some((node, machine.stats.as_ref()?.fetched_bytes)));
@@ -136,7 +137,7 @@ impl History {
     }
 
     /// The labels of members, as in `coel status`, and of former members.
-    pub fn labels(&self, state: &State) -> BTreeMap<NodeId, String> {
+    pub fn labels(&self, state: &MeshState) -> BTreeMap<NodeId, String> {
         let mut labels = NodeLabels::new(self.names.iter().map(|(&node, name)| (node, name.as_str()))).into_map();
         labels.extend(state.labels().into_map());
         labels
@@ -158,7 +159,7 @@ fn differences(before: &Seen, now: &Seen) -> Vec<Event> {
         |seen: &Seen| seen.stages.iter().map(|(slot, stage)| (*slot, stage.layers.clone())).collect::<Vec<_>>();
     events.extend((ranges(before) != ranges(now)).then_some(Event::Split { stages: now.stages.len() }));
     if !Arc::ptr_eq(&before.state, &now.state) {
-        events.extend(placed(before.state.placement.as_ref(), now.state.placement.as_ref()));
+        events.extend(placed(before.state.placement(), now.state.placement()));
     }
     events.extend(now.fetched_bytes.iter().filter_map(|(&node, &fetched)| {
         let bytes = fetched.saturating_sub(*before.fetched_bytes.get(&node)?);
@@ -192,6 +193,8 @@ fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
 mod tests {
     use coel_store::{Epoch, ExpertId, Member, ModelId, Peer, Precision, Replica, Slot, Stage};
 
+    use coel_store::internal::ModelRecord;
+
     use super::*;
 
     const A: NodeId = NodeId(1);
@@ -203,7 +206,11 @@ mod tests {
                 Member { peer: Peer(vec![]), name: format!("n{node}"), addresses: vec![], ..Member::default() };
             (*node, member)
         };
-        let state = State { members: members.iter().map(member).collect(), placement, ..State::default() };
+        let state = MeshState {
+            members: members.iter().map(member).collect(),
+            template: ModelRecord { placement, ..ModelRecord::default() }.into(),
+            ..MeshState::default()
+        };
         let down = down.iter().copied().collect();
         Seen { state: Arc::new(state), leader: Some(A), down, stages: Stages::new(), fetched_bytes: BTreeMap::new() }
     }
@@ -236,7 +243,7 @@ mod tests {
         let [joined, down, back] = [Event::Joined { node: B }, Event::Down { node: B }, Event::Back { node: B }];
         let then = [Event::Down { node: A }, Event::Leads { node: B }, Event::Left { node: A }];
         assert_eq!(events(&history), [&[joined, down, back][..], &then].concat());
-        assert_eq!(history.labels(&State::default())[&A], "n1", "its events still name it");
+        assert_eq!(history.labels(&MeshState::default())[&A], "n1", "its events still name it");
     }
 
     #[test]

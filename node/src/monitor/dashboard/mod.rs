@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coel_store::{ModelId, NodeId, State};
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
 
 use crate::base::ids;
@@ -104,7 +105,7 @@ struct Answers {
     experts: BTreeMap<NodeId, ExpertStats>,
     experts_asked: Option<Instant>,
     /// The parts about experts, and the state of which they are, until other answers come.
-    shown: Option<(Arc<State>, Overview)>,
+    shown: Option<(Arc<MeshState>, Overview)>,
     speeds: Speeds,
 }
 
@@ -115,7 +116,7 @@ impl Answers {
         if !is_watched && !is_older(self.asked, IDLE_PERIOD) {
             return;
         }
-        let state = view.state();
+        let state = view.mesh();
         self.stats.retain(|node, _| state.members.contains_key(node));
         let down = view.down();
         self.experts.retain(|node, _| state.members.contains_key(node) && !down.contains(node));
@@ -132,7 +133,7 @@ impl Answers {
     }
 
     /// The parts about experts.
-    fn parts(&mut self, state: &Arc<State>) -> Overview {
+    fn parts(&mut self, state: &Arc<MeshState>) -> Overview {
         let shown = self.shown.take().filter(|(of, _)| Arc::ptr_eq(of, state));
         let (_, parts) =
             self.shown.insert(shown.unwrap_or_else(|| (state.clone(), parts::experts(state, &self.experts))));
@@ -152,19 +153,18 @@ impl Page {
     async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
         let (Self { history, answers }, view) = (self, &status.view);
         answers.renew(own, view, is_watched).await;
-        let (state, leader) = (view.state(), view.leader());
+        let (state, leader) = (view.mesh(), view.leader());
         let machines = machines(view, &state, answers);
-        if view.is_caught_up(&state) {
-            let stages =
-                state.placement.as_ref().map(|placement| view.extensions().deployment(placement.model).stages.clone());
+        if view.is_member(&state) {
+            let stages = state.placement().map(|placement| view.mesh().deployment(placement.model).stages.clone());
             history.note(Seen::new(state.clone(), leader, &machines).with_stages(stages.unwrap_or_default()), now_ms());
         }
         is_watched.then(|| {
-            let (readiness, warnings) = (status.readiness.now(), status.warnings(&state));
+            let (readiness, warnings) = (status.readiness.now(), status.warnings_at(&state));
             let experts = answers.parts(&state);
-            let (details, extensions) = (PlacementDetails::of(view), view.extensions());
+            let details = PlacementDetails::of(view);
             let (node, deployment) = (view.node(), status.deployment());
-            let facts = Facts { node, state, leader, readiness, warnings, machines, details, extensions, deployment };
+            let facts = Facts { node, state, leader, readiness, warnings, machines, details, deployment };
             parts::overview(&facts, experts, history)
         })
     }
@@ -208,8 +208,8 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
     }
 }
 
-fn machines(view: &MeshView, state: &State, answers: &Answers) -> BTreeMap<NodeId, Machine> {
-    let (peers, devices) = (view.peers(), view.context().stage_offers);
+fn machines(view: &MeshView, state: &MeshState, answers: &Answers) -> BTreeMap<NodeId, Machine> {
+    let (peers, devices) = (view.peers(), view.plan_facts().stage_offers);
     let each = state.members.iter().map(|(&node, member)| {
         let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
         let offer = view.offer_of(node, peer);

@@ -18,7 +18,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_gossip::PeerView;
-use coel_store::{Extensions, Member, NodeId, Placement, Precision, Replica, State};
+use coel_store::internal::MeshState;
+use coel_store::{Member, NodeId, Placement, Precision, Replica};
 use serde::Serialize;
 use serde_json::json;
 
@@ -28,7 +29,6 @@ use crate::budget::Offer;
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
 use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
-use crate::placement::model_to_serve;
 use coel_api::service::{Audience, Overview, Readiness};
 
 /// Once homes have chosen so many experts for each that a layer has, their choices count, and before that those of the import's text.
@@ -75,19 +75,18 @@ pub struct Machine {
 pub struct Facts {
     /// The node that speaks.
     pub node: NodeId,
-    pub state: Arc<State>,
+    pub state: Arc<MeshState>,
     pub leader: Option<NodeId>,
     pub readiness: Readiness,
     pub warnings: Vec<String>,
     pub machines: BTreeMap<NodeId, Machine>,
     pub details: PlacementDetails,
-    pub extensions: Arc<Extensions>,
     pub deployment: DeploymentStatus,
 }
 
 /// Puts the overview together. `experts` are the parts that [`experts`] gives.
 pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview {
-    let Facts { node, state, leader, readiness, warnings, machines, details, extensions, deployment } = facts;
+    let Facts { node, state, leader, readiness, warnings, machines, details, deployment } = facts;
     let mut overview = experts;
     let health = json!({
         "self": node,
@@ -96,7 +95,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
         "replicas_wanted": details.replicas_wanted,
         "precision_frozen": details.precision_frozen,
     });
-    overview.put("moves", Audience::Anyone, &moves(extensions, &BTreeMap::new()));
+    overview.put("moves", Audience::Anyone, &moves(state, &BTreeMap::new()));
     overview.put("health", Audience::Anyone, &health);
     let mut nameless = deployment.clone();
     let mut devices = BTreeMap::new();
@@ -108,10 +107,10 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
     let labels = history.labels(state);
     let words = json!({
         "devices": devices,
-        "model": model_to_serve(state).map(|(_, model)| &model.name),
+        "model": state.default_model().map(|(_, model)| &model.name),
         "names": labels,
         "warnings": warnings,
-        "moves": moves(extensions, &labels),
+        "moves": moves(state, &labels),
         "waiting_for": (!readiness.ready).then(|| readiness.to_string()),
     });
     overview.put("words", Audience::KeyHolders, &words);
@@ -131,9 +130,9 @@ pub(super) fn put_models(overview: &mut Overview, all: &[ModelSummary], importin
 }
 
 /// The parts about experts. They are long, and follow from the log and from what the nodes said of experts alone.
-pub fn experts(state: &State, said: &BTreeMap<NodeId, ExpertStats>) -> Overview {
-    let (mut overview, model) = (Overview::default(), model_to_serve(state));
-    for (layer, rows) in state.placement.iter().flat_map(|placement| layers(placement, &state.members, said)) {
+pub fn experts(state: &MeshState, said: &BTreeMap<NodeId, ExpertStats>) -> Overview {
+    let (mut overview, model) = (Overview::default(), state.default_model());
+    for (layer, rows) in state.placement().into_iter().flat_map(|placement| layers(placement, &state.members, said)) {
         let count = rows.values().next().map_or(0, String::len);
         let counted = model.and_then(|(_, model)| model.popularity.get(usize::from(layer)));
         overview.put(format!("layer/{layer}"), Audience::Anyone, &rows);
@@ -142,8 +141,12 @@ pub fn experts(state: &State, said: &BTreeMap<NodeId, ExpertStats>) -> Overview 
     overview
 }
 
-fn moves(extensions: &Extensions, names: &BTreeMap<NodeId, String>) -> Vec<serde_json::Value> {
-    let each = extensions.moves.iter().map(|one| MoveStatus::new(one, |node| names.get(&node).map(String::as_str)));
+fn moves(state: &MeshState, names: &BTreeMap<NodeId, String>) -> Vec<serde_json::Value> {
+    let each = state
+        .default_record()
+        .moves
+        .iter()
+        .map(|one| MoveStatus::new(one, |node| names.get(&node).map(String::as_str)));
     each.map(|one| json!({ "at_ms": one.at_ms, "cause": one.cause, "text": one.text })).collect()
 }
 
@@ -235,6 +238,8 @@ mod tests {
     use serde_json::Value;
 
     use super::super::history::Seen;
+    use coel_store::internal::ModelRecord;
+
     use super::*;
 
     const A: NodeId = NodeId(1);
@@ -263,18 +268,20 @@ mod tests {
         let model = ModelId([7; 32]);
         let placement = Placement { epoch: Epoch(4), model, replicas: replicas.into(), trunk_ready: BTreeSet::new() };
         let popularity = vec![vec![], vec![], vec![], vec![30, 10]];
-        let state = State {
-            members: [(A, member("desk")), (B, member("attic"))].into(),
-            models: [(model, Model { name: "tiny".into(), popularity, ..Model::default() })].into(),
-            placement: Some(placement),
-            ..State::default()
-        };
+        let registration = Arc::new(Model { name: "tiny".into(), popularity, ..Model::default() });
+        let mut record = ModelRecord { registration, placement: Some(placement), ..ModelRecord::default() };
         let ledger = Ledger { trunk_bytes: 300, expert_bytes: 200, ..Ledger::default() };
         let stats = NodeStats { ledger: Some(ledger), round_trip_us: [(B, 1234)].into(), ..NodeStats::default() };
         let waiting = "the disk of /home/anna is full";
-        let (mut extensions, mut shed) = (Extensions::default(), Move::new(B, Cause::MemoryPressure));
+        let mut shed = Move::new(B, Cause::MemoryPressure);
         shed.handed.insert(A, 212);
-        extensions.moves.push_back(shed);
+        record.moves.push_back(shed);
+        let state = MeshState {
+            members: [(A, member("desk")), (B, member("attic"))].into(),
+            models: [(model, Arc::new(record))].into(),
+            default: Some(model),
+            ..MeshState::default()
+        };
         let busy = NodeAllowance {
             node: A,
             name: "desk".into(),
@@ -290,7 +297,7 @@ mod tests {
         Facts {
             deployment: serde_json::from_value(json!({"stages": [hop], "route": [hop], "pending": pending})).unwrap(),
             details: PlacementDetails { allowances: vec![busy], ..PlacementDetails::default() },
-            extensions: Arc::new(extensions),
+
             node: A,
             state: Arc::new(state),
             leader: Some(A),

@@ -22,7 +22,6 @@ use crate::deployment::{Deployment, Deployments};
 use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, now_ms, questions};
 use crate::monitor::status::total_ledger;
-use crate::placement::model_to_serve;
 
 /// Longest answer: two bytes for each of 500 experts in a thousand layers.
 const BYTES_MAX: usize = 1 << 20;
@@ -176,7 +175,7 @@ async fn serve_from(
 
 /// The stats of this node, and of each member that answers in time.
 pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
-    let model = model_to_serve(&own.view.state()).map(|(id, _)| id.0);
+    let model = own.view.mesh().default.map(|id| id.0);
     let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
     let answers = questions::ask(&own.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
     let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));

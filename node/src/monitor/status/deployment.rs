@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use coel_pipeline::{Hop, Route};
-use coel_store::{Deployment, ModelId, NodeId, Precision, Slot, Split, Stages, State};
+use coel_store::internal::MeshState;
+use coel_store::{Deployment, ModelId, NodeId, Precision, Slot, Split, Stages};
 use serde::{Deserialize, Serialize};
 
 use crate::budget::StageOffer;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::stages;
 use crate::mesh::MeshView;
-use crate::placement::model_to_serve;
 
 /// The deployment of the served model, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,7 +123,7 @@ pub struct PendingStatus {
 
 /// What a [`DeploymentStatus`] is made from.
 struct Facts<'a> {
-    state: &'a State,
+    state: &'a MeshState,
     deployment: &'a Deployment,
     devices: &'a BTreeMap<NodeId, Arc<StageOffer>>,
     /// Members that have no room for the whole trunk.
@@ -134,13 +134,13 @@ struct Facts<'a> {
 impl DeploymentStatus {
     /// The deployment as this node sees it now.
     pub(crate) fn of(view: &MeshView, loaded: &Loaded) -> Self {
-        let (state, context) = (view.state(), view.context());
-        let split = context.extensions.split;
-        let Some((model, _)) = model_to_serve(&state) else { return Self { split, ..Self::default() } };
+        let (state, facts) = (view.mesh(), view.plan_facts());
+        let split = facts.state.settings.split;
+        let Some(model) = state.default else { return Self { split, ..Self::default() } };
         let facts = Facts {
             state: &state,
-            deployment: context.extensions.deployment(model),
-            devices: &context.stage_offers,
+            deployment: facts.state.deployment(model),
+            devices: &facts.stage_offers,
             too_small: view.too_small_for_trunk(),
             down: view.down(),
         };
@@ -242,7 +242,7 @@ mod tests {
     /// The status of a mesh of nodes 1 to 5. Node 3 is down, node 4 is small, and node 5 only stores weights.
     fn status(deployment: &Deployment) -> DeploymentStatus {
         let member = |id| (NodeId(id), Member { name: format!("n{id}"), ..Member::default() });
-        let state = State { members: (1..=5).map(member).collect(), ..State::default() };
+        let state = MeshState { members: (1..=5).map(member).collect(), ..MeshState::default() };
         let devices = (1..=4).map(|id| (NodeId(id), Arc::default())).collect();
         let (too_small, down) = ([NodeId(4)].into(), [NodeId(3)].into());
         Facts { state: &state, deployment, devices: &devices, too_small, down }.status(None)

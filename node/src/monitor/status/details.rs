@@ -4,14 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{Cause, Extensions, NodeId, Slot};
+use coel_store::internal::MeshState;
+use coel_store::internal::ModelRecord;
+use coel_store::{Cause, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveStatus, budget_bytes};
 use crate::base::ids;
 use crate::config::Size;
 use crate::mesh::MeshView;
-use crate::placement::model_to_serve;
 
 /// The settings, load and history behind the placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +37,7 @@ pub struct PlacementDetails {
 impl Default for PlacementDetails {
     fn default() -> Self {
         Self {
-            replicas_wanted: Extensions::default().replicas(),
+            replicas_wanted: MeshState::default().settings.replicas(),
             precision_frozen: false,
             allowances: Vec::new(),
             moves: Vec::new(),
@@ -90,23 +91,23 @@ impl NodeAllowance {
 impl PlacementDetails {
     /// The details as this node sees them now.
     pub(crate) fn of(view: &MeshView) -> Self {
-        let (state, context, peers, down) = (view.state(), view.context(), view.peers(), view.down());
-        let extensions = &context.extensions;
-        let served = model_to_serve(&state).map(|(id, _)| id);
-        let stages = served.map(|model| &extensions.deployment(model).stages);
+        let (state, facts, peers, down) = (view.mesh(), view.plan_facts(), view.peers(), view.down());
+
+        let served = state.default;
+        let stages = served.map(|model| &state.deployment(model).stages);
         let members = state.members.iter().filter(|(node, _)| !down.contains(node));
         let allowances = members.filter_map(|(&node, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
             let has_stage = |device| stages.is_some_and(|stages| stages.contains_key(&Slot::new(node, device)));
-            let budget = budget_bytes(&*view.offer_of(node, peer)?, context.stage_offers.get(&node), has_stage);
-            let allowance = context.allowances.get(&node).copied().unwrap_or_default();
+            let budget = budget_bytes(&*view.offer_of(node, peer)?, facts.stage_offers.get(&node), has_stage);
+            let allowance = facts.allowances.get(&node).copied().unwrap_or_default();
             let memory_bytes = allowance.memory_bytes.map_or(budget, |bytes| bytes.min(budget));
             Some(NodeAllowance {
                 node,
                 name: member.name.clone(),
                 memory_budget_bytes: budget,
                 memory_bytes,
-                memory_pressure: memory_bytes < budget && has_shed_memory(extensions, node),
+                memory_pressure: memory_bytes < budget && has_shed_memory(state.default_record(), node),
                 busy: allowance.busy,
                 critical: allowance.critical,
             })
@@ -114,16 +115,12 @@ impl PlacementDetails {
         let labels = state.labels();
         let name_of = |node| labels.get(node);
         Self {
-            replicas_wanted: extensions.replicas(),
-            precision_frozen: served.is_some_and(|model| extensions.frozen_for(model).is_some()),
+            replicas_wanted: state.settings.replicas(),
+            precision_frozen: served.is_some_and(|model| state.record(model).precision.frozen.is_some()),
             allowances: allowances.collect(),
             source_type: served.and_then(|model| Some(view.model_meta(model)?.sizes.spec().quantization()?.to_owned())),
-            moves: extensions.moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
-            move_totals: extensions
-                .move_totals
-                .iter()
-                .map(|(cause, total)| (cause.name().to_owned(), *total))
-                .collect(),
+            moves: state.default_record().moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
+            move_totals: state.move_totals.iter().map(|(cause, total)| (cause.name().to_owned(), *total)).collect(),
         }
     }
 
@@ -133,8 +130,8 @@ impl PlacementDetails {
 }
 
 /// Whether a node has shed experts for memory pressure and not taken them back.
-fn has_shed_memory(extensions: &Extensions, node: NodeId) -> bool {
-    let mut causes = extensions.moves.iter().filter(|one| one.node == node).map(|one| one.cause);
+fn has_shed_memory(record: &ModelRecord, node: NodeId) -> bool {
+    let mut causes = record.moves.iter().filter(|one| one.node == node).map(|one| one.cause);
     causes.rfind(|cause| matches!(cause, Cause::MemoryPressure | Cause::LoadEnded)) == Some(Cause::MemoryPressure)
 }
 
@@ -166,12 +163,12 @@ mod tests {
 
     #[test]
     fn memory_pressure_lasts_until_the_node_takes_experts_back() {
-        let mut extensions = Extensions::default();
+        let mut record = ModelRecord::default();
         let moves =
             [(2, Cause::MemoryPressure), (1, Cause::MemoryPressure), (1, Cause::Traffic), (1, Cause::LoadEnded)];
         let after_each = moves.map(|(node, cause)| {
-            extensions.moves.push_back(coel_store::Move::new(NodeId(node), cause));
-            has_shed_memory(&extensions, NodeId(1))
+            record.moves.push_back(coel_store::Move::new(NodeId(node), cause));
+            has_shed_memory(&record, NodeId(1))
         });
         assert_eq!(after_each, [false, true, true, false]);
     }

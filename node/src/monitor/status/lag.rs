@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coel_gossip::Liveness;
 use coel_gossip::membership::overlay::FULL_MAX;
-use coel_store::State;
+use coel_store::internal::MeshState;
 
 use crate::base::ids;
 use crate::mesh::advert::{has_lost_log, log_of};
@@ -22,7 +22,7 @@ struct Position<'a> {
 }
 
 /// One warning for each lagging member, this node included. Members that are down, diverged, restored or on another release are left out.
-pub(super) fn lagging(view: &MeshView, state: &State) -> Vec<String> {
+pub(super) fn lagging(view: &MeshView, state: &MeshState) -> Vec<String> {
     let (log, peers) = (view.log(), view.peers());
     let other_releases = view.other_releases();
     let (voters, parted) = (log.voters().borrow().clone(), log.parted().borrow().clone());

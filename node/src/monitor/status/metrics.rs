@@ -8,12 +8,11 @@ use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::MeshView;
-use crate::placement::model_to_serve;
 
 /// Updates the metrics of a node with any number of models. `budget_bytes` is its whole memory budget.
 pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, budget_bytes: u64) {
     let (default, all) = (deployments.default(), deployments.all());
-    let (view, state) = (&default.view, default.view.state());
+    let (view, state) = (&default.view, default.view.mesh());
     let budget_bytes = deployments.granted().map_or(budget_bytes, |limits| limits.memory_bytes);
     metrics.epoch.set(state.epoch().0 as i64);
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
@@ -87,9 +86,9 @@ fn update_placement(view: &MeshView, metrics: &Metrics) {
     }
     replicas_wanted.set(details.replicas_wanted as i64);
     frozen.set(details.precision_frozen.into());
-    let extensions = view.extensions();
-    metrics.note_moves(&extensions.move_totals);
-    let deployment = model_to_serve(&view.state()).map(|(model, _)| extensions.deployment(model));
+    let state = view.mesh();
+    metrics.note_moves(&state.move_totals);
+    let deployment = view.mesh().default.map(|model| state.deployment(model));
     metrics.stages.set(deployment.map_or(0, |deployment| deployment.stages.len() as i64));
     metrics.layout_pending.set(deployment.is_some_and(|deployment| deployment.pending.is_some()).into());
 }

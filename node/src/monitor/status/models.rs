@@ -2,11 +2,11 @@
 
 use coel_api::service::ModelInfo;
 use coel_model::serve::ledger::Ledger;
-use coel_store::{ModelId, Replicated};
+use coel_store::ModelId;
+use coel_store::internal::state_hash;
 use serde::{Deserialize, Serialize};
 
 use super::devices::{sum_ledgers, total_ledger};
-use super::report::state_hash;
 use super::{FullStatus, ModelState, ModelSummary, StatusView};
 use crate::deployment::{Deployment, Deployments};
 
@@ -32,15 +32,15 @@ impl StatusView {
     /// The document that `coel status` shows for `selected`.
     pub(crate) fn full_for(&self, deployments: &Deployments, selected: &Deployment) -> FullStatus {
         let mut status = self.scoped(selected).full();
-        let Replicated { state, extensions, .. } = deployments.view().log().replicated().borrow().clone();
-        let info = |id: &ModelId| Some(ModelInfo { id: id.to_string(), name: state.models.get(id)?.name.clone() });
+        let state = deployments.view().mesh();
+        let info = |id: &ModelId| Some(ModelInfo { id: id.to_string(), name: state.registration(*id)?.name.clone() });
         let (base, extra) = (&mut status.base, &mut status.extra);
         (base.applied, base.state_hash) = (state.applied.index, state_hash(&state));
         base.models = state.models.keys().filter_map(info).collect();
         extra.selected_model = selected.model.as_ref().and_then(info);
         extra.model_details = deployments.summaries();
         let labels = state.labels();
-        for (id, removed) in &extensions.removed {
+        for (id, removed) in &state.removed {
             let awaited = state.members.keys().filter(|node| removed.awaits(**node));
             let waiting_for = awaited.map(|node| labels.of(*node)).collect();
             extra.removals.push(RemovalStatus { id: id.to_string(), name: removed.name.clone(), waiting_for });

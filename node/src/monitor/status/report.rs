@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_gossip::{Liveness, Path, PeerView};
-use coel_store::{Blobs, Member, NodeId, Placement, State, cbor};
+use coel_store::internal::{MeshState, state_hash};
+use coel_store::{Blobs, Member, NodeId, Placement};
 
 use super::devices::{budget_bytes, devices, total_ledger};
 use super::paging::StagedNode;
@@ -105,9 +106,9 @@ impl StatusView {
     }
 
     fn released(&self, deployment: &DeploymentStatus) -> Status {
-        let (log, state) = (self.view.log(), self.view.state());
+        let (log, state) = (self.view.log(), self.view.mesh());
         let readiness = self.readiness.now();
-        let placement = state.placement.as_ref();
+        let placement = state.placement();
         let leader_report = self.readiness.leader_report();
         let held = self.loaded.held();
         let live = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
@@ -116,7 +117,7 @@ impl StatusView {
             false => deployment.replicas_min(),
         };
         let info = |id: &coel_store::ModelId| {
-            state.models.get(id).map(|model| ModelInfo { id: id.to_string(), name: model.name.clone() })
+            state.registration(*id).map(|model| ModelInfo { id: id.to_string(), name: model.name.clone() })
         };
         let table = placement.into_iter().flat_map(|placement| &placement.replicas).map(|(&expert, nodes)| {
             let replicas = nodes.iter().map(|(&node, replica)| ReplicaStatus {
@@ -143,13 +144,13 @@ impl StatusView {
             flips_last_hour: self.metrics.flips.get().cast_unsigned(),
             models: state.models.keys().filter_map(info).collect(),
             model: placement.and_then(|placement| info(&placement.model)),
-            precisions: state.precisions,
-            preference: state.preference,
+            precisions: state.precision().bounds,
+            preference: state.precision().preference,
             coverage: readiness.coverage,
             replicas_min: live.into_values().min().unwrap_or_else(|| placement.map_or(0, dense_replicas)),
             planner: leader_report.problem,
             awaited: leader_report.awaited.into_iter().collect(),
-            warnings: self.warnings(&state),
+            warnings: self.warnings_at(&state),
             importing: self.readiness.imports.progress(),
             readiness,
             nodes: self.members(&state, deployment),
@@ -159,7 +160,7 @@ impl StatusView {
     }
 
     /// What is wrong or could go wrong next, and what a person can do about it.
-    pub fn warnings(&self, state: &State) -> Vec<String> {
+    pub(crate) fn warnings_at(&self, state: &MeshState) -> Vec<String> {
         let log = self.view.log();
         let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|said| !said.is_empty());
         let fault = log.fault().map(|why| {
@@ -194,16 +195,16 @@ impl StatusView {
             .collect()
     }
 
-    fn members(&self, state: &State, deployment: &DeploymentStatus) -> Vec<NodeStatus> {
+    fn members(&self, state: &MeshState, deployment: &DeploymentStatus) -> Vec<NodeStatus> {
         let (peers, voters) = (self.view.peers(), self.view.log().settled_voters());
-        let placement = state.placement.as_ref();
+        let placement = state.placement();
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
-        let (other_releases, context) = (self.view.other_releases(), self.view.context());
+        let (other_releases, facts) = (self.view.other_releases(), self.view.plan_facts());
         let each = state.members.iter().map(|(&node_id, member)| {
             let view = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let allowed_bytes = context.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
+            let allowed_bytes = facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
             let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
-            let (offer, devices) = (self.view.offer_of(node_id, view), context.stage_offers.get(&node_id));
+            let (offer, devices) = (self.view.offer_of(node_id, view), facts.stage_offers.get(&node_id));
             status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
             if !deployment.stages.is_empty() {
                 status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
@@ -292,7 +293,7 @@ impl StatusView {
 
     fn relay(&self, path: Path) -> Option<String> {
         let Path::Relayed(relay) = path else { return None };
-        let state = self.view.state();
+        let state = self.view.mesh();
         let member = relay.and_then(|relay| state.node_of(&ids::peer_key(relay)));
         Some(member.map_or("another member".into(), |node| state.labels().of(node)))
     }
@@ -319,10 +320,4 @@ impl StatusView {
             answers_waiting: metrics.answers_waiting.get().cast_unsigned(),
         }
     }
-}
-
-/// Equal states encode to equal bytes.
-pub(super) fn state_hash(state: &State) -> String {
-    let encoded = cbor::to_vec(state).expect("the state is plain data");
-    blake3::hash(&encoded).to_hex().to_string()
 }

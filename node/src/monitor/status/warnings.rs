@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coel_store::{FullDisk, NodeId, NodeLabels, State};
+use coel_store::internal::MeshState;
+use coel_store::{FullDisk, NodeId, NodeLabels};
 
 use crate::mesh::Quorum;
 use crate::mesh::standing::A_PERSON_DECIDES;
@@ -12,7 +13,7 @@ use coel_transfer::watch::Distrusted;
 /// Warnings about a mesh in `state`, the most urgent first. `copied`: members of which two processes run; `parted`: members whose log is
 /// another one than this node's.
 pub(super) fn warnings(
-    state: &State,
+    state: &MeshState,
     quorum: &Quorum,
     copied: BTreeSet<NodeId>,
     parted: BTreeSet<NodeId>,
@@ -123,14 +124,14 @@ mod tests {
 
     use super::*;
 
-    fn mesh(members: u64) -> State {
+    fn mesh(members: u64) -> MeshState {
         let member = |id: u64| Member {
             peer: Peer(vec![id as u8]),
             name: format!("node-{id}"),
             addresses: Vec::new(),
             ..Member::default()
         };
-        State { members: (1..=members).map(|id| (NodeId(id), member(id))).collect(), ..State::default() }
+        MeshState { members: (1..=members).map(|id| (NodeId(id), member(id))).collect(), ..MeshState::default() }
     }
 
     fn quorum(voters: u64, up: &[u64]) -> Quorum {
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(state: &State, quorum: &Quorum, expected: &[&str]) {
+    fn check(state: &MeshState, quorum: &Quorum, expected: &[&str]) {
         let found = warnings(state, quorum, BTreeSet::new(), BTreeSet::new());
         assert_eq!(found.len(), expected.len(), "{found:?}");
         for (warning, part) in found.iter().zip(expected) {
@@ -196,6 +197,6 @@ mod tests {
     fn members_that_have_not_followed_are_named() {
         let info = MemberInfo { peer: Peer(vec![9]), name: "cellar".into(), addresses: Vec::new() };
         let former = FormerMesh { mesh: MeshId([1; 16]), members: BTreeMap::from([(NodeId(2), info)]) };
-        check(&State { former: vec![former], ..mesh(1) }, &quorum(1, &[1]), &["recovered without cellar"]);
+        check(&MeshState { former: vec![former], ..mesh(1) }, &quorum(1, &[1]), &["recovered without cellar"]);
     }
 }

@@ -22,7 +22,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// A member's log, opened to begin a new mesh from it. The node must not run.
-pub(crate) struct Recovery {
+pub struct Recovery {
     dir: PathBuf,
     disk: Disk,
     survivor: Survivor,

@@ -20,6 +20,24 @@ pub(crate) trait View: Any + Send + Sync {
     fn has_readers(&self) -> bool;
 }
 
+/// One model's part of the state. Its readers see `applied` advance, but are not woken for that alone.
+struct Part(Option<ModelId>, watch::Sender<Arc<MeshState>>);
+
+impl View for Part {
+    fn new(state: &MeshState, model: Option<ModelId>) -> Self {
+        Self(model, watch::Sender::new(Arc::new(state.only(model))))
+    }
+
+    fn publish(&self, state: &MeshState) {
+        let next = Arc::new(state.only(self.0));
+        self.1.send_if_modified(|known| !std::mem::replace(known, next).is_same(known));
+    }
+
+    fn has_readers(&self) -> bool {
+        !self.1.is_closed()
+    }
+}
+
 struct Views {
     /// What a new view starts from.
     latest: Arc<MeshState>,
@@ -82,6 +100,13 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
+    /// The part of `model`, or the whole. The receiver has not seen the present value yet.
+    pub fn part(&self, model: Option<ModelId>) -> watch::Receiver<Arc<MeshState>> {
+        let mut receiver = model.map_or_else(|| self.state.clone(), |_| self.view::<Part>(model).1.subscribe());
+        receiver.mark_changed();
+        receiver
+    }
+
     /// The view of `model`, or of the whole. It is kept current until the log stops.
     pub fn view<V: View>(&self, model: Option<ModelId>) -> Arc<V> {
         let Some(views) = self.views.upgrade() else { return Arc::new(V::new(&self.state.borrow(), model)) };

@@ -3,7 +3,7 @@ use coel_store::{BlobEntry, ExpertId, Manifest, Member, Model, ModelId, PartEntr
 use coel_weights::config::ModelSpec;
 
 use super::*;
-use crate::{Liveness, MemberFacts};
+use crate::{Liveness, MemberFacts, MeshContext, MeshFacts};
 use Precision::{Exact, Q4, Q8};
 
 const MIB: u64 = 1 << 20;
@@ -124,7 +124,7 @@ fn own_trunk(facts: &MeshFacts, gone: &[u64]) -> Precision {
 }
 
 fn own_trunk_in(context: &MeshContext, facts: &MeshFacts, gone: &[u64]) -> Precision {
-    let limits = limits_of(facts.offer(NodeId(1)).unwrap(), Some(Bounds::AUTO));
+    let limits = limits_of(facts.plain().offer(NodeId(1)).unwrap(), Some(Bounds::AUTO));
     facts.trunk_precision_in(context, &limits, &gone.iter().copied().map(NodeId).collect()).unwrap()
 }
 

@@ -24,7 +24,7 @@ fn a_mesh_with_one_model_is_left_alone_even_if_that_does_not_fit() {
     let mut mesh = Mesh::with([holding(0.1, SMALL, Q4); 2], &[SMALL]);
     mesh.demand(1, A).waiting = 1;
     mesh.node(2).liveness = Liveness::Down;
-    assert_eq!(mesh.planner.step(&mesh.facts, mesh.now + Duration::from_secs(999)), Step::default());
+    assert_eq!(mesh.planner.decide(&mesh.facts, mesh.now + Duration::from_secs(999)), Step::default());
 }
 
 #[test]
@@ -46,17 +46,19 @@ fn a_small_model_sits_whole_on_a_node_while_a_large_one_spans_the_mesh() {
 fn a_new_model_is_loaded_only_if_it_costs_the_others_nothing() {
     let mut mesh = Mesh::with([holding(6.0, SMALL, Exact); 3], &[SMALL]);
     mesh.place(A);
-    let placed = mesh.facts.state.placement.clone();
+    let placed = mesh.facts.state.placement().cloned();
     mesh.register(DENSE);
     assert_eq!((mesh.settle(), mesh.nodes_of(A), mesh.nodes_of(B)), (vec!["loading b".into()], vec![1, 2, 3], vec![1]));
     mesh.place(A);
-    assert_eq!(mesh.facts.state.placement, placed);
+    assert_eq!(mesh.facts.state.placement().cloned(), placed);
 
     let mut mesh = Mesh::with([holding(1.1, SMALL, Exact)], &[SMALL]);
     mesh.place(A);
     mesh.register(TINY);
     assert!(
-        mesh.settle()[0].contains("first request") && mesh.loaded() == [A] && mesh.facts.extensions.wishes.is_empty()
+        mesh.settle()[0].contains("first request")
+            && mesh.loaded() == [A]
+            && mesh.facts.state.models.values().all(|it| it.wish.is_none())
     );
     assert_eq!(mesh.request(1, B), ["loading b"], "a request may take the memory of a KV cache");
 }
@@ -226,7 +228,7 @@ fn a_refusal_has_the_bytes_needed_and_available() {
 
     (3..=4).for_each(|id| mesh.start(id, holding(0.9, DENSE, Q4)));
     assert_eq!(mesh.facts.can_add("big", &sizes), Ok(()));
-    mesh.extensions().split = Split::Experts;
+    mesh.state().settings.split = Split::Experts;
     let short = shortage(mesh.facts.can_add("big", &sizes));
     assert!(short.needed_bytes > short.available_bytes && short.to_string().contains("--split auto"), "{short}");
     mesh.node(4).liveness = Liveness::Down;

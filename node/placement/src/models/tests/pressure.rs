@@ -53,7 +53,7 @@ fn a_copy_is_not_spare_before_another_serves() {
     assert_eq!(mesh.settle(), ["withdrew a copy of a because node-1 is short of memory"]);
     press(&mut mesh, 1, 100);
     assert_eq!(mesh.residency()[&A].shares, None);
-    assert_eq!(mesh.planner.step(&mesh.facts, mesh.now), Step::default());
+    assert_eq!(mesh.planner.decide(&mesh.facts, mesh.now), Step::default());
 }
 
 #[test]

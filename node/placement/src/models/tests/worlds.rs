@@ -27,7 +27,7 @@ fn random_mesh(seed: u64) -> (Mesh, StdRng) {
     let mut random = StdRng::seed_from_u64(seed);
     let nodes: Vec<_> = (0..random.random_range(1..5)).map(|_| random_node(&mut random)).collect();
     let mut mesh = Mesh::new(nodes);
-    mesh.extensions().split = [Split::Auto, Split::Auto, Split::Layers, Split::Experts][random.random_range(0..4)];
+    mesh.state().settings.split = [Split::Auto, Split::Auto, Split::Layers, Split::Experts][random.random_range(0..4)];
     for index in 1..=random.random_range(2..5) {
         mesh.register(SHAPES[random.random_range(0..SHAPES.len())]);
         for node in

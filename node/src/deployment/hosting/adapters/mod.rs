@@ -33,7 +33,6 @@ use tokio::time::timeout;
 
 use super::HostingHandles;
 use crate::catalog::registry::ModelMeta;
-use crate::placement::model_to_serve;
 use cache::Cache;
 pub use registry::{AdapterStatus, VersionStatus};
 pub(crate) use registry::{Published, Registry};
@@ -119,12 +118,12 @@ impl Adapters {
         let unavailable = |why: &str| AdapterError::Unavailable(why.into());
         let starting = || unavailable("this node does not know the mesh's model yet; try again in a moment");
         let node = self.0.node.borrow().upgrade().ok_or_else(starting)?;
-        let state = node.view.state();
-        if !node.view.is_caught_up(&state) {
+        let state = node.view.mesh();
+        if !node.view.is_member(&state) {
             return Err(starting());
         }
         let no_model = || unavailable("the mesh has no model; import one with `coel model import DIR`");
-        let (model, _) = model_to_serve(&state).ok_or_else(no_model)?;
+        let model = state.default.ok_or_else(no_model)?;
         let meta: Arc<ModelMeta> = node.registry.get(model).ok_or_else(starting)?;
         Ok(Registry { node, meta, adapters: self.clone() })
     }

@@ -92,13 +92,13 @@ pub(crate) struct Published {
 impl Registry {
     /// The versions of each adapter in the log.
     pub(super) fn catalog(&self) -> BTreeMap<String, Vec<AdapterVersion>> {
-        self.node.view.extensions().deployment(self.meta.id).adapters.clone()
+        self.node.view.mesh().deployment(self.meta.id).adapters.clone()
     }
 
     /// Every version in the log by its id, whatever its model.
     pub(super) fn listed(&self) -> BTreeMap<BlobId, AdapterVersion> {
-        let extensions = self.node.view.extensions();
-        let versions = extensions.deployments.values().flat_map(|deployment| deployment.adapters.values().flatten());
+        let state = self.node.view.mesh();
+        let versions = state.deployments().flat_map(|deployment| deployment.adapters.values().flatten());
         versions.map(|version| (version.manifest, *version)).collect()
     }
 
@@ -111,12 +111,12 @@ impl Registry {
     }
 
     pub(super) fn node_name(&self) -> String {
-        format!("node {}", self.node.view.state().labels().of(self.node.view.node()))
+        format!("node {}", self.node.view.mesh().labels().of(self.node.view.node()))
     }
 
     fn models(&self) -> Vec<ModelInfo> {
-        let state = self.node.view.state();
-        state.models.iter().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
+        let state = self.node.view.mesh();
+        state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
     }
 
     fn info(&self, name: &str, versions: Vec<AdapterVersion>) -> AdapterInfo {
@@ -218,7 +218,7 @@ impl Registry {
         let patience = COPY_TIMEOUT + Duration::from_secs(manifest.bytes() / COPY_BYTES_PER_SECOND);
         let is_sole = !self.until_copied(&[id], patience).await.is_empty();
         let mut published = self.outcome(name, current).await?;
-        if is_sole && self.node.view.state().members.len() > 1 {
+        if is_sole && self.node.view.mesh().members.len() > 1 {
             published.warnings.push(
                 "no other node has a copy yet; they fetch one when they are up and their --disk has room".to_owned(),
             );
@@ -287,7 +287,7 @@ impl Registry {
     /// a change wherever it goes.
     async fn until_peers_applied(&self) {
         let view = &self.node.view;
-        let (index, mut peers) = (view.state().applied.index, view.gossip().peers());
+        let (index, mut peers) = (view.mesh().applied.index, view.gossip().peers());
         let is_behind = |peer: &PeerView| {
             peer.liveness == Liveness::Up && log_of(peer).is_some_and(|(_, _, progress)| progress.applied.index < index)
         };
@@ -302,7 +302,7 @@ impl Registry {
     ) -> Result<Option<AdapterVersion>, String> {
         let (view, model, deadline) = (&self.node.view, self.meta.id, Instant::now() + PROPOSE_DEADLINE);
         view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
-        let mut extensions = view.log().extensions();
+        let mut state = view.watch_mesh();
         loop {
             let expect = self.catalog().remove(name).unwrap_or_default();
             let versions = change(&expect)?;
@@ -314,8 +314,8 @@ impl Registry {
                 Err(error @ UpdateError::Refused(UpdateRefusal::AdapterChanged(_))) => Some(error),
                 Err(error) => return Err(error.to_string()),
             };
-            let differs = extensions
-                .wait_for(|now| now.deployment(model).adapters.get(name).map_or(&[][..], Vec::as_slice) != expect);
+            let differs =
+                state.wait_for(|now| now.deployment(model).adapters.get(name).map_or(&[][..], Vec::as_slice) != expect);
             let has_changed = matches!(timeout_at(deadline, differs).await, Ok(Ok(_)));
             match refusal {
                 None => {

@@ -29,9 +29,9 @@ impl Adapters {
     /// Follows the log until the node stops.
     pub(in crate::deployment::hosting) async fn follow(&self, node: &HostingHandles) -> Infallible {
         // The log has probably not caught up yet, so it still lists what was removed while this node was down.
-        let (extensions, blobs) = (node.view.extensions(), node.blobs.clone());
+        let (state, blobs) = (node.view.mesh(), node.blobs.clone());
         let stored = run_blocking(move || {
-            let versions = extensions.deployments.values().flat_map(|model| model.adapters.values().flatten());
+            let versions = state.deployments().flat_map(|model| model.adapters.values().flatten());
             let stored = versions.filter_map(|one| Some((one.manifest, stored_manifest(&blobs, one.manifest)?)));
             stored.collect::<Vec<_>>()
         })
@@ -59,7 +59,7 @@ impl Adapters {
                 sleep(PERIOD).await;
                 continue;
             };
-            let (mut changes, before) = (registry.node.view.log().extensions(), registry.catalog());
+            let (mut changes, before) = (registry.node.view.watch_mesh(), registry.catalog());
             let fault = registry.copy_all(&before).await.err();
             if let Some(error) = fault.as_ref().filter(|_| fault != logged) {
                 warn!(error, "cannot copy an adapter to this node; retrying");

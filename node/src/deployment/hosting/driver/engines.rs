@@ -219,7 +219,7 @@ impl Driver {
     }
 
     pub(super) async fn fetch_trunk(&self, Hosted { meta, role, trunk, .. }: &Hosted) -> Result<(), Stop> {
-        let (parts, state) = (trunk_parts(meta, role, *trunk), self.node.view.state());
+        let (parts, state) = (trunk_parts(meta, role, *trunk), self.node.view.mesh());
         let each: Vec<_> = parts.iter().map(|part| self.node.hold(part, &state, meta)).collect();
         Ok(self
             .interruptible(stream::iter(each).buffer_unordered(self.node.fetches_max()).try_collect::<()>())
@@ -246,7 +246,7 @@ impl Driver {
 
     async fn read_trunk(&self, model: &Hosted) -> Result<(), Stop> {
         let (node, Hosted { meta, engine, role, trunk: precision, .. }) = (&self.node, model);
-        let (bytes, state) = (model.sizes.trunk_bytes(*precision), node.view.state());
+        let (bytes, state) = (model.sizes.trunk_bytes(*precision), node.view.mesh());
         let mut reserved = node.loaded.reservations().take_anyway(bytes);
         // Parts arrive while others are read. On a nearly full disk, each has to make room for the next.
         let ahead = async { if node.disk_is_tight(bytes) { Ok(()) } else { self.fetch_trunk(model).await } };
@@ -264,7 +264,7 @@ impl Driver {
         }
         engine.load_trunk(trunk).await.map_err(|error| engine_fault(engine.device(), error))?;
         run_blocking(trim_heap).await;
-        let name = state.models.get(&meta.id).map(|model| model.name.as_str());
+        let name = state.registration(meta.id).map(|model| model.name.as_str());
         info!(model = name, device = engine.class(), trunk = %Size(bytes), %precision, "trunk loaded");
         Ok(())
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::engine::EngineError;
 use coel_model::weights::tensors::Tensors;
-use coel_store::{Blobs, ExpertId, Precision, State};
+use coel_store::internal::MeshState;
+use coel_store::{Blobs, ExpertId, Precision};
 use coel_transfer::exact::mapped_tensors;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
@@ -41,10 +42,10 @@ impl Driver {
         loads: Vec<ExpertLoad>,
         budget: &ExpertBudget,
     ) -> Result<(), Stop> {
-        let state = self.node.view.state();
+        let state = self.node.view.mesh();
         let paged: BTreeSet<_> = loads.iter().filter(|load| load.is_paged).map(|load| load.expert).collect();
         let mut order: Vec<_> = loads.iter().map(|load| (load.expert, load.precision)).collect();
-        let counts = state.models.get(&model.meta.id).map(|registered| registered.popularity.clone());
+        let counts = state.registration(model.meta.id).map(|registered| registered.popularity.clone());
         steps::likeliest_first(&mut order, &self.node.traffic.uses(), &Popularity::new(counts.unwrap_or_default()));
         let each = order.into_iter().map(|(expert, precision)| {
             self.load_expert(&state, model, ExpertLoad { expert, precision, is_paged: paged.contains(&expert) }, budget)
@@ -62,7 +63,7 @@ impl Driver {
 
     async fn load_expert(
         &self,
-        state: &State,
+        state: &MeshState,
         model: &Hosted,
         load: ExpertLoad,
         budget: &ExpertBudget,
@@ -85,7 +86,7 @@ impl Driver {
         let (pages, most) = (engine.offload_stats().budget_bytes > 0, budget.ledger_bytes_max);
         let total = || engine.memory().total() + bytes;
         let exchanging = if before.is_some() || pages { Some(self.exchange.lock().await) } else { None };
-        let is_spare = || steps::stays_elsewhere(&node.view.state(), expert, node.view.node(), &node.view.down());
+        let is_spare = || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
         if pages {
             let rest = budget.cache_bytes(&engine.memory(), bytes);
             let why = || format!("the experts on disk need more than {rest} bytes of memory all the time");
@@ -148,7 +149,7 @@ impl Driver {
         experts: &[(ExpertId, Precision)],
         budget: &ExpertBudget,
     ) -> Result<(), HostingError> {
-        let (mut mapped, state) = (Vec::new(), self.node.view.state());
+        let (mut mapped, state) = (Vec::new(), self.node.view.mesh());
         for &(expert, precision) in experts {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;
             self.node.checked(&wanted, &state, &model.meta, Blobs::verify).await?;

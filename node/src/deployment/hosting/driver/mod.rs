@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::engine::Engine;
-use coel_store::{Command, Replicated};
+use coel_store::Command;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,6 @@ use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surrounding
 use super::{Hosted, HostingError, HostingHandles, Settings};
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
-use crate::placement::model_to_serve;
 
 /// How often the machine is told of time, liveness, adverts and stopped compute threads.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
@@ -85,13 +84,9 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
 impl Driver {
     fn surroundings(&self, log_changes: u64) -> Surroundings {
         let (view, adapters) = (&self.node.view, self.node.loaded.adapters());
-        let (mut facts, mut context) = (view.facts(), view.context());
-        Replicated { state: facts.state, extensions: context.extensions, .. } =
-            view.log().replicated().borrow().clone();
         let stopped = self.engines().into_iter().find(|model| model.engine.is_stopped());
         Surroundings {
-            facts,
-            context,
+            facts: view.plan_facts(),
             log_changes,
             leased_bytes: self.lease.bytes(),
             unleased_bytes: self.lease.unleased_bytes(),
@@ -106,13 +101,13 @@ impl Driver {
     async fn drive(&self, machine: &mut Machine) {
         let HostingHandles { view, offer, loaded, .. } = &self.node;
         let (mut log, mut allowance, mut adapters) =
-            (view.log().replicated(), offer.allowance(), loaded.adapters().reserved());
+            (view.watch_mesh(), offer.allowance(), loaded.adapters().reserved());
         let (mut leases, mut event, mut log_changes) = (self.lease.changes(), Event::Done, 0);
         loop {
             let action = machine.next(event, self.surroundings(log_changes), &self.engine_states(), Instant::now());
             self.interrupt.send_replace(false);
             let mut running =
-                Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.state().epoch())));
+                Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
             let ended = loop {
                 tokio::select! {
                     biased;
@@ -147,7 +142,7 @@ impl Driver {
     }
 
     fn meta(&self) -> Result<Arc<ModelMeta>, HostingError> {
-        let known = model_to_serve(&self.node.view.state()).and_then(|(id, _)| self.node.registry.get(id));
+        let known = self.node.view.mesh().default.and_then(|id| self.node.registry.get(id));
         known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
     }
 
@@ -234,7 +229,7 @@ impl Driver {
     /// Ends the node if it is of no use for any model.
     async fn give_up(&self, why: String, is_device_fault: bool) -> Result<(), HostingError> {
         let HostingHandles { view, lifecycle, newcomer, .. } = &self.node;
-        let registered = view.unscoped().state().models.keys().copied().collect();
+        let registered = view.unscoped().mesh().models.keys().copied().collect();
         if !self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered) {
             return Ok(());
         }
@@ -244,7 +239,7 @@ impl Driver {
             while let Err(error) = view.propose(Command::Leave { node: view.node() }).await {
                 self.node.loaded.set_problem(Some(HostingError::Leave(error).to_string()));
                 sleep(super::RETRY).await;
-                if !view.is_caught_up(&view.state()) {
+                if !view.is_member(&view.mesh()) {
                     break;
                 }
             }

@@ -41,7 +41,8 @@ impl Driver {
                 here += if serves || node.blobs.has(&blob.id) { blob.bytes } else { node.arrived(&blob.id) };
             }
         }
-        for (expert, precision) in &steps::assigned(&node.view.state(), meta.id, node.view.node()).unwrap_or_default() {
+        for (expert, precision) in &steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default()
+        {
             let bytes = meta.sizes.expert_bytes(*expert, *precision);
             all += bytes;
             here += if held.get(expert) == Some(precision) {

@@ -69,7 +69,7 @@ pub(super) struct DeviceView<'a> {
 impl<'a> DeviceView<'a> {
     pub fn new(machine: &'a Machine, model: &'a ModelFacts, engines: &'a [EngineState], index: u8) -> Option<Self> {
         let (engine, facts) = (engines.iter().find(|engine| engine.index == index)?, &machine.around.facts);
-        let assigned = steps::assigned(&facts.state, model.id, facts.node);
+        let assigned = steps::assigned_to(&facts.state, model.id, facts.node);
         let (is_placed, mut assigned) = (assigned.is_some(), assigned.unwrap_or_default());
         // An expert is on the device that runs its layer, or else on the first.
         assigned.retain(|expert, _| {

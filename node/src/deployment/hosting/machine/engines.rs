@@ -17,7 +17,7 @@ use crate::placement::ModelFacts;
 
 impl Machine {
     fn situation<'a>(&'a self, model: &'a ModelFacts, survey: &Survey) -> Situation<'a> {
-        let Surroundings { facts, context, .. } = &self.around;
+        let Surroundings { facts, .. } = &self.around;
         let own = self.own_offer().filter(|offer| offer.holds.is_some() || offer.has_all_of(model.id));
         let kept = own.and_then(|own| self.trunk_among(&Role::Whole, &[Some(own)]));
         Situation {
@@ -25,7 +25,7 @@ impl Machine {
             model: model.id,
             spec: model.sizes.spec(),
             state: &facts.state,
-            deployment: context.extensions.deployment(model.id),
+            deployment: facts.state.deployment(model.id),
             split: self.split(),
             devices: survey.devices.len(),
             fits_whole: survey.whole.is_ok(),

@@ -46,7 +46,7 @@ impl DeviceView<'_> {
     fn blocks_requests(&self) -> bool {
         let (facts, held) = (&self.machine.around.facts, &self.engine.held);
         let (down, mut missing) = (facts.down(), self.assigned.keys().filter(|expert| !held.contains_key(expert)));
-        let hosts = |expert| facts.state.placement.iter().flat_map(move |placed| placed.hosts(expert));
+        let hosts = |expert| facts.state.placement().into_iter().flat_map(move |placed| placed.hosts(expert));
         missing.any(|expert| hosts(*expert).all(|(node, _)| down.contains(&node)))
     }
 

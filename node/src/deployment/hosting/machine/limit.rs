@@ -6,11 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use coel_placement::internal::PlanFacts;
 use coel_store::{NodeId, Precision};
 
 use super::Role;
 use crate::budget::Offer;
-use crate::placement::{Allowance, Liveness, MeshContext, MeshFacts, ModelFacts};
+use crate::placement::{Allowance, Liveness, ModelFacts};
 
 /// How long the leader has to bring the node within a lower limit before the node pages the excess.
 const GRACE: Duration = Duration::from_secs(4);
@@ -57,11 +58,11 @@ impl Tracker {
 }
 
 /// The members whose experts fill or exceed their allowance. Many machines have an allowance that constrains nothing.
-pub fn short_members(facts: &MeshFacts, context: &MeshContext) -> BTreeSet<NodeId> {
+pub fn short_members(facts: &PlanFacts) -> BTreeSet<NodeId> {
     let Some(ModelFacts { id, sizes, .. }) = &facts.model else { return BTreeSet::new() };
-    let deployment = context.extensions.deployment(*id);
+    let deployment = facts.state.deployment(*id);
     let slack = SLACK_EXPERTS * sizes.largest_expert_bytes(Precision::Exact);
-    let short = context.allowances.iter().filter_map(|(&node, allowance)| {
+    let short = facts.allowances.iter().filter_map(|(&node, allowance)| {
         let member = facts.members.get(&node).filter(|member| member.liveness != Liveness::Down)?;
         let (offer, memory_bytes) = (member.offer.as_deref()?, allowance.memory_bytes?);
         let room = if deployment.is_staged() || offer.trunk.is_none() {
@@ -73,7 +74,7 @@ pub fn short_members(facts: &MeshFacts, context: &MeshContext) -> BTreeSet<NodeI
         } else {
             sizes.offered_memory(&Offer { memory_bytes, ..offer.clone() })?
         };
-        let assigned = facts.state.placement.as_ref()?.of(node);
+        let assigned = facts.state.placement()?.of(node);
         let bytes: u64 = assigned.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
         (bytes + slack > room).then_some(node)
     });

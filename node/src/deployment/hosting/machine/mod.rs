@@ -15,7 +15,7 @@ mod kv_pool;
 mod limit;
 mod paging;
 mod protocol;
-pub(super) mod reports;
+pub(crate) mod reports;
 mod resize;
 pub(super) mod roles;
 mod survey;
@@ -156,10 +156,10 @@ impl Machine {
     /// Takes note of the surroundings. Returns whether the running action is to be abandoned.
     pub fn observe(&mut self, around: Surroundings, now: Instant) -> bool {
         (self.around, self.now) = (around, now);
-        let Surroundings { facts, context, adapter_bytes, .. } = &self.around;
-        self.down_since.update(&(&facts.down() - &context.incompatible), now);
-        let gone = unavailable(facts, context, &self.down_since, now).gone;
-        let allowance = context.allowances.get(&facts.node).copied().unwrap_or_default();
+        let Surroundings { facts, adapter_bytes, .. } = &self.around;
+        self.down_since.update(&(&facts.down() - &facts.incompatible), now);
+        let gone = unavailable(facts, &self.down_since, now).gone;
+        let allowance = facts.allowances.get(&facts.node).copied().unwrap_or_default();
         let limit = Limit { adapter_bytes: *adapter_bytes, ..self.tracker.observe(allowance, now) };
         let memories = facts.members.values().map(|member| member.offer.as_ref().map(|offer| offer.memory_bytes));
         // A trunk that cannot be swapped later is not lowered for a brief outage.
@@ -276,9 +276,9 @@ impl Machine {
                 ]);
             }
         }
-        let (Surroundings { facts, context, .. }, limit) = (&self.around, self.limit());
-        let is_busy = context.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
-        if is_busy || limit.critical || (limit.is_set() && short_members(facts, context).contains(&facts.node)) {
+        let (Surroundings { facts, .. }, limit) = (&self.around, self.limit());
+        let is_busy = facts.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
+        if is_busy || limit.critical || (limit.is_set() && short_members(facts).contains(&facts.node)) {
             self.shed_at = Some(self.now);
         }
     }

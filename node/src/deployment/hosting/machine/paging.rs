@@ -40,7 +40,7 @@ impl DeviceView<'_> {
     }
 
     fn popularity(&self) -> Popularity {
-        let registered = self.machine.around.facts.state.models.get(&self.model.id);
+        let registered = self.machine.around.facts.state.registration(self.model.id);
         Popularity::new(registered.map(|model| model.popularity.clone()).unwrap_or_default())
     }
 
@@ -78,7 +78,8 @@ impl DeviceView<'_> {
         }
         let (down, popularity) = (facts.down(), self.popularity());
         let each = self.assigned.iter().map(|(&expert, &precision)| {
-            let mut holders = facts.state.placement.iter().filter_map(|placed| placed.replicas.get(&expert)).flatten();
+            let mut holders =
+                facts.state.placement().into_iter().filter_map(|placed| placed.replicas.get(&expert)).flatten();
             Assigned {
                 expert,
                 bytes: sizes.expert_bytes(expert, held.get(&expert).map_or(precision, |now| precision.max(*now))),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use coel_model::budget::gpu::GpuMemory;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::{Activity, Ledger};
+use coel_placement::internal::PlanFacts;
 use coel_store::{ExpertId, Precision, Shares, Split};
 
 use super::super::HeldExperts;
@@ -14,7 +15,6 @@ use super::super::budget::{Budget, Request};
 use super::Role;
 use crate::budget::{DeviceOffer, ModelSizes, StageOffer};
 use crate::config::Limits;
-use crate::placement::{MeshContext, MeshFacts};
 
 /// What does not change while the node runs.
 #[derive(Debug, Clone)]
@@ -34,8 +34,7 @@ pub type LastTrunk = (Option<Shares>, Precision);
 #[derive(Debug, Clone)]
 pub struct Surroundings {
     /// The log and the adverts, scoped to the model.
-    pub facts: MeshFacts,
-    pub context: MeshContext,
+    pub facts: PlanFacts,
     /// Grows with each log entry that concerns the model.
     pub log_changes: u64,
     /// The model's lease of the node's memory, and what no model has leased.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{Command, Deployment, ExpertId, Extensions, ModelId, NodeId, RunningStage, State, Update};
+use coel_store::internal::MeshState;
+use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, Update};
 
 use super::super::HeldExperts;
-use crate::placement::model_to_serve;
 
 /// What a node has loaded of a model.
 pub struct Holding<'a> {
@@ -23,13 +23,13 @@ pub struct Holding<'a> {
 
 impl Holding<'_> {
     /// The updates to propose, in order. The log refuses reports on an unloaded model, whose engines may be finishing requests.
-    pub fn reports(self, state: &State, extensions: &Extensions) -> Vec<Update> {
+    pub fn reports(self, state: &MeshState) -> Vec<Update> {
         let Self { node, stages, experts, serving, is_whole, is_too_small } = self;
-        let is_open = |id: &ModelId| extensions.resident(state, *id).is_some() && state.members.contains_key(&node);
-        let Some(model) = model_to_serve(state).map(|(id, _)| id).filter(is_open) else { return Vec::new() };
-        let deployment = extensions.deployment(model);
+        let is_open = |id: &ModelId| state.resident(*id).is_some() && state.members.contains_key(&node);
+        let Some(model) = state.default.filter(is_open) else { return Vec::new() };
+        let deployment = state.deployment(model);
         // An empty list of stages also takes back the whole trunk.
-        let is_listed = state.placement.as_ref().is_some_and(|placement| placement.trunk_ready.contains(&node));
+        let is_listed = state.placement().is_some_and(|placement| placement.trunk_ready.contains(&node));
         let lost_trunk = (is_listed && is_too_small && !deployment.is_staged()).then(BTreeMap::new);
         let stages = stage_correction(deployment, node, stages).or(lost_trunk);
         let replicas = correction_with(state, node, experts, serving, is_whole);
@@ -54,14 +54,14 @@ pub(crate) fn stage_correction(
 
 /// The replicas to report. What is no longer held is taken back first, so that nobody asks in vain.
 pub(crate) fn correction_with(
-    state: &State,
+    state: &MeshState,
     node: NodeId,
     held: &HeldExperts,
     serving: Option<ModelId>,
     trunk: bool,
 ) -> Option<Command> {
     // One that has left speaks for itself no more. Each word would be refused, and be one entry more in the log, which is news again.
-    let placement = state.placement.as_ref().filter(|_| state.members.contains_key(&node))?;
+    let placement = state.placement().filter(|_| state.members.contains_key(&node))?;
     let serves = serving == Some(placement.model);
     let holds = |expert: &ExpertId| if serves { held.get(expert).copied() } else { None };
     let lost = placement.of(node).filter(|(expert, replica)| replica.ready.is_some() && holds(expert).is_none());

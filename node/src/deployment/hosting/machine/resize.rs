@@ -13,7 +13,7 @@ use super::super::budget::Budget;
 use super::super::{HostingError, is_gpu};
 use super::{Action, DeviceStep, EngineState, Fault, Machine, Role, Step, Surroundings, Survey, on_each};
 use crate::config::{Limits, Size};
-use crate::placement::{ModelFacts, model_to_serve};
+use crate::placement::ModelFacts;
 
 /// The memory that the log gives a loaded model on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,8 +42,8 @@ impl Machine {
 
     /// The allotment in the log. The last one stays while the model is not loaded, and while other models hold the memory.
     pub(super) fn leasable_allotment(&self) -> Option<Allotment> {
-        let Surroundings { facts, context, leased_bytes, unleased_bytes, .. } = &self.around;
-        let resident = model_to_serve(&facts.state).and_then(|(id, _)| context.extensions.resident(&facts.state, id));
+        let Surroundings { facts, leased_bytes, unleased_bytes, .. } = &self.around;
+        let resident = facts.state.default.and_then(|id| facts.state.resident(id));
         let wanted = resident.map(|resident| {
             let share = resident.share(facts.node);
             let bytes = share.unwrap_or(u64::MAX).min(self.node_bytes());

@@ -9,7 +9,8 @@ use std::ops::Range;
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::PartKind;
-use coel_store::{Deployment, ModelId, NodeId, Split, Stage, State};
+use coel_store::internal::MeshState;
+use coel_store::{Deployment, ModelId, NodeId, Split, Stage};
 
 /// The layers that one device runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +64,7 @@ pub(super) struct Situation<'a> {
     pub node: NodeId,
     pub model: ModelId,
     pub spec: &'a ModelSpec,
-    pub state: &'a State,
+    pub state: &'a MeshState,
     pub deployment: &'a Deployment,
     pub split: Split,
     pub devices: usize,
@@ -106,7 +107,7 @@ impl Situation<'_> {
         if self.is_whole || self.split == Split::Experts || (self.is_only_host && self.devices == 1) {
             return true;
         }
-        let Some(placement) = self.state.placement.as_ref().filter(|placement| placement.model == self.model) else {
+        let Some(placement) = self.state.placement_of(self.model) else {
             return false;
         };
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
@@ -121,6 +122,8 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     use coel_store::{Epoch, ExpertId, Layout, Member, Pending, Placement, Precision, Replica, Slot, Stages};
+
+    use coel_store::internal::ModelRecord;
 
     use super::*;
 
@@ -146,17 +149,21 @@ pub(crate) mod tests {
     }
 
     /// A mesh of these members. If there is a `host`, it holds the only expert and the trunk of node 1 is ready.
-    fn mesh(members: &[u64], host: Option<u64>) -> State {
+    fn mesh(members: &[u64], host: Option<u64>) -> MeshState {
         let placement = host.map(|host| {
             let replica = BTreeMap::from([(NodeId(host), Replica { precision: Precision::Q4, ready: None })]);
             let replicas = [(ExpertId::new(0, 0), replica)].into();
             Placement { epoch: Epoch(1), model: MODEL, replicas, trunk_ready: [NodeId(1)].into() }
         });
         let members = members.iter().map(|node| (NodeId(*node), Member::default())).collect();
-        State { members, placement, ..State::default() }
+        MeshState {
+            members,
+            template: ModelRecord { placement, ..ModelRecord::default() }.into(),
+            ..MeshState::default()
+        }
     }
 
-    fn with<T>(state: &State, deployment: &Deployment, ask: impl FnOnce(Situation<'_>) -> T) -> T {
+    fn with<T>(state: &MeshState, deployment: &Deployment, ask: impl FnOnce(Situation<'_>) -> T) -> T {
         ask(Situation {
             node: OWN,
             model: MODEL,
@@ -173,7 +180,7 @@ pub(crate) mod tests {
         })
     }
 
-    fn runs_all(state: &State, deployment: &Deployment, change: impl FnOnce(&mut Situation<'_>)) -> bool {
+    fn runs_all(state: &MeshState, deployment: &Deployment, change: impl FnOnce(&mut Situation<'_>)) -> bool {
         with(state, deployment, |mut situation| {
             change(&mut situation);
             situation.roles(|_, _| true)[0] == Role::Whole

@@ -14,7 +14,7 @@ use super::super::is_gpu;
 use super::{Action, Allotment, EngineState, Fault, Machine, Offering, RECHECK, Role, Step, Surroundings};
 use crate::budget::{DeviceOffer, Offer, StageOffer};
 use crate::config::{Limits, Size};
-use crate::placement::{ModelFacts, model_to_serve};
+use crate::placement::ModelFacts;
 
 /// What the node has found out about its devices.
 #[derive(Debug, Clone)]
@@ -34,11 +34,11 @@ pub(super) struct Survey {
 impl Machine {
     /// `--split` of this node, or else of the mesh.
     pub(super) fn split(&self) -> Split {
-        self.setup.split.unwrap_or(self.around.context.extensions.split)
+        self.setup.split.unwrap_or(self.around.facts.state.settings.split)
     }
 
     pub(super) fn name(&self) -> &str {
-        model_to_serve(&self.around.facts.state).map_or("", |(_, registered)| &registered.name)
+        self.around.facts.state.default_model().map_or("", |(_, registered)| &registered.name)
     }
 
     /// What the model may take on a device.
@@ -158,7 +158,7 @@ impl Machine {
 
     /// The precision of the whole trunk within `budget`, or why it does not fit.
     fn whole_trunk(&self, model: &ModelFacts, budget: &Budget) -> Result<Precision, String> {
-        let (Surroundings { facts, context, .. }, sizes, limits) = (&self.around, &model.sizes, budget.net());
+        let (Surroundings { facts, .. }, sizes, limits) = (&self.around, &model.sizes, budget.net());
         let explain = |short| if self.split() == Split::Experts { sizes.explain(&short) } else { short.to_string() };
         let ((flag, fixed_bytes_max), disk_bytes) = (limits.fixed_budget(), self.disk_bytes(model));
         sizes.check_memory(self.name(), &limits).map_err(|short| match budget.scratch_bytes {
@@ -172,7 +172,7 @@ impl Machine {
                 && (disk_bytes.is_none() || disk_bytes == limits.disk_bytes || self.offered.is_some())
         });
         let limits = Limits { disk_bytes: disk_bytes.or(limits.disk_bytes), ..limits };
-        let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.trunk_precision_in(context, &limits, self.gone()));
+        let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.trunk_precision(&limits, self.gone()));
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;

@@ -19,8 +19,8 @@ impl Machine {
         if *role == Role::Whole {
             return self.survey.as_ref()?.whole.clone().ok();
         }
-        let Surroundings { facts, context, .. } = &self.around;
-        let stage = context.extensions.deployment(model.id).stages.get(&Slot::new(facts.node, index))?;
+        let Surroundings { facts, .. } = &self.around;
+        let stage = facts.state.deployment(model.id).stages.get(&Slot::new(facts.node, index))?;
         (Role::of(stage, model.sizes.spec()) == *role).then_some(stage.trunk)
     }
 
@@ -34,7 +34,7 @@ impl Machine {
     /// The best trunk for `role` that the cloud or the members other than `absent` have.
     pub(super) fn obtainable_trunk(&self, role: &Role, absent: &BTreeSet<NodeId>) -> Option<Precision> {
         let facts = &self.around.facts;
-        if facts.state.models.get(&facts.model.as_ref()?.id)?.source.is_some() && !self.is_cloud_failing() {
+        if facts.state.registration(facts.model.as_ref()?.id)?.source.is_some() && !self.is_cloud_failing() {
             return Some(Precision::Exact);
         }
         let present = facts.members.iter().filter(|(node, _)| !absent.contains(node));
@@ -74,15 +74,14 @@ impl DeviceView<'_> {
 
     /// In other roles than the whole one the trunk is only offered, so that the leader can compare both ways to split the model.
     pub fn reconsider_trunk(&self, direction: Ordering) -> Option<Vec<Action>> {
-        let (machine, Surroundings { facts, context, .. }) = (self.machine, &self.machine.around);
+        let (machine, Surroundings { facts, .. }) = (self.machine, &self.machine.around);
         let Offering { trunk, is_trunk_fixed, .. } = *machine.offered.as_ref()?;
         let (offered, is_whole) = (trunk?, self.engine.role == Role::Whole);
         let may_grow = self.is_placed && !machine.is_shedding() && machine.fault.is_none();
         if self.index > 0 || !facts.knows_offers(machine.gone()) || (direction.is_gt() && !may_grow) {
             return None;
         }
-        let suited =
-            if is_trunk_fixed { offered } else { facts.trunk_precision_in(context, &self.limits, machine.gone())? };
+        let suited = if is_trunk_fixed { offered } else { facts.trunk_precision(&self.limits, machine.gone())? };
         let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
         let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
         Some(is_whole.then_some(Action::FetchTrunk(0, wanted)).into_iter().chain(machine.offer_trunk(wanted)).collect())

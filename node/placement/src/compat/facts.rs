@@ -1,0 +1,256 @@
+//! The released inputs of one model's planner, and the entry points that take them. Each converts them to [`PlanFacts`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use coel_common::trace::RouteTrace;
+use coel_store::internal::{ModelRecord, gather};
+use coel_store::{Bounds, Extensions, Model, ModelId, NodeId, Precision, Split, State, Update};
+
+use crate::budget::{Limits, StageOffer};
+use crate::facts::inputs::PlanFacts;
+use crate::{
+    Allowance, Decisions, Effect, HomeReport, Leader, MemberFacts, ModelFacts, PipelinePlan, Proposal, RoutingBase,
+    RoutingTracker, RoutingWindow, Unplaceable,
+};
+
+/// What one node knows of the mesh at one moment.
+#[derive(Debug, Clone)]
+pub struct MeshFacts {
+    /// This node.
+    pub node: NodeId,
+    /// The leader, if one is known.
+    pub leader: Option<NodeId>,
+    /// What was agreed.
+    pub state: Arc<State>,
+    /// The members that gossip knows, this node included. A member that is missing here is down.
+    pub members: BTreeMap<NodeId, MemberFacts>,
+    /// The model to serve, once this node has its manifest.
+    pub model: Option<ModelFacts>,
+    /// What each home has measured, as far as they have said.
+    pub reports: Arc<BTreeMap<NodeId, HomeReport>>,
+}
+
+/// What one node knows of the mesh besides its [`MeshFacts`]. The default is a mesh with default settings and no outside load.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct MeshContext {
+    /// Members that run another release. The facts list them as down, but they keep their votes and their experts.
+    pub incompatible: BTreeSet<NodeId>,
+    /// Members that are down after announcing their shutdown.
+    pub stopped: BTreeSet<NodeId>,
+    /// The replicated settings and routing counts.
+    pub extensions: Arc<Extensions>,
+    /// What each member offers while other programs need its machine.
+    pub allowances: BTreeMap<NodeId, Allowance>,
+    /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
+    pub compute: BTreeMap<NodeId, u8>,
+    /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
+    pub trunk_accepts: BTreeMap<NodeId, Bounds>,
+    /// What each member offers for stages, once it has measured its devices.
+    pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
+    /// Whether every member that computes will make such an offer, so that the leader must not plan before they have.
+    pub expects_stage_offers: bool,
+    /// Microseconds of a ping from this node to other members. Stages are planned with these until the members report theirs.
+    pub round_trips_us: BTreeMap<NodeId, u32>,
+}
+
+impl MeshFacts {
+    pub(crate) fn with(&self, context: &MeshContext) -> PlanFacts {
+        let (Self { node, leader, state, members, model, reports }, context) = (self.clone(), context.clone());
+        PlanFacts {
+            node,
+            leader,
+            members,
+            model,
+            reports,
+            state: Arc::new(gather(&state, &context.extensions).only(model_to_serve(&state).map(|(id, _)| id))),
+            incompatible: context.incompatible,
+            stopped: context.stopped,
+            allowances: context.allowances,
+            compute: context.compute,
+            trunk_accepts: context.trunk_accepts,
+            stage_offers: context.stage_offers,
+            expects_stage_offers: context.expects_stage_offers,
+            round_trips_us: context.round_trips_us,
+        }
+    }
+
+    pub(crate) fn plain(&self) -> PlanFacts {
+        self.with(&MeshContext::default())
+    }
+
+    /// Whether this node leads.
+    pub fn leads(&self) -> bool {
+        self.leader == Some(self.node)
+    }
+
+    /// Members that are up, this node among them.
+    pub fn up(&self) -> BTreeSet<NodeId> {
+        self.plain().up()
+    }
+
+    /// Members that are down.
+    pub fn down(&self) -> BTreeSet<NodeId> {
+        self.plain().down()
+    }
+
+    /// Members that are up and have not said what they can hold, although there is a model to hold.
+    pub fn mute(&self) -> BTreeSet<NodeId> {
+        self.plain().mute()
+    }
+
+    /// Whether every member but those that are `gone` has said what it offers.
+    pub fn knows_offers(&self, gone: &BTreeSet<NodeId>) -> bool {
+        self.plain().knows_offers(gone)
+    }
+
+    /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
+    /// node that is leaving. Members that are `gone` count only if nothing can be served without them. A member whose offer is not
+    /// known counts as this node does.
+    pub fn trunk_precision_in(
+        &self,
+        context: &MeshContext,
+        limits: &Limits,
+        gone: &BTreeSet<NodeId>,
+    ) -> Option<Precision> {
+        self.with(context).trunk_precision(limits, gone)
+    }
+}
+
+/// The model that the mesh serves: the placed one, or the first registered before there is a placement.
+pub fn model_to_serve(state: &State) -> Option<(ModelId, &Model)> {
+    let placed = state.placement.as_ref().map(|placement| placement.model);
+    let id = placed.or_else(|| state.models.keys().next().copied())?;
+    state.models.get(&id).map(|model| (id, model))
+}
+
+/// Whether the other members could hold every expert without `node`, if need be beside smaller trunks.
+///
+/// # Errors
+/// [`Unplaceable`].
+pub fn can_spare(facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
+    MeshContext::default().can_spare(facts, node)
+}
+
+/// Whether every expert could be held at these precisions.
+///
+/// # Errors
+/// [`Unplaceable`].
+pub fn can_hold(facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable> {
+    MeshContext::default().can_hold(facts, precisions)
+}
+
+impl MeshContext {
+    /// Like [`can_spare`], with stages, a frozen assignment and the trunks that members would accept.
+    ///
+    /// # Errors
+    /// [`Unplaceable`].
+    pub fn can_spare(&self, facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
+        facts.with(self).can_spare(node)
+    }
+
+    /// Like [`can_hold`], with stages, a frozen assignment and the trunks that members would accept.
+    ///
+    /// # Errors
+    /// [`Unplaceable`].
+    pub fn can_hold(&self, facts: &MeshFacts, precisions: Bounds) -> Result<(), Unplaceable> {
+        facts.with(self).can_hold(precisions)
+    }
+}
+
+impl Leader {
+    /// Takes note of the facts and says what is to be done now. To be called when facts change, and now and then on the leader.
+    pub fn handle(&mut self, facts: &MeshFacts, now: Instant) -> Vec<Effect> {
+        self.handle_during_upgrade(facts, &BTreeSet::new(), now)
+    }
+
+    /// Like [`Self::handle`], where the members in `incompatible` are running another release. `facts` lists them as down,
+    /// but they keep their votes and their experts for as long as that lasts.
+    pub fn handle_during_upgrade(
+        &mut self,
+        facts: &MeshFacts,
+        incompatible: &BTreeSet<NodeId>,
+        now: Instant,
+    ) -> Vec<Effect> {
+        self.step(facts, &MeshContext { incompatible: incompatible.clone(), ..MeshContext::default() }, now).effects
+    }
+
+    /// Like [`Self::handle`], with the mesh's settings and outside load, and with the cause of each placement change.
+    pub fn step(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Decisions {
+        self.decide(&facts.with(context), now)
+    }
+
+    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
+    /// models, one `Leader` does these, and each loaded model has another for its placement.
+    pub fn step_membership(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Vec<Effect> {
+        self.decide_membership(&facts.with(context), now)
+    }
+}
+
+impl Proposal {
+    /// Plans with the members that are up. Placements are judged by the tokens of the `trace`, if there is one, and for so many `answers` at a
+    /// time, or as many as there were lately.
+    ///
+    /// # Errors
+    /// Why there is nothing to plan with yet, in words; or that the trace is another model's.
+    pub fn of(facts: &MeshFacts, trace: Option<&RouteTrace>, answers: Option<f64>) -> Result<Self, String> {
+        Self::with_context(facts, &MeshContext::default(), trace, answers)
+    }
+
+    /// Like [`Self::of`], with the mesh's settings, live routing counts and outside load.
+    ///
+    /// # Errors
+    /// As for [`Self::of`].
+    pub fn with_context(
+        facts: &MeshFacts,
+        context: &MeshContext,
+        trace: Option<&RouteTrace>,
+        answers: Option<f64>,
+    ) -> Result<Self, String> {
+        Self::with_stages(facts, context, trace, answers, None).map(|(proposal, _)| proposal)
+    }
+
+    /// Like [`Self::with_context`], with the stages and routes. `split` replaces the mesh's setting.
+    ///
+    /// # Errors
+    /// As for [`Self::of`].
+    pub fn with_stages(
+        facts: &MeshFacts,
+        context: &MeshContext,
+        trace: Option<&RouteTrace>,
+        answers: Option<f64>,
+        split: Option<Split>,
+    ) -> Result<(Self, PipelinePlan), String> {
+        Self::plan(&facts.with(context), trace, answers, split)
+    }
+}
+
+impl RoutingBase {
+    /// The base of the model `id`, which was `registered` so.
+    pub fn new(id: ModelId, registered: &Model, extensions: &Extensions) -> Self {
+        let record = ModelRecord {
+            registration: Arc::new(registered.clone()),
+            details: Arc::new(extensions.details.get(&id).cloned().unwrap_or_default()),
+            routing: extensions.routing.get(&id).cloned().map(Arc::new),
+            routing_checkpoint: extensions.routing_checkpoints.get(&id).cloned().map(Arc::new),
+            ..ModelRecord::default()
+        };
+        Self::of(id, &record)
+    }
+}
+
+impl RoutingTracker {
+    /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones are ignored.
+    pub fn step(
+        &mut self,
+        facts: &MeshFacts,
+        extensions: &Extensions,
+        windows: &[&RoutingWindow],
+        now: Instant,
+    ) -> Option<Update> {
+        let context = MeshContext { extensions: Arc::new(extensions.clone()), ..MeshContext::default() };
+        self.propose(&facts.with(&context), windows, now)
+    }
+}

@@ -1,0 +1,61 @@
+//! The released tasks of a node that serves one model. Each module re-exports its own under the released name.
+
+use std::sync::Arc;
+
+use coel_gossip::Incoming;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::control::Conversation;
+use crate::control::commands::{CommandHandles, converse_with};
+use crate::control::weights::pushing;
+use crate::deployment::experts::host::{self, HostHandles, Hosts};
+use crate::deployment::hosting::broker::Broker;
+use crate::deployment::hosting::budget::Request;
+use crate::deployment::hosting::{HostingHandles, Settings, keep, run_until};
+use crate::mesh::reports::{self, OwnMeasurements};
+use crate::mesh::{MeshView, leader};
+use crate::placement::LeaderReport;
+
+/// Does the leader's duties for a mesh with one model, while this node leads, until the node stops. `report` shows what the
+/// leader has to say.
+pub async fn lead(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
+    tokio::join!(leader::run_membership(view.clone()), leader::run_model(&view, &report));
+}
+
+/// Answers one conversation.
+pub async fn converse(conversation: Conversation, node: CommandHandles) {
+    converse_with(conversation, node, None, None).await;
+}
+
+/// Fetches what members push, until the swarm stops.
+pub async fn serve_pushes(incoming: Incoming, node: CommandHandles) {
+    pushing::accept(incoming, node, None).await;
+}
+
+/// Serves expert calls until the swarm stops. The calls of one stream are answered in order.
+pub async fn serve_experts(incoming: Incoming, handles: HostHandles) {
+    let HostHandles { loaded, metrics, uploads } = handles;
+    host::serve_models(incoming, Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads }).await;
+}
+
+/// Follows the placement until the node stops.
+pub async fn host_model(node: HostingHandles) {
+    let (limits, device, executor) = (node.limits, node.device, Default::default());
+    let request =
+        Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
+    let source = node.remote_experts.clone();
+    let source_for = Box::new(move |_| source.clone());
+    let settings =
+        Settings { request, devices: vec![device], split: None, source_for, broker: Broker::new(vec![limits]) };
+    tokio::select! {
+        biased;
+        () = keep(node.clone(), request, vec![device]) => {}
+        () = run_until(node, settings, CancellationToken::new()) => {}
+    }
+}
+
+/// Tells members what this home has measured, until the swarm stops.
+pub async fn serve_reports(incoming: Incoming, own: OwnMeasurements) {
+    reports::serve_models(incoming, move |_| own.clone()).await;
+}

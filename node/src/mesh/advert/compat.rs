@@ -1,0 +1,42 @@
+//! The released readers of an advert, which name no model.
+
+use std::sync::Arc;
+
+use coel_gossip::PeerView;
+use coel_store::Bounds;
+
+use super::{About, Facts, ModelAdvert, decode, release_of};
+use crate::budget::Offer;
+use crate::placement::Allowance;
+
+impl Facts {
+    /// The part of the only model, or else [the whole](Self::whole).
+    fn sole(&self) -> ModelAdvert {
+        let only = self.models.each.values().next().filter(|_| self.models.each.len() == 1);
+        only.map_or_else(|| self.whole(), Clone::clone)
+    }
+}
+
+/// A peer's offer; `None` until it has made one that this version understands. With several models, this and the next two
+/// describe the node as a whole; [`MeshView::offer_of`](crate::mesh::MeshView::offer_of) has the offer to a model.
+pub fn offer_of(view: &PeerView) -> Option<Offer> {
+    decode(view).map(|facts| Arc::unwrap_or_clone(facts.sole().offer))
+}
+
+/// What outside load leaves of a peer's offer; the default if it reports no load.
+pub fn allowance_of(view: &PeerView) -> Allowance {
+    decode(view).map(|facts| facts.sole().allowance).unwrap_or_default()
+}
+
+/// The precisions that a peer's trunk may change to; `None` if it keeps the one that it has.
+pub fn trunk_accepts_of(view: &PeerView) -> Option<Bounds> {
+    decode(view)?.sole().trunk_accepts
+}
+
+/// What a peer has said for people, as of now.
+pub fn about(view: &PeerView) -> Option<About> {
+    let (facts, since) = (decode(view)?, view.facts_said?.elapsed());
+    let ModelAdvert { vram_bytes, speed_age_s, .. } = facts.sole().aged(since);
+    let release = release_of(view)?;
+    Some(About { release, vram_bytes, speed_age_s })
+}

@@ -1,0 +1,144 @@
+//! Reading a [`MeshState`], whole or limited to one model.
+
+use super::command::Origin;
+use super::extensions::{Deployment, ResidencyChange, Resident, Update, UpdateRefusal};
+use super::labels::NodeLabels;
+use super::mesh::{MeshState, ModelRecord, PrecisionSettings};
+use super::{Model, ModelDetails, Placement};
+use crate::ids::{Epoch, MeshId, ModelId, NodeId, Peer};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl MeshState {
+    /// The node id of a peer, if it is a member.
+    pub fn node_of(&self, peer: &Peer) -> Option<NodeId> {
+        self.members.iter().find(|(_, member)| member.peer == *peer).map(|(node, _)| *node)
+    }
+
+    /// The model that is registered under this name.
+    pub fn named(&self, name: &str) -> Option<ModelId> {
+        self.models.iter().find(|(_, record)| record.registration.name == name).map(|(id, _)| *id)
+    }
+
+    /// The default model's record, or the settings for the first model if there is none.
+    pub fn default_record(&self) -> &ModelRecord {
+        self.default.and_then(|id| self.models.get(&id)).unwrap_or(&self.template)
+    }
+
+    /// The default model. In a state that is [limited](Self::only) to one model, it is that one.
+    pub fn default_model(&self) -> Option<(ModelId, &Model)> {
+        Some((self.default?, &self.default_record().registration))
+    }
+
+    /// The default model's placement.
+    pub fn placement(&self) -> Option<&Placement> {
+        self.default_record().placement.as_ref()
+    }
+
+    /// The default model's epoch.
+    pub fn epoch(&self) -> Epoch {
+        self.default_record().epoch()
+    }
+
+    /// The default model's precision settings.
+    pub fn precision(&self) -> &PrecisionSettings {
+        &self.default_record().precision
+    }
+
+    /// The record of `model`, or the one that it would start with if it is not registered.
+    pub fn record(&self, model: ModelId) -> &ModelRecord {
+        self.models.get(&model).unwrap_or(&self.template)
+    }
+
+    pub fn registration(&self, model: ModelId) -> Option<&Model> {
+        Some(&self.models.get(&model)?.registration)
+    }
+
+    pub fn registrations(&self) -> impl Iterator<Item = (ModelId, &Model)> {
+        self.models.iter().map(|(id, record)| (*id, &*record.registration))
+    }
+
+    pub fn placement_of(&self, model: ModelId) -> Option<&Placement> {
+        self.record(model).placement.as_ref().filter(|placement| placement.model == model)
+    }
+
+    pub fn deployment(&self, model: ModelId) -> &Deployment {
+        &self.record(model).deployment
+    }
+
+    pub fn deployments(&self) -> impl Iterator<Item = &Deployment> {
+        self.models.values().map(|record| &record.deployment)
+    }
+
+    pub fn resident(&self, model: ModelId) -> Option<Resident> {
+        self.record(model).resident.clone()
+    }
+
+    /// The loaded models.
+    pub fn residency(&self) -> BTreeMap<ModelId, Resident> {
+        self.models.iter().filter_map(|(id, record)| Some((*id, record.resident.clone()?))).collect()
+    }
+
+    /// The change that keeps the residency as it is.
+    pub fn unchanged_residency(&self) -> ResidencyChange {
+        let residency = self.residency();
+        ResidencyChange {
+            expect: self.revision,
+            draining: residency.iter().filter(|(_, resident)| resident.drain.is_some()).map(|(id, _)| *id).collect(),
+            loaded: residency.into_iter().map(|(id, resident)| (id, resident.shares)).collect(),
+            ..ResidencyChange::default()
+        }
+    }
+
+    /// The model with this id, name or alias.
+    pub fn find(&self, text: &str) -> Option<ModelId> {
+        let by_id = text.parse().ok().filter(|id| self.models.contains_key(id));
+        by_id.or_else(|| self.named(text)).or_else(|| self.aliases.get(text).copied())
+    }
+
+    /// The labels of the members.
+    pub fn labels(&self) -> NodeLabels {
+        NodeLabels::new(self.members.iter().map(|(&node, member)| (node, member.name.as_str())))
+    }
+
+    /// Whether this mesh was recovered from that one.
+    pub fn follows(&self, mesh: MeshId) -> bool {
+        self.former.iter().any(|former| former.mesh == mesh)
+    }
+
+    /// Checks before an import that the name is free and valid, and that the mesh can take another model.
+    pub fn check_registration(&self, id: ModelId, name: &str) -> Result<(), UpdateRefusal> {
+        let model = Model { name: name.into(), ..Model::default() };
+        let update = Update::RegisterModel { id, model, details: ModelDetails::default() };
+        // The limit on models applies only to entries with an author.
+        let origin = self.members.keys().next().map(|node| Origin { author: *node, leader: *node });
+        self.clone().apply_update(&update, origin).map(drop)
+    }
+
+    /// The state without the other models, and with `model` as its default. `None` keeps all.
+    pub fn only(&self, model: Option<ModelId>) -> Self {
+        let Some(model) = model else { return self.clone() };
+        let default = self.models.contains_key(&model).then_some(model);
+        let is_implied = self.default == Some(model) && self.implied.is_none();
+        let mut part = Self {
+            default,
+            implied: default.filter(|_| !is_implied),
+            loads: if is_implied { self.loads } else { 0 },
+            revision: 0,
+            removed: BTreeMap::new(),
+            template: Arc::default(),
+            ..self.clone()
+        };
+        part.models.retain(|id, _| *id == model);
+        part.aliases.retain(|_, id| *id == model);
+        part
+    }
+
+    /// Whether they differ in `applied` at most. Records that they share are not compared.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        let without_models = |state: &Self| Self { models: BTreeMap::new(), applied: self.applied, ..state.clone() };
+        self.models.keys().eq(other.models.keys())
+            && self.models.values().zip(other.models.values()).all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
+            && without_models(self) == without_models(other)
+    }
+}
