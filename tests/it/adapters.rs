@@ -307,3 +307,36 @@ async fn precision_follows_the_training_data_and_an_adapter_beyond_the_budget_is
     assert!(code == 503 && refusal.to_string().contains("more --memory"), "{code} {refusal}");
     assert_eq!(reply(&mesh, 0, FACTS).await.usage["coel"]["adapter"]["version"], 1);
 }
+
+#[tokio::test]
+async fn chats_use_the_adapters_template_or_else_the_users() {
+    let _turn = turn().await;
+    let mesh = alone().await;
+    let (data, api) = (mesh.nodes()[0].data(), mesh.nodes()[0].api().unwrap().to_owned());
+    let template = |tokens: usize| "<|im_start|>".repeat(tokens - 1) + "{{ messages[0].content }}";
+    let prompt_tokens = async |model: &str| {
+        let body = json!({"model": model, "messages": [{"role": "user", "content": "a"}], "max_tokens": 1}).to_string();
+        let counted = post(&format!("{api}/v1/messages/count_tokens"), body.clone()).await.1;
+        let reply = post(&format!("{api}/v1/chat/completions"), body).await.1;
+        assert_eq!(counted["input_tokens"], reply["usage"]["prompt_tokens"], "{reply}");
+        counted["input_tokens"].as_u64().unwrap()
+    };
+    let usual = prompt_tokens(MODEL).await;
+
+    let dir = folder(&mesh, "facts", &random_adapter(1, 1));
+    let file = format!("{dir}/chat_template.jinja");
+    std::fs::write(&file, "{% if").unwrap();
+    coel_at(&data, ["adapter", "import", &dir]).await.refused(1, &["not valid Jinja"]);
+    coel_at(&data, ["model", "template", MODEL, &file]).await.refused(1, &["not valid Jinja"]);
+    std::fs::write(&file, template(30)).unwrap();
+    coel_at(&data, ["adapter", "import", &dir]).await.printed();
+    assert_eq!([prompt_tokens(MODEL).await, prompt_tokens(FACTS).await], [usual, 30]);
+
+    std::fs::write(&file, template(40)).unwrap();
+    coel_at(&data, ["model", "template", MODEL, &file]).await.printed();
+    assert_eq!([prompt_tokens(MODEL).await, prompt_tokens(FACTS).await], [40, 30]);
+    assert_eq!(coel_at(&data, ["model", "template", MODEL]).await.printed(), template(40));
+    coel_at(&data, ["model", "template", MODEL, "--reset"]).await.printed();
+    assert_eq!(prompt_tokens(MODEL).await, usual);
+    mesh.shut_down().await;
+}

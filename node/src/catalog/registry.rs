@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::{ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
@@ -23,6 +24,12 @@ use coel_transfer::sources::BlobSource;
 
 /// The tokenizer and template files that are not part of a model's id, by name.
 pub(crate) type ExtraFiles = BTreeMap<String, String>;
+
+/// The extra files that a [`TextModel`] reads: the checkpoint's, and the user's chat template.
+pub(crate) fn text_files(extra: &ExtraFiles) -> impl Iterator<Item = (String, Vec<u8>)> {
+    let named = extra.iter().filter(|(name, _)| is_extra(name) || *name == USER_TEMPLATE);
+    named.map(|(name, text)| (name.clone(), text.clone().into_bytes()))
+}
 
 /// A model without its tensors.
 pub struct ModelMeta {
@@ -72,6 +79,11 @@ impl ModelMeta {
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
         let (manifest, config) = (Arc::new(manifest), spec.config().clone());
         Ok(Self { id, manifest, manifest_bytes, sizes, config, text, token_bytes_max })
+    }
+
+    /// The same model with another chat template.
+    pub(crate) fn with_text(&self, text: TextModel) -> Self {
+        Self { text, manifest: self.manifest.clone(), sizes: self.sizes.clone(), config: self.config.clone(), ..*self }
     }
 
     /// The blobs that every node keeps, whatever experts it hosts: files, and the trunk at this precision. The manifest is not among
@@ -164,6 +176,16 @@ impl ModelRegistry {
         self.get(id).filter(|_| built_with.get(&id).map_or(extra.is_empty(), |files| files == extra))
     }
 
+    /// Rebuilds a known model now if its extra files have changed in the log. If that fails, it stays as it is.
+    pub(crate) async fn refresh(&self, id: ModelId) {
+        let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
+        if let Some(registered) = state.registration(id).filter(|_| self.get(id).is_some())
+            && let Err(error) = self.obtain(id, registered, &[]).await
+        {
+            tracing::debug!(%error, "the model keeps its earlier tokenizer files");
+        }
+    }
+
     /// Writes the copy of extra files that the log has accepted.
     pub(crate) async fn keep_copy(&self, id: ModelId, files: &ExtraFiles) {
         if let Some(dir) = self.data_dir.as_ref().filter(|_| !files.is_empty()) {
@@ -219,8 +241,7 @@ impl ModelRegistry {
         };
         let manifest_bytes = bytes.len() as u64;
         let manifest = Manifest::decode_as(&bytes, id).map_err(|error| RegistryError::Unusable(error.to_string()))?;
-        let named = extra.iter().filter(|(name, _)| is_extra(name));
-        let mut files: BTreeMap<_, _> = named.map(|(name, text)| (name.clone(), text.clone().into_bytes())).collect();
+        let mut files: BTreeMap<_, _> = text_files(extra).collect();
         for file in &manifest.files {
             let what = format!("the file {}", file.name);
             let read = self.fetcher.obtain(&what, &file.blob, sources).await?;

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::console::{note, single_line};
 use super::folders::open_headers;
-use super::{ClientArgs, Failure, Output, ScopedArgs, paths, print};
+use super::{ClientArgs, Failure, Output, ScopedArgs, paths, print, template};
 use crate::config::Size;
 use crate::control::Scope;
 use crate::control::adapters::{self, Published};
@@ -37,6 +37,12 @@ pub enum AdapterCommand {
         /// Name of the adapter in the mesh [default: the folder's name].
         #[arg(long, value_parser = adapter_name)]
         name: Option<String>,
+        /// The Jinja chat template that it was trained with [default: the one in DIR, or else the model's].
+        #[arg(long, value_name = "FILE")]
+        chat_template: Option<PathBuf>,
+        /// Use the model's chat template, even if DIR has one.
+        #[arg(long, conflicts_with = "chat_template")]
+        no_chat_template: bool,
         #[command(flatten)]
         client: ScopedArgs,
     },
@@ -115,15 +121,26 @@ impl AdapterCommand {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Ls { name, client } => list(&adapters::list(client.scope(), name.as_deref()).await?, client.output),
-            Self::Import { dir, name, client } => {
+            Self::Import { dir, name, chat_template, no_chat_template, client } => {
+                let given = template::read(chat_template.as_deref())?;
                 let found = std::path::absolute(peft::locate(&dir)?)?;
                 let name = name.map_or_else(|| name_of(&found), Ok)?;
                 if dir.is_dir() && found != std::path::absolute(&dir)? {
                     note(format_args!("Reading {}.", found.display()));
                 }
                 // Not `found`: the argument may name one of several weight files.
-                let adapter = peft::import(&dir, &adapters::model_spec(client.scope()).await?)?;
-                print_current(&adapters::publish(client.scope(), &name, &adapter).await?, client.output)
+                let mut adapter = peft::import(&dir, &adapters::model_spec(client.scope()).await?)?;
+                let format = &mut adapter.metadata.chat_format;
+                match given {
+                    Some(given) => format.get_or_insert_default().templates = given.templates,
+                    None if no_chat_template => *format = None,
+                    None => {}
+                }
+                let published = adapters::publish(client.scope(), &name, &adapter).await?;
+                if adapter.metadata.chat_format.is_some() {
+                    note(format_args!("Requests for {name} use the adapter's own chat template."));
+                }
+                print_current(&published, client.output)
             }
             Self::Export { adapter, dir, out, force, client } => {
                 let (dir, scope) = (dir.or(out).expect("clap requires one"), client.scope());
@@ -190,6 +207,11 @@ impl Merge {
         let mut options = MergeOptions::default();
         (options.rank, options.sum) = (self.rank.map(|rank| rank as usize), self.sum);
         let merged = merge(&inputs.iter().zip(weights).collect::<Vec<_>>(), &options)?;
+        if inputs.iter().any(|input| input.metadata.chat_format != merged.adapter.metadata.chat_format) {
+            note(
+                "Warning: the adapters differ in their chat templates. The result uses that of the first one that has its own.",
+            );
+        }
         drop(inputs);
         let (adapter, error) = (&merged.adapter, merged.error);
         let mut report = json!({ "rank": adapter.rank(), "parameters": adapter.parameters(), "error": error });

@@ -14,7 +14,7 @@ use super::console::{note, single_line};
 use super::paths;
 use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
-use crate::control::{InviteInfo, Request, ask, ask_with_environment};
+use crate::control::{InviteInfo, Request, Scope, ask, ask_with_environment};
 use coel_api::service::ModelInfo;
 
 /// How often `coel status --watch` looks.
@@ -134,10 +134,12 @@ async fn add_model(request: &Request, data: &Path) -> Result<ModelInfo, Failure>
     let mut progress = print::Progress::new();
     let shown = |what: &str, done, total| progress.set(what, done, total);
     until_interrupted(async {
-        Ok(match request {
+        let model: ModelInfo = match request {
             Request::Pull { .. } => ask_with_environment(data, request, shown).await?,
             _ => ask(data, request, shown).await?,
-        })
+        };
+        super::template::check(Scope::new(data, &model.id)).await;
+        Ok(model)
     })
     .await
 }

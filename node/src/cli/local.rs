@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
+use coel_model::internal::with_chat_format;
 use coel_model::kernels::is_batch_invariant;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::adapter::{LoadedAdapter, RowAdapter};
@@ -261,6 +262,9 @@ pub struct Generate {
     /// Treat the prompt as a user message and apply the chat template.
     #[arg(long)]
     chat: bool,
+    /// Use this Jinja chat template instead of the model's. Implies --chat.
+    #[arg(long, value_name = "FILE")]
+    chat_template: Option<PathBuf>,
     /// Maximum number of tokens to generate [default: to the end of the context].
     #[arg(long, value_name = "N")]
     max_tokens: Option<usize>,
@@ -309,8 +313,13 @@ impl Generate {
         };
         params.validate().map_err(Failure::usage)?;
         let prompt = stdin::before_prompt(self.prompt, self.stdin)?;
+        let format = super::template::read(self.chat_template.as_deref())?;
         self.local.fetch()?;
-        let model = self.local.open_with(None, false)?;
+        let mut model = self.local.open_with(None, false)?;
+        if let Some(format) = &format {
+            model.text = with_chat_format(&model.text, format)
+                .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
+        }
         text_file::check_prompt(&model, &prompt).map_err(Failure::new)?;
         let json = self.output.json;
         let mut reply = ReplyText::new(std::io::stdout().is_terminal());
@@ -321,7 +330,7 @@ impl Generate {
                 shown = write!(stdout, "{}", reply.push(&emitted.text)).and_then(|()| stdout.flush());
             }
         };
-        let answer = if self.chat {
+        let answer = if self.chat || format.is_some() {
             model.chat(&prompt, params, show)?
         } else {
             let prompt = model.text.tokenizer.encode(&prompt, true)?;

@@ -27,6 +27,7 @@ mod stand_in;
 mod stdin;
 mod stop;
 pub(crate) mod telemetry;
+mod template;
 mod train;
 mod up;
 mod weights;
@@ -271,6 +272,8 @@ enum Model {
     Default(models::SetDefault),
     /// List, set or remove other names for models.
     Alias(models::Alias),
+    /// Show or replace a model's chat template.
+    Template(template::Template),
     /// Show or set a model's expert precision. By default it uses the highest that fits.
     Precision(settings::Precision),
     /// Show or set how many nodes hold each expert, as far as memory allows.
@@ -422,6 +425,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Rm(named) | Command::Model(Model::Rm(named)) => block_on(named.remove()),
         Command::Model(Model::Default(default)) => block_on(default.run()),
         Command::Model(Model::Alias(alias)) => block_on(alias.run()),
+        Command::Model(Model::Template(template)) => block_on(template.run()),
         Command::Model(Model::Precision(precision)) => block_on(precision.run()),
         Command::Model(Model::Replicas(replicas)) => block_on(replicas.run()),
         Command::Model(Model::Inspect(inspect)) => inspect.run(),

@@ -19,7 +19,7 @@ use self::display::{Destination, Display};
 use super::console::{note, single_line};
 use super::folders::model_dir;
 use super::print::Progress;
-use super::{Failure, block_on};
+use super::{Failure, block_on, template};
 use crate::control::training::Mesh;
 use crate::control::{Scope, adapters};
 
@@ -72,7 +72,7 @@ impl Train {
                 problems.iter().for_each(|problem| note(single_line(&problem.to_string())));
             }
         })?;
-        run.notes().iter().for_each(note);
+        run.overview().iter().filter(|_| !run.is_finished()).chain(run.notes()).for_each(note);
         let resumed_at = run.report().losses.len();
         match run.is_finished() {
             true => note("This run is already complete; add --restart to train again."),
@@ -90,6 +90,7 @@ impl Train {
             path.as_deref().map(|path| input::text::read_at_most(path, TEXT_BYTES_MAX)).transpose()
         };
         (job.general_text, job.kl_text) = (text(&self.general_text)?, text(&self.kl_text)?);
+        job.chat_format = template::read(self.chat_template.as_deref())?;
         let is_stdin = |path: &Path| path == Path::new("-") && !path.exists();
         let files = self.files.iter().map(|path| if is_stdin(path) { "/dev/stdin".into() } else { path.clone() });
         let files: Vec<_> = files.collect();
@@ -98,7 +99,8 @@ impl Train {
         {
             return Err(Failure::usage("--general-text must not be part of the training data"));
         }
-        let others = [&self.validation, &self.general_text, &self.kl_text, &self.out, &self.work_dir];
+        let others =
+            [&self.validation, &self.general_text, &self.kl_text, &self.chat_template, &self.out, &self.work_dir];
         job.data = Dataset::read(&files, &others.into_iter().flatten().cloned().collect::<Vec<_>>());
         job.validation = self.validation.as_ref().map(|path| Dataset::read(std::slice::from_ref(path), &[]));
         (job.checkpoint_every, job.restart) = (self.checkpoint_every.map(usize::from), self.restart);

@@ -16,7 +16,7 @@ use super::commands::CommandHandles;
 use super::{Conversation, Reply};
 use crate::base::system::run_blocking;
 pub(crate) use crate::deployment::adapters::Published;
-use crate::deployment::adapters::Registry;
+use crate::deployment::adapters::{Adapted, Registry};
 use crate::mesh::MeshView;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
@@ -132,6 +132,8 @@ async fn receive(
     let encoded = read_blob(conversation, manifest_bytes).await?;
     let (id, manifest) = (BlobId::of(&encoded), Manifest::decode(&encoded).map_err(text)?);
     manifest.base.check(registry.meta.sizes.spec()).map_err(text)?;
+    let (meta, copy) = (registry.meta.clone(), manifest.clone());
+    let adapted = run_blocking(move || Adapted::new(meta, &copy)).await.map_err(|error| error.to_string())?;
     let layers = manifest.layers.iter().map(|entry| BlobId(entry.hash));
     let _pinned = node.importer.blobs.pin(layers.chain([id]).collect());
     for entry in &manifest.layers {
@@ -140,7 +142,9 @@ async fn receive(
         registry.store(checked.await.map_err(text)?).await?;
     }
     registry.store(encoded).await?;
-    registry.publish(name, id, manifest_bytes, manifest).await
+    let mut published = registry.publish(name, id, manifest_bytes, manifest).await?;
+    published.warnings.extend(adapted.warnings);
+    Ok(published)
 }
 
 async fn read_blob(conversation: &mut Conversation, bytes: u64) -> Result<Vec<u8>, String> {

@@ -14,6 +14,7 @@ pub(crate) mod models;
 mod plan;
 mod scope;
 pub mod settings;
+pub(crate) mod template;
 pub(crate) mod training;
 pub mod weights;
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::{ControlError, Conversation, Reply, Scope, exchange, on_progress};
+use super::{ControlError, Conversation, Reply, Scope, exchange, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::import::pull::registered_as;
@@ -43,6 +43,9 @@ pub(crate) enum ModelRequest {
     /// Removes an alias of any model. Replies with nothing.
     #[serde(rename = "model_unalias")]
     Unalias { alias: String },
+    /// Sets the chat template, if given; an empty one resets it. Replies with a [`template::ModelTemplate`].
+    #[serde(rename = "model_template")]
+    Template { source: Option<String> },
     /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, if any.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
@@ -72,7 +75,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 ) -> Result<T, ControlError> {
     exchange(scope, request, on_progress(progress)).await.map_err(|error| match error {
         ControlError::Refused(why) if why.starts_with("not a request: unknown variant") => {
-            ControlError::Refused("the node runs an older release with one model only; restart it to upgrade".into())
+            ControlError::Refused("the node runs an older release without this command; restart it to upgrade".into())
         }
         error => error,
     })
@@ -132,6 +135,9 @@ pub(super) async fn handle(
                 absent: absent.into_iter().map(|node| labels.of(node)).collect(),
                 new_default: successor.map(|next| next.summary().name),
             })
+        }
+        ModelRequest::Template { source } => {
+            json!(template::handle(view, &importer.registry, find()?.0, source).await?)
         }
         ModelRequest::Default => {
             let (id, deployment) = find()?;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::config::ModelConfig;
@@ -51,11 +52,18 @@ pub(super) fn extra(files: &Files) -> ExtraFiles {
     extra.map(|(name, bytes)| (name.clone(), String::from_utf8_lossy(bytes).into_owned())).collect()
 }
 
-/// Loads the tokenizer and tries the chat template. A model that `is_registered` already is not refused for its template.
-pub(super) fn load_text(config: &ModelConfig, files: &Files, is_registered: bool) -> Result<TextModel, String> {
+/// The extra files to register, given those that the log has. No files at all leave the log's unchanged.
+pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) -> ExtraFiles {
+    let template = logged.get_key_value(USER_TEMPLATE).filter(|_| !imported.is_empty());
+    imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
+}
+
+/// Loads the tokenizer and tries the chat template. Only a new local folder is refused for its template, since the user can edit
+/// that. Any other model can be given a template once it is registered.
+pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, String> {
     let text = TextModel::from_files(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {
-        Err(error) if !is_registered => Err(format!(
+        Err(error) if is_new_folder => Err(format!(
             "no trial chat renders; {error}; write a working template to chat_template.jinja in the model's folder"
         )),
         _ => Ok(text),

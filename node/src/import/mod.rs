@@ -159,7 +159,8 @@ async fn register(
     run_blocking(trim_heap).await;
     let Assembled { meta, extra_files } = made;
     let (id, model) = (meta.id, Model { name: name.unwrap_or(found.name.clone()), ..found });
-    details.files.clone_from(&extra_files);
+    let logged_files = files::keeping_user_template(&extra_files, &importer.view.mesh().record(id).details.files);
+    details.files.clone_from(&logged_files);
     let name = model.name.clone();
 
     let meta = importer.registry.insert_with(meta, &extra_files).await;
@@ -169,7 +170,8 @@ async fn register(
     match importer.view.update(Update::RegisterModel { id, model, details }).await {
         Ok(()) => {
             info!(%id, name, "registered");
-            importer.registry.keep_copy(id, &extra_files).await;
+            importer.registry.keep_copy(id, &logged_files).await;
+            importer.registry.refresh(id).await;
             importer.view.until_applied_everywhere().await;
             Ok(ModelInfo { id: id.to_string(), name })
         }
@@ -230,7 +232,7 @@ fn cut(
     }
     let candidates: Vec<_> = same_weights.iter().copied().filter(|model| model.has_files(&files)).cloned().collect();
     // Faults of these are reported before hours of cutting.
-    load_text(checkpoint.config(), &files, !candidates.is_empty())?;
+    load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
     application.check_name(importer, &candidates)?;
     if candidates.is_empty() {
         application.check_new(importer, checkpoint, true)?;

@@ -373,6 +373,11 @@ impl MeshView {
         self.registry.get(id)
     }
 
+    /// Waits until [`Self::model_meta`] has the chat template that the log has.
+    pub(crate) async fn refresh_model_meta(&self, id: ModelId) {
+        self.registry.refresh(id).await;
+    }
+
     /// What each wire precision costs the model that is served, if it was calibrated.
     pub(crate) fn wire_costs(&self) -> Option<WireCosts> {
         let id = self.mesh().default?;

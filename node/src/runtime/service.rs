@@ -151,7 +151,7 @@ impl Service for Generator {
 
     fn model_details(&self, model: &str) -> Option<ModelDetails> {
         let deployment = self.deployment(model)?;
-        let meta = deployment.view.model_meta(deployment.model?)?;
+        let meta = deployment.requests.adapted(model).or_else(|| deployment.view.model_meta(deployment.model?))?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
         (details.size_bytes, details.memory_bytes) = (deployment.size_bytes()?, deployment.loaded.ledger_bytes());
         for model in deployment.loaded.engines() {

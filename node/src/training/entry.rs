@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use coel_model::weights::model_files::is_extra;
 use coel_pipeline::{Entry, Settings, Topology};
 use coel_store::{ModelId, NodeId, Precision};
 use futures::future::join_all;
@@ -21,6 +20,7 @@ use super::{ModelTraining, Training};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::base::training::Share;
+use crate::catalog::registry::text_files;
 use crate::deployment::hosting::on_disk::DiskProgress;
 use crate::deployment::{ModelState, stages};
 
@@ -135,11 +135,8 @@ impl ModelTraining<'_> {
         let sources = view.blob_sources(&state, id, None);
         let meta = self.node.registry.obtain(id, registered, &sources).await.map_err(|error| failed(&error))?;
 
-        let extra = state.record(id).details.files.iter();
-        let mut files: BTreeMap<_, _> = extra
-            .filter(|(name, _)| is_extra(name))
-            .map(|(name, text)| (name.clone(), ByteBuf::from(text.clone())))
-            .collect();
+        let mut files: BTreeMap<_, _> =
+            text_files(&state.record(id).details.files).map(|(name, bytes)| (name, ByteBuf::from(bytes))).collect();
         for file in &meta.manifest.files {
             let bytes = self.node.fetcher.obtain(&file.name, &file.blob, &sources).await;
             files.insert(file.name.clone(), bytes.map_err(|error| failed(&error))?.into());

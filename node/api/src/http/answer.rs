@@ -55,7 +55,7 @@ pub(super) struct Target {
     /// The id of the base model.
     pub id: String,
     /// With the adapter's version, if there is an adapter.
-    pinned_id: String,
+    pub pinned_id: String,
     is_default: bool,
     /// The request's field that holds the prompt.
     prompt_field: &'static str,
@@ -218,7 +218,7 @@ pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, T
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field())?;
     let mut tokens = 0;
     for prompt in asked.prompts {
-        let counted = app.service.count(&target.id, prompt).await;
+        let counted = app.service.count(&target.pinned_id, prompt).await;
         tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
     Ok(tokens)

@@ -343,6 +343,8 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// As for a generation that is refused for its prompt.
+    ///
+    /// As in a request, `model` may name an adapter, which can have its own chat template.
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>>;
 
     /// The bytes that `token` stands for in the vocabulary of `model` (an id or a name): possibly a part of a character, empty

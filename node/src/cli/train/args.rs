@@ -66,7 +66,7 @@ pub(in crate::cli) struct Train {
     #[command(flatten)]
     pub(super) output: Output,
 
-    /// Validation data, in any form that DATA may have [default: a part of DATA].
+    /// Validation data, in any form that DATA may have [default: a folder's validation split, or else a part of DATA].
     #[arg(long, value_name = "FILE", help_heading = DATA)]
     pub(super) validation: Option<PathBuf>,
     /// Percent of DATA that is held out for validation, up to 200 records.
@@ -76,6 +76,9 @@ pub(in crate::cli) struct Train {
     /// Treat `prompt` and `completion` strings as a user message and its reply, and apply the chat template.
     #[arg(long, help_heading = DATA)]
     chat: bool,
+    /// Train with this Jinja chat template instead of the model's. It is saved with the adapter.
+    #[arg(long, value_name = "FILE", help_heading = DATA)]
+    pub(super) chat_template: Option<PathBuf>,
     /// The most tokens in an example. Plain text is split to fit.
     #[arg(long, value_name = "N", help_heading = DATA, default_value_t = Settings::default().max_length)]
     max_length: usize,

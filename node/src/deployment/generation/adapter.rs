@@ -7,7 +7,9 @@ use coel_model::nn::adapter::LoadedAdapter;
 use coel_store::blobs::Pinned;
 use coel_store::{AdapterVersion, BlobId};
 
-use crate::deployment::adapters::{AdapterError, Adapters};
+use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelMeta;
+use crate::deployment::adapters::{Adapted, AdapterError, Adapters};
 use crate::deployment::hosting::LoadedModel;
 
 /// Shared by the completions of one request.
@@ -22,6 +24,12 @@ impl RequestAdapter {
     pub fn new(adapters: &Adapters, name: &str, version: &AdapterVersion) -> Result<Arc<Self>, ServiceError> {
         let (id, usage) = (version.manifest, AdapterUsage::new(name, version));
         Ok(Arc::new(Self { id, usage, adapters: adapters.clone(), _pinned: adapters.pin(id).map_err(refusal)? }))
+    }
+
+    /// The model with this version's chat templates.
+    pub async fn adapt(&self, meta: Arc<ModelMeta>) -> Result<Adapted, ServiceError> {
+        let manifest = self.adapters.registry().map_err(refusal)?.manifest(self.id).await.map_err(refusal)?;
+        run_blocking(move || Adapted::new(meta, &manifest)).await.map_err(refusal)
     }
 
     /// The weights for a session of `model`.

@@ -40,6 +40,7 @@ use crate::base::metrics::Metrics;
 pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
 use crate::config::KV_TOKENS;
+use crate::deployment::adapters::Adapted;
 use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::{KvHold, Loaded};
 use crate::deployment::readiness::ReadinessView;
@@ -179,7 +180,11 @@ impl Requests {
         // Agents count parts of a chat. A final message that cannot be continued counts as a finished one.
         let prefill =
             if let Prompt::Chat(chat) = &mut prompt { take_final_message(chat).unwrap_or_default() } else { None };
-        Ok(self.encoding.encode(self.model(model)?, prompt, prefill, None).await?.tokens.len())
+        let meta = match self.select(model)? {
+            (meta, Some(adapter)) => adapter.adapt(meta).await?.meta,
+            (meta, None) => meta,
+        };
+        Ok(self.encoding.encode(meta, prompt, prefill, None).await?.tokens.len())
     }
 
     /// Empty for an unknown model or token.
@@ -196,10 +201,13 @@ impl Requests {
         metrics.sessions_waiting.set(self.waiting() as i64);
     }
 
-    /// Waits for the model's tokenizer, unless no source of it is up.
+    /// Waits for the model's tokenizer and its current chat template, unless no source of them is up.
     async fn until_known(&self) {
         let view = &self.node.view;
-        let Some(model) = view.model().filter(|id| view.model_meta(*id).is_none()) else { return };
+        let Some(model) = view.model() else { return };
+        if view.model_meta(model).is_some() {
+            return view.refresh_model_meta(model).await;
+        }
         let (mut changes, is_coming) =
             (view.changes(), || view.model_meta(model).is_none() && view.why_not_loadable(model).is_none());
         let known = async { while is_coming() && changes.changed().await {} };
@@ -237,6 +245,13 @@ impl Requests {
         Ok((self.model(&model.id)?, Some(RequestAdapter::new(self.node.loaded.adapters(), name, &version)?)))
     }
 
+    /// The model with the chat templates of the adapter that `asked` names, if it names one and this node has its manifest.
+    pub fn adapted(&self, asked: &str) -> Option<Arc<ModelMeta>> {
+        let (meta, adapter) = self.select(asked).ok()?;
+        let manifest = self.node.loaded.adapters().known_manifest(adapter?.id)?;
+        Some(Adapted::new(meta, &manifest).ok()?.meta)
+    }
+
     /// The smallest KV pool on the route that a request would take now.
     fn kv_tokens(&self) -> Option<usize> {
         let staged = || Some(self.node.stages.as_ref()?.route().ok()?.kv_tokens);
@@ -271,7 +286,12 @@ impl Requests {
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
         self.until_known().await;
-        let (meta, adapter) = self.select(&request.model)?;
+        let (mut meta, adapter) = self.select(&request.model)?;
+        if let Some(adapter) = &adapter {
+            let adapted = adapter.adapt(meta).await?;
+            request.params.stop.extend(adapted.stop.filter(|_| !request.params.ignore_eos));
+            meta = adapted.meta;
+        }
         let admitter = &self.node.admitter;
         let hold = admitter.try_hold();
         let places = if request.scores_prompt { &self.scored } else { &self.admitted };

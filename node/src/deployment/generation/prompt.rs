@@ -122,9 +122,10 @@ fn render(meta: &ModelMeta, conversation: &Conversation, limit: Option<Limit>) -
             let tokens = meta.text.tokenizer.encode_in_pieces(&text, false).map_or(0, |tokens| tokens.len());
             let messages = conversation.messages.len();
             limit.check(tokens.max(messages), messages)?;
-            Err(fault("messages", error.to_string()))
+            let is_broken = matches!(meta.text.render(&vec![Message::user("Hi")].into()), Err(ChatError::Failed(_)));
+            let advice = if is_broken { "; set another with `coel model template MODEL FILE`" } else { "" };
+            Err(fault("messages", format!("{error}{advice}")))
         }
-        // A template that fails on every chat is refused at import, so a failure here depends on the request.
         (Err(error), _) => Err(fault("messages", error.to_string())),
     }
 }

@@ -114,7 +114,7 @@ pub async fn pull(
     let files = read_files(checkpoint.headers())?;
     let candidates = candidates(&checkpoint, &application, &files).await?;
     // Faults of these are reported before hours of pulling.
-    let text = load_text(checkpoint.headers().config(), &files, !candidates.is_empty());
+    let text = load_text(checkpoint.headers().config(), &files, false);
     let text = text.map_err(|error| format!("{location}: {error}"))?;
     for model in candidates.iter().filter(|model| is_meant(model)) {
         let (fetcher, meta) = (importer.fetcher.clone(), model.meta.clone());

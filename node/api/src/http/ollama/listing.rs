@@ -89,7 +89,8 @@ pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
 
 /// With the context that a request can really use. Empty while the model's files have not reached this node.
 fn details_of(app: &App, one: Selected<'_>) -> ModelDetails {
-    let mut details = app.service.model_details(&one.model.id).unwrap_or_default();
+    let details = app.service.model_details(&one.pinned_id());
+    let mut details = details.or_else(|| app.service.model_details(&one.model.id)).unwrap_or_default();
     details.context_tokens = app.service.max_model_len(&one.model.id).unwrap_or(details.context_tokens);
     details
 }

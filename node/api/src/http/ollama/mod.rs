@@ -138,7 +138,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
         if truncates {
-            let dropped = truncation::truncate(&*app.service, &target.id, chat, asked.params.max_tokens);
+            let dropped = truncation::truncate(&*app.service, &target.pinned_id, chat, asked.params.max_tokens);
             let dropped = until_closing(app, dropped).await.map_err(|error| target.refusal(app, &error))?;
             let remark = format!("the oldest {dropped} messages (they do not fit the context)");
             asked.ignored.extend((dropped > 0).then_some(remark));
@@ -173,7 +173,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
 
 /// Rewrites a prompt of `/api/generate` where it depends on the model: for a suffix, and without a chat template.
 fn adapt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>) -> Result<(), ApiError> {
-    let details = || app.service.model_details(&target.id);
+    let details = || app.service.model_details(&target.pinned_id).or_else(|| app.service.model_details(&target.id));
     match (&*prompt, suffix) {
         (Prompt::Text(prefix), Some(suffix)) => {
             let unknown = || ServiceError::NotReady("the model's tokenizer has not reached this node yet".into());

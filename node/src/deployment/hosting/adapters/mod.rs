@@ -8,11 +8,13 @@
 //! | [`replication`] | copies every published version to this node, and deletes removed ones |
 //! | [`cache`] | the loaded adapters, and which to evict (pure) |
 //! | [`memory`] | loads them within the memory budget |
+//! | [`chat`] | their chat templates |
 //!
 //! Invariants: every blob is verified when it is read; a version stays loaded while a session or call holds it, and on disk while a
 //! request has it [pinned](Adapters::pin), even if it was removed; and adapters never lower the precision of the base model.
 
 mod cache;
+mod chat;
 mod memory;
 mod registry;
 mod replication;
@@ -34,6 +36,7 @@ use tokio::time::timeout;
 use super::HostingHandles;
 use crate::catalog::registry::ModelMeta;
 use cache::Cache;
+pub(crate) use chat::Adapted;
 pub use registry::{AdapterStatus, VersionStatus};
 pub(crate) use registry::{Published, Registry};
 pub(crate) use storage::AdapterBlobs;

@@ -1,0 +1,54 @@
+//! Shows and sets a model's chat template. The user's template is one of the model's extra files, so its id stays.
+
+use coel_adapters::ChatFormat;
+use coel_model::internal::{USER_TEMPLATE, template_source, with_chat_format};
+use coel_store::{ModelDetails, ModelId, Update};
+use serde::{Deserialize, Serialize};
+
+use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelRegistry;
+use crate::mesh::MeshView;
+
+/// The chat template that a model uses.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ModelTemplate {
+    /// The model's name.
+    pub model: String,
+    /// Jinja source.
+    pub template: Option<String>,
+    /// Whether the user has set it.
+    pub custom: bool,
+    /// Why it renders no chat.
+    pub problem: Option<String>,
+}
+
+/// Sets the template to `source`, if given. An empty one restores the checkpoint's.
+pub(super) async fn handle(
+    view: &MeshView,
+    registry: &ModelRegistry,
+    id: ModelId,
+    source: Option<String>,
+) -> Result<ModelTemplate, String> {
+    let state = view.mesh();
+    let model = state.registration(id).ok_or("the model has been removed")?;
+    let sources = view.blob_sources(&state, id, None);
+    let mut meta = registry.obtain(id, model, &sources).await.map_err(|error| error.to_string())?;
+    if let Some(source) = source {
+        if !source.is_empty() {
+            let (text, format) = (meta.text.clone(), ChatFormat::new(source.clone()));
+            let checked = run_blocking(move || with_chat_format(&text, &format)).await;
+            checked.map_err(|why| format!("the chat template cannot be used: {why}"))?;
+        }
+        let mut details = ModelDetails::default();
+        details.files.clone_from(&state.record(id).details.files);
+        details.files.insert(USER_TEMPLATE.into(), source);
+        let update = Update::RegisterModel { id, model: model.clone(), details };
+        view.update_for_person(update).await.map_err(|error| error.to_string())?;
+        view.until_applied_everywhere().await;
+        meta = registry.obtain(id, model, &sources).await.map_err(|error| error.to_string())?;
+    }
+    let (template, custom) =
+        template_source(&meta.text.chat).map_or((None, false), |(text, custom)| (Some(text.into()), custom));
+    let problem = run_blocking(move || meta.text.chat.trial_render().err().map(|error| error.to_string())).await;
+    Ok(ModelTemplate { model: model.name.clone(), template, custom, problem })
+}
