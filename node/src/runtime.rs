@@ -4,6 +4,7 @@
 //! stops instead of going on without it; an address that is announced is being listened on; HTTP answers only once commands can
 //! reach the node.
 
+mod api_pull;
 mod open;
 pub(crate) mod service;
 mod wiring;

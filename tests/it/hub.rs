@@ -6,10 +6,12 @@ use std::process::Command;
 use coel_cloud::testing::{COMMIT, Hub};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::precision::is_settled;
-use crate::support::{Ended, QUESTION, coel_at, fixture, launcher, program, run, spec, turn, unloaded, until};
+use crate::support::{
+    Ended, QUESTION, coel_at, fixture, guarded, launcher, post, program, run, spec, turn, unloaded, until,
+};
 
 const REPOSITORY: &str = "coel/tiny";
 
@@ -81,6 +83,30 @@ async fn the_commands_token_and_endpoint_count_and_stay_on_its_node() {
     assert!(was_sent(&usual, "hf_node") && !was_sent(&usual, "hf_command") && !was_sent(&mirror, "hf_node"));
     let found = Command::new("grep").args(["-rl", "hf_command"]).arg(mesh.folder()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&found.stdout), "", "logs and data folders");
+}
+
+#[tokio::test]
+async fn with_api_pull_a_client_downloads_from_the_hub_only_and_can_chat_at_once() {
+    let _turn = turn().await;
+    let (hub, mut mesh) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), Mesh::new(launcher()).unwrap());
+    let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
+    mesh.create(NodeSpec { env, flags: vec!["--api-pull".into()], ..spec("a") }).await.unwrap();
+    let api = mesh.nodes()[0].api().unwrap();
+    let (pull, name) = (format!("{api}/api/pull"), format!("hf.co/{REPOSITORY}@main"));
+    for other in ["llama3:8b", &hub.web(), fixture().to_str().unwrap()] {
+        let (status, reply) = post(&pull, json!({ "model": other }).to_string()).await;
+        assert!(status == 404 && reply["error"].as_str().unwrap().contains("Only Hugging Face"), "{reply}");
+    }
+    assert!(hub.requests().is_empty());
+
+    let request = reqwest::Client::builder().no_proxy().build().unwrap().post(&pull).json(&json!({ "model": name }));
+    let text = guarded(async { request.send().await?.text().await }).await.unwrap();
+    let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let [.., complete, last] = &lines[..] else { panic!("{text}") };
+    assert!(last["status"] == "success" && complete["completed"].as_u64() > Some(weight_bytes() / 2), "{text}");
+    let chat = json!({ "model": name, "prompt": QUESTION, "stream": false, "options": { "temperature": 0 } });
+    let (_, reply) = post(&format!("{api}/api/generate"), chat.to_string()).await;
+    assert_eq!(reply["response"], "The capital of France is Paris.", "{reply}");
 }
 
 #[tokio::test]

@@ -134,16 +134,30 @@ def loading() -> None:
         wait_until_loaded(DEFAULT)
 
 
+def pulling() -> None:
+    assert client.pull(DEFAULT).status == "success"
+    assert [step.status for step in client.pull(ALIAS, stream=True)] == ["pulling manifest", "success"]
+
+
+def options() -> None:
+    def reply(**given: float) -> str:
+        prompt = "The capital of France is Paris.\nOnce upon a time there was a little dog.\nThe capital of France is"
+        return client.generate(DEFAULT, prompt, raw=True, options={"temperature": 0, "num_predict": 1} | given).response
+
+    assert reply() == reply(temperature=5, top_k=1) == reply(repeat_penalty=20, repeat_last_n=2)
+    assert reply() != reply(repeat_penalty=20, repeat_last_n=-1)
+
+
 def errors() -> None:
     refused(404, "not found", lambda: client.chat("absent", QUESTION))
     refused(404, "not found", lambda: list(client.generate("absent", FRANCE, stream=True)))
     refused(404, SHORT, lambda: client.show("absent"))
     refused(400, "text only", lambda: client.generate(DEFAULT, FRANCE, images=[b"picture"]))
     refused(400, "does not support insert", lambda: client.generate(DEFAULT, "def f(", suffix="):"))
-    refused(501, "coel model pull", lambda: client.pull(DEFAULT))
+    refused(403, "--api-pull", lambda: client.pull("coel/absent"))
     refused(501, "embeddings", lambda: client.embed(DEFAULT, FRANCE))
 
 
-for check in (listing, chat, long_chat, generate, formats_and_tools, loading, errors):
+for check in (listing, chat, long_chat, generate, formats_and_tools, loading, pulling, options, errors):
     check()
     print(f"{check.__name__}: ok", flush=True)

@@ -288,6 +288,7 @@ impl From<Config> for NodeConfig {
         let executor = ExecutorKind::default();
         Self {
             devices: vec![config.device],
+            api_pull: false,
             data: config.data,
             listen: config.listen,
             announce: config.announce,

@@ -120,7 +120,7 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_API_NAME", value_name = "HOST", value_delimiter = ',', help_heading = API)]
     #[serde(deserialize_with = "keys::texts")]
     pub api_name: Vec<String>,
-    /// Origin allowed to call the API from a browser, e.g. http://localhost:3000, or * for any [default: none].
+    /// Origin allowed to call the API from a browser, e.g. http://localhost:3000; * matches any text [default: none].
     #[arg(long, env = "COEL_CORS", value_name = "ORIGIN", value_delimiter = ',', help_heading = API)]
     #[serde(deserialize_with = "keys::texts")]
     pub cors: Vec<String>,
@@ -130,6 +130,12 @@ pub(crate) struct Flags {
     #[arg(default_value_t = false)]
     #[serde(deserialize_with = "keys::switch")]
     pub strict_api: bool,
+    /// Let API clients download models from Hugging Face with Ollama's /api/pull, using this node's token and the mesh's disks.
+    #[arg(long, env = "COEL_API_PULL", value_name = "BOOL", help_heading = API, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    #[serde(deserialize_with = "keys::switch")]
+    pub api_pull: bool,
 
     /// Address to listen on for peers [default: TCP and QUIC on port 4600 of every interface].
     #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
@@ -233,6 +239,7 @@ impl Flags {
             api_name: or(self.api_name, below.api_name),
             cors: or(self.cors, below.cors),
             strict_api: self.strict_api || below.strict_api,
+            api_pull: self.api_pull || below.api_pull,
             peer: or(self.peer, below.peer),
             memory: self.memory.or(below.memory),
             vram: self.vram.or(below.vram),

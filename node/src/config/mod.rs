@@ -95,6 +95,8 @@ pub(crate) struct NodeConfig {
     pub api: SocketAddr,
     /// Who may use HTTP, and how.
     pub http: http::Options,
+    /// Whether API clients may start downloads.
+    pub api_pull: bool,
     /// Given peers.
     pub peers: Vec<Multiaddr>,
     /// What it may take, and how exactly it holds weights.
@@ -185,6 +187,7 @@ impl Flags {
                 strict: args.strict_api,
                 cors: Cors::new(&args.cors)?,
             },
+            api_pull: args.api_pull,
             peers: args.peer,
             limits: Limits {
                 // With a GPU's memory alone, all that the engine holds lies there.

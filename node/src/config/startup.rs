@@ -98,6 +98,7 @@ impl StartArgs {
             // `over` cannot tell `false` from absent.
             store_only: if given.has("store_only") { args.store_only } else { file.store_only },
             strict_api: if given.has("strict_api") { args.strict_api } else { file.strict_api },
+            api_pull: if given.has("api_pull") { args.api_pull } else { file.api_pull },
             ..args.over(file)
         };
 
@@ -125,7 +126,7 @@ impl StartArgs {
             ));
         }
         // These open the API further, which the next start must not do without the key that guards it now.
-        let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name");
+        let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
         // In both units, because `mb/s` is written for either.
         notes.extend(
@@ -236,7 +237,7 @@ mod tests {
                      --api 127.0.0.1:0 --api-name a.test --cors http://a.test --strict-api --memory 63963137 --vram 1GiB \
                      --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
                      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
-                     --predictor off \
+                     --predictor off --api-pull \
                      --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0";
         let folder = Folder::new();
         let (first, second) = (folder.start(flags), folder.start(""));
@@ -375,7 +376,7 @@ mod tests {
     #[test]
     fn access_that_a_forgotten_key_guarded_is_not_remembered() {
         let folder = Folder::new();
-        let flags = "--api-key hunter2 --cors http://a.test --api-name a.test";
+        let flags = "--api-key hunter2 --cors http://a.test --api-name a.test --api-pull";
         assert!(folder.start(flags).next.is_empty());
         folder.write(FILE_NAME, "api_key = 'hunter2'");
         assert!(folder.start(flags).next.has("cors"));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_api::service::{
-    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Readiness,
-    Selected, Service, ServiceError, TracedAnswer,
+    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
+    PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
 };
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, watch};
 
+use super::api_pull::ApiPuller;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
 use crate::deployment::generation::{AnswerGate, RequestHandles, Requests};
@@ -32,6 +33,8 @@ pub struct Generator {
     dashboard: Dashboard,
     /// The configured memory budget, which is reported until hosting has settled on one.
     memory_bytes: u64,
+    /// Present with `--api-pull`.
+    puller: Option<ApiPuller>,
 }
 
 /// What a generator needs of the node.
@@ -84,12 +87,17 @@ impl Generator {
             grows_kv: false,
         });
         let (dashboard, memory_bytes) = (node.dashboard, node.memory_bytes);
-        Self { requests: Arc::new(requests), deployments: None, dashboard, memory_bytes }
+        Self { requests: Arc::new(requests), deployments: None, dashboard, memory_bytes, puller: None }
     }
 
-    pub(super) fn of_deployments(deployments: Deployments, dashboard: Dashboard, memory_bytes: u64) -> Self {
+    pub(super) fn of_deployments(
+        deployments: Deployments,
+        dashboard: Dashboard,
+        memory_bytes: u64,
+        puller: Option<ApiPuller>,
+    ) -> Self {
         let requests = deployments.placeholder().requests.clone();
-        Self { requests, deployments: Some(deployments), dashboard, memory_bytes }
+        Self { requests, deployments: Some(deployments), dashboard, memory_bytes, puller }
     }
 
     /// The deployment of a model or an adapter.
@@ -207,7 +215,19 @@ impl Service for Generator {
     }
 
     fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        async move { self.requests(&request.model).submit(request).await }.boxed()
+        self.submit_with(request, SubmitOptions::default())
+    }
+
+    fn submit_with(
+        &self,
+        request: GenerateRequest,
+        options: SubmitOptions,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        async move { self.requests(&request.model).submit(request, options).await }.boxed()
+    }
+
+    fn pull(&self, name: &str) -> Result<Pull, PullRefusal> {
+        self.puller.as_ref().ok_or(PullRefusal::Disabled)?.start(name)
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {

@@ -7,6 +7,7 @@ use coel_gossip::Handle;
 use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::mpsc;
 
+use super::api_pull::ApiPuller;
 use super::service::Generator;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
@@ -161,7 +162,8 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let stats =
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };
     let dashboard = Dashboard::default();
-    let generator = Generator::of_deployments(deployments.clone(), dashboard.clone(), limits.memory_bytes);
+    let puller = config.api_pull.then(|| ApiPuller { importer: importer.clone() });
+    let generator = Generator::of_deployments(deployments.clone(), dashboard.clone(), limits.memory_bytes, puller);
     let (complain, damaged) = mpsc::channel(COMPLAINTS_MAX);
     let commands = CommandHandles {
         complain,

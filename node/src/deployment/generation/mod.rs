@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_api::service::{
-    AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, TracedAnswer, Usage,
-    take_final_message, take_prefill,
+    AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, SubmitOptions, TracedAnswer,
+    Usage, take_final_message, take_prefill,
 };
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::{Sequence, SequenceError};
@@ -282,7 +282,11 @@ impl Requests {
     }
 
     /// Starts the completions of a request. Dropping the receiver of one cancels it.
-    pub async fn submit(&self, mut request: GenerateRequest) -> Result<Vec<TracedAnswer>, ServiceError> {
+    pub async fn submit(
+        &self,
+        mut request: GenerateRequest,
+        options: SubmitOptions,
+    ) -> Result<Vec<TracedAnswer>, ServiceError> {
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
         self.until_known().await;
@@ -329,6 +333,7 @@ impl Requests {
             let mut params = params.clone();
             params.sampling.seed = params.sampling.seed.wrapping_add(answer as u64);
             let sequence = Sequence::new(prompt.clone(), params, limit.tokens(), meta.text.tokenizer.clone());
+            let sequence = sequence.map(|sequence| sequence.with_penalty_window(options.penalty_window));
             let sequence = sequence.map(|sequence| if starts_text { sequence.starting_text() } else { sequence });
             let sequence = sequence.map(|sequence| if is_chat { sequence.chat_reply() } else { sequence });
             sequence.map(|one| if request.scores_prompt { one.with_eos_logprobs() } else { one }).map_err(invalid)

@@ -13,7 +13,7 @@ use coel_transfer::wire;
 pub const EXPERT_PROTOCOL: &str = "/coel/expert/10";
 
 /// The protocol by which a request passes through the stages of a model.
-pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/3";
+pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/4";
 
 /// The protocol by which a node trains some layers for another.
 pub(crate) const TRAINING_PROTOCOL: &str = "/coel/training/1";
@@ -60,7 +60,7 @@ mod tests {
             "log 13, gossip 3, expert calls 7, stages 1, weights 5, manifests 4, slices 3",
             "log 14, gossip 3, expert calls 8, stages 2, training 1, weights 5, manifests 4, slices 3",
             "log 15, gossip 3, expert calls 9, stages 3, training 1, weights 5, manifests 4, slices 3",
-            "log 16, gossip 3, expert calls 10, stages 3, training 1, weights 5, manifests 4, slices 3",
+            "log 16, gossip 3, expert calls 10, stages 4, training 1, weights 5, manifests 4, slices 3",
         ];
         assert_eq!(lines.last(), Some(&spoken().as_str()));
         for protocol in ["log", "expert calls"] {

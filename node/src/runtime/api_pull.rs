@@ -1,0 +1,89 @@
+//! Downloads that API clients start, with `--api-pull`.
+//!
+//! A client can name only a repository on this node's Hugging Face endpoint: never a folder, a bucket or another server.
+
+use coel_api::service::{ModelInfo, Pull, PullProgress, PullRefusal, ServiceError};
+use coel_cloud::{Location, Wait};
+use coel_store::{ModelId, Update};
+use futures::{FutureExt, TryFutureExt};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::import::Importer;
+use crate::import::pull::pull;
+
+/// Pulls models for the API.
+#[derive(Clone)]
+pub(super) struct ApiPuller {
+    pub importer: Importer,
+}
+
+impl ApiPuller {
+    pub fn start(&self, name: &str) -> Result<Pull, PullRefusal> {
+        let location = name.parse().ok().filter(Location::is_on_hub).ok_or(PullRefusal::NotOnHub)?;
+        info!(%location, "pulling for an API client");
+        let (sender, progress) = watch::channel(PullProgress::default());
+        let name = name.strip_suffix(":latest").unwrap_or(name).to_owned();
+        let outcome = self.clone().run(location, name, sender).inspect_err(|error| warn!(error, "the pull failed"));
+        Ok(Pull::new(outcome.map_err(ServiceError::Internal).boxed(), progress))
+    }
+
+    async fn run(
+        self,
+        location: Location,
+        name: String,
+        progress: watch::Sender<PullProgress>,
+    ) -> Result<ModelInfo, String> {
+        let report =
+            move |what: &str, done, total| progress.send_modify(|progress| advance(progress, what, done, total));
+        let mut waits = self.importer.cloud.waits();
+        // With a name, a pull would rename a model that the mesh has under another one.
+        let mut pulling = Box::pin(pull(&self.importer, &location, None, report.clone()));
+        let model = loop {
+            tokio::select! {
+                pulled = &mut pulling => break pulled?,
+                wait = waits.next() => report(&wait.to_string(), 0, 0),
+            }
+        };
+        let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
+        // Apps look for the name that they pulled in the list of models.
+        if name != model.name {
+            match self.importer.view.update(Update::Alias { name, model: Some(id) }).await {
+                Ok(()) => self.importer.view.until_applied_everywhere().await,
+                Err(error) => warn!(%error, "the name that was pulled did not become an alias"),
+            }
+        }
+        Ok(model)
+    }
+}
+
+/// Applies a step of an import, which is worded as `what, unit`.
+fn advance(progress: &mut PullProgress, what: &str, done: u64, total: u64) {
+    if let Some(step) = what.strip_suffix(", bytes") {
+        (progress.step, progress.done_bytes, progress.total_bytes) = (step.into(), done, total);
+    } else if Wait::is_message(what) {
+        progress.step = what.into();
+    } else if progress.done_bytes == progress.total_bytes {
+        // Calibration also runs during the download, when the two steps would alternate.
+        progress.step = what.split_once(',').map_or(what, |(step, _)| step).into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bytes_move_the_progress_bar() {
+        let mut progress = PullProgress::default();
+        for (what, done, total, expected) in [
+            ("pulling weights, bytes", 10, 40, ("pulling weights", 10, 40)),
+            ("measuring experts, layers", 1, 6, ("pulling weights", 10, 40)),
+            ("pulling weights, bytes", 40, 40, ("pulling weights", 40, 40)),
+            ("measuring experts, layers", 5, 6, ("measuring experts", 40, 40)),
+        ] {
+            advance(&mut progress, what, done, total);
+            assert_eq!((progress.step.as_str(), progress.done_bytes, progress.total_bytes), expected);
+        }
+    }
+}
