@@ -2,6 +2,7 @@
 
 pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::log::folder::recover::Recovery;
+pub use crate::size::Rounded;
 pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
 
 use crate::log::Log;

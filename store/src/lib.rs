@@ -41,6 +41,7 @@ pub mod manifest;
 pub mod precision;
 mod runtime;
 pub mod simulation;
+mod size;
 pub mod state;
 mod sync;
 

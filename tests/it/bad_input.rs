@@ -143,7 +143,7 @@ async fn a_prompt_longer_than_the_context_is_refused_with_both_numbers() {
 async fn budgets_that_cannot_cover_the_model_are_refused_with_the_missing_bytes() {
     let _turn = turn().await;
     let refused = testnet(["--once", "--budget", "30", "--precision", "exact"]).await;
-    refused.refused(1, &["bytes are missing", "--memory"]);
+    refused.refused(1, &["B is missing", "--memory"]);
 }
 
 #[tokio::test]

@@ -197,3 +197,39 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     assert!(guarded(terminal.child.wait()).await.unwrap().success());
     assert!(std::fs::read_to_string(data.path().join("chat_history")).unwrap().contains(QUESTION));
 }
+
+/// Stops a detached node even if its test fails.
+struct Detached<'a>(&'a Path);
+
+impl Drop for Detached<'_> {
+    fn drop(&mut self) {
+        let _ = command(self.0, &["stop"], "").output();
+    }
+}
+
+#[tokio::test]
+async fn a_detached_node_takes_short_commands_until_it_is_stopped() {
+    let _turn = turn().await;
+    let (folder, model) = (tempfile::tempdir().unwrap(), fixture());
+    let (data, _detached) = (folder.path(), Detached(folder.path()));
+    run(command(data, &["up", "--detach"], LOOPBACK)).await.refused(1, &["belongs to no mesh"]);
+    let up = run(command(data, &["up", "--detach", "--model", model.to_str().unwrap()], LOOPBACK)).await;
+    assert!(up.code == Some(0) && up.stderr.contains("Serving fixture") && !up.stderr.contains("INFO"), "{up:#?}");
+
+    let status = coel_at(data, ["status"]).await;
+    assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
+    assert!(!coel_at(data, ["status", "--json"]).await.printed().contains("context_tokens"));
+    assert!(coel_at(data, ["ps"]).await.printed().contains("fixture"));
+    coel_at(data, ["stop", "fixture"]).await.printed();
+    assert_eq!(coel_at(data, ["ps", "--json"]).await.printed(), "[]");
+    assert!(coel_at(data, ["list"]).await.printed().contains("unloaded"));
+    coel_at(data, ["rm", "fixture"]).await.printed();
+    assert_eq!(coel_at(data, ["ls", "--json"]).await.printed(), "[]");
+
+    for said in ["Stopped", "No node runs"] {
+        let stop = coel_at(data, ["stop"]).await;
+        assert!(stop.code == Some(0) && stop.stderr.contains(said), "{stop:#?}");
+        coel_node::runtime::lock(data).unwrap();
+    }
+    assert!(std::fs::read_to_string(data.join("coel.log")).unwrap().contains(" is up: "));
+}

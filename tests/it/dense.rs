@@ -60,8 +60,10 @@ async fn two_nodes_each_serve_a_dense_model_whole() {
     }
     assert!(!answers[0].is_empty() && answers[0] == answers[1], "{answers:?}");
 
-    for (command, expected) in [("status", "dense, and whole on 2 node(s)"), ("plan", "each node holds all of it")] {
-        let ended = coel_at(&data, [command]).await;
+    for (command, expected) in [("status --verbose", "at least 2 of each layer"), ("plan", "each node holds all of it")]
+    {
+        let ended = coel_at(&data, command.split(' ')).await;
+        assert!(!ended.stdout.replace("split     experts", "").contains("expert"), "{ended:#?}");
         assert!(ended.printed().contains(expected) && !ended.stdout.contains("NaN"), "{ended:#?}");
     }
     coel_at(&data, ["model", "precision", "q4"]).await.refused(1, &["dense", "coel up --precision"]);

@@ -184,7 +184,7 @@ async fn an_answer_waits_for_its_experts_and_a_minority_agrees_on_nothing(mesh: 
     let model = fixture();
     let import = ["model", "import", model.to_str().unwrap()];
     for command in [&["invite"][..], &["leave"], &["forget", "node-2"], &["model", "precision", "q8"], &import] {
-        coel_at(&data, command).await.refused(1, &["1 of 3 voters can be reached, and 2 must be"]);
+        coel_at(&data, command).await.refused(1, &["node-2", "node-3", "cannot be reached", "need 1 of them"]);
     }
     // The node still reports what it knows.
     assert!(coel_at(&data, ["status"]).await.printed().contains("node-2"));

@@ -48,7 +48,7 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
     assert_eq!(answer.unwrap().text, before.text);
     let refused = format!("{:#}", refused.unwrap_err());
     let name = data.display().to_string();
-    for part in [&*name, "is full", "bytes are free", "free some space"] {
+    for part in [&*name, "is full", "B is free", "free some space"] {
         assert!(refused.contains(part), "no {part:?} in {refused}");
     }
     let warned = |warning: &String| warning.contains(&name) && warning.contains("log accepts no writes");
@@ -213,7 +213,7 @@ async fn a_fetch_to_a_disk_that_fills_or_is_locked_goes_on_once_it_can() {
     };
     let (refused, ()) = tokio::join!(fetch(), filling);
     let name = data.display().to_string();
-    refused.refused(1, &[&name, "is full", "bytes are free", "free some space", "to resume"]);
+    refused.refused(1, &[&name, "is full", "B is free", "free some space", "to resume"]);
     disk::free(&data).unwrap();
 
     // A part of it takes nothing.

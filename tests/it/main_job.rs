@@ -187,7 +187,7 @@ async fn people_can_ask(data: &Path, answer: &str) {
         let ages = [node.ages.budgets_s, node.ages.load_s, node.ages.rtt_s];
         assert!(ages.iter().all(|age| age.is_some() == (node.node_id != status.node_id)), "{node:?}");
     }
-    assert_eq!(coel_at(data, ["status"]).await.printed().matches("GFLOP/s (").count(), 3);
+    assert_eq!(coel_at(data, ["status", "--verbose"]).await.printed().matches("GFLOP/s (").count(), 3);
     assert_eq!(get(&format!("{}/readyz", status.api)).await.0, 200);
     let (code, metrics) = get(&format!("{}/metrics", status.api)).await;
     assert!(code == 200 && metrics.trim_end().ends_with("# EOF"), "{metrics}");

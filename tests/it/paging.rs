@@ -128,7 +128,7 @@ async fn what_memories_do_not_hold_is_served_from_disks_until_they_do() {
     let per_node: Vec<_> = shared.nodes.iter().map(|node| node.experts).collect();
     assert!(per_node.iter().all(|experts| (70..=74).contains(experts)), "{per_node:?}");
     let printed = coel_at(&mesh.nodes()[1].data(), ["status"]).await;
-    assert!(printed.printed().contains("(pages "), "{printed:#?}");
+    assert!(printed.printed().contains(" from disk"), "{printed:#?}");
 
     // The answer is that of a machine with everything in memory at the same precisions.
     let expected = Alone::at(Slices::Q4).answer(QUESTION).text;
@@ -171,7 +171,7 @@ async fn budgets_that_cannot_work_are_refused_with_both_numbers() {
     let data = mesh.nodes()[0].data();
     let dir = fixture().display().to_string();
     let import = coel_at(&data, ["model", "import", &dir]).await;
-    import.refused(1, &["--disk", "4.0 MiB", "bytes are missing"]);
+    import.refused(1, &["--disk", "4.0 MiB", "B is missing"]);
     let status = mesh.nodes()[0].status().await.unwrap();
     assert!(status.models.is_empty() && status.own.disk_bytes <= 4 << 20, "{:?}", status.own);
 

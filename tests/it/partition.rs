@@ -59,7 +59,9 @@ async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_wit
         coel_at(&mesh.nodes()[OTHER].data(), ["invite"]).await.printed();
     }
     until(&mut mesh, CUT, "no leader", |status| status.leader.is_none()).await;
-    coel_at(&mesh.nodes()[CUT].data(), ["invite"]).await.refused(1, &["1 of 3 voters can be reached, and 2 must be"]);
+    coel_at(&mesh.nodes()[CUT].data(), ["invite"])
+        .await
+        .refused(1, &["cannot be reached, and changes to the mesh need 1 of them"]);
     // Both sides answer with what was placed last.
     assert_eq!((answer(&mesh, CUT).await, answer(&mesh, OTHER).await), (before.clone(), before));
 

@@ -185,7 +185,7 @@ async fn what_does_not_fit_is_refused_and_changes_nothing() {
     let (mut mesh, _, _) = mesh(1, 60).await;
     let before = mesh.nodes()[0].status().await.unwrap();
     let data = mesh.nodes()[0].data();
-    coel_at(&data, ["model", "precision", "exact"]).await.refused(1, &["at exact", "bytes are missing", "--memory"]);
+    coel_at(&data, ["model", "precision", "exact"]).await.refused(1, &["at exact", "B is missing", "--memory"]);
     let after = mesh.nodes()[0].status().await.unwrap();
     assert_eq!((after.precisions, after.epoch), (before.precisions, before.epoch));
     until(&mut mesh, 0, "still serving", is_settled).await;

@@ -10,6 +10,7 @@ use coel_model::serve::engine::{Engine, EngineOptions, block_on};
 use coel_model::tools::predictor::FILE_NAME;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::layout;
+use coel_node::config::Size;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
 use coel_testnet::job::{import, settle};
@@ -54,7 +55,7 @@ async fn a_predictor_is_trained_found_measured_and_checked() {
     let bench = "predictor bench --text @plays --prompt 8 --gen 8 --rounds 1";
     local(model, bench).await.refused(2, &["all experts fit", "--memory"]);
     let refusal = local(model, &format!("{bench} --memory 1MB")).await.stderr;
-    let least: u64 = refusal.split("at least ").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
+    let Size(least) = refusal.split("at least ").nth(1).unwrap().split(" is needed").next().unwrap().parse().unwrap();
     let timed = json(model, &format!("{bench} --memory {}", least + 40 * EXPERT_BYTES)).await;
     assert_eq!(timed["file"], trained["file"]);
     assert!(["lookahead", "trained"].iter().all(|name| timed[name]["prefetch_used"].as_f64() > Some(0.0)), "{timed}");

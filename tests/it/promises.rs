@@ -24,7 +24,7 @@ async fn a_piped_windows_text_has_the_perplexity_of_the_plain_file() {
 
     let refused = coel(eval(file.to_str().unwrap()).iter().chain(&["--memory", "1MiB"])).await;
     // One page of 32 tokens, not the whole context.
-    refused.refused(1, &["KV cache 393216,"]);
+    refused.refused(1, &["KV cache 384.0 KiB,"]);
 
     let mut command = tokio::process::Command::from(unloaded(eval("-")));
     let mut piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();

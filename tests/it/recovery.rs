@@ -39,7 +39,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     until(&mut mesh, 1, "the loss is noticed", is_lost).await;
     let data = mesh.nodes()[1].data();
     for command in [["leave"].as_slice(), &["invite"], &["forget", "node-1"], &["model", "precision", "q8"]] {
-        coel_at(&data, command).await.refused(1, &["0 of 1 voters can be reached", "coel recover"]);
+        coel_at(&data, command).await.refused(1, &["node-1 cannot be reached", "coel recover"]);
     }
 
     // The survivor serves, after a restart too, and goes on serving while the mesh is recovered from it.

@@ -53,7 +53,7 @@ async fn stages_are_shown_kept_by_gc_and_handed_over() {
     let layouts = stages::assemble(&mut mesh, &fixture(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
     let (layout, [entry, a, b]) = (&layouts[0], [0, 1, 2].map(|node| mesh.nodes()[node].data()));
 
-    let status = coel_at(&entry, ["status"]).await;
+    let status = coel_at(&entry, ["status", "--verbose"]).await;
     for line in ["layers in 2 stage(s)", "no layers on entry", "running, on the route"] {
         assert!(status.printed().contains(line), "{line:?} is not in\n{}", status.printed());
     }

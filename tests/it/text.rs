@@ -94,7 +94,7 @@ async fn nodes_of_one_name_are_told_apart_and_shown_as_text() {
     }
 
     first.coel(&["kick", NAME]).await.refused(1, &[&format!("{LABEL}#1, {LABEL}#2")]);
-    first.coel(&["forget", &format!("{NAME}#2")]).await.refused(1, &["node 2 is not down"]);
+    first.coel(&["forget", &format!("{NAME}#2")]).await.refused(1, &[&format!("{LABEL}#2 is not down")]);
 }
 
 async fn check_dashboard(browser: &mut Browser) {

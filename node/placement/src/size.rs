@@ -6,6 +6,7 @@ pub mod number;
 use std::fmt;
 use std::str::FromStr;
 
+use coel_store::internal::Rounded;
 use serde::{Deserialize, Serialize};
 
 use number::{BadNumber, Decimal, is_blank, unquote};
@@ -180,13 +181,7 @@ impl TryFrom<String> for Rate {
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = self.0 as f64;
-        for (unit, factor) in [("GiB", 1073741824.0), ("MiB", 1048576.0), ("KiB", 1024.0)] {
-            if bytes >= factor {
-                return write!(f, "{:.1} {unit}", bytes / factor);
-            }
-        }
-        write!(f, "{} B", self.0)
+        Rounded::Nearest(self.0).fmt(f)
     }
 }
 

@@ -174,7 +174,7 @@ fn disks_are_used_only_where_memories_do_not_suffice() {
     assert!(plan_of(&enough).unwrap().paged_bytes.is_empty());
     // One expert short: without a disk that is refused, and the remedy is named.
     let error = plan_of(&mesh_with_disks(&[(72, 0), (71, 0)])).unwrap_err().to_string();
-    assert!(error.contains("5 bytes are missing") && error.contains("--disk"), "{error}");
+    assert!(error.contains("5 B is missing") && error.contains("--disk"), "{error}");
     let short = plan_of(&mesh_with_disks(&[(72, 200), (71, 0)])).unwrap();
     assert_eq!(counts(&short), [144, 0, 0], "once each, at the least that is accepted");
     assert_eq!(short.paged_bytes, BTreeMap::new(), "the room of an exchange takes the last one");

@@ -122,6 +122,8 @@ impl AdapterFigures {
 
 #[derive(Debug, Serialize)]
 struct Report {
+    #[serde(skip)]
+    is_dense: bool,
     precision: String,
     trunk: String,
     threads: usize,
@@ -372,6 +374,7 @@ impl BenchArgs {
         let without =
             "not measured: give --llama-bench and --gguf (and --llama-batched-bench) to measure it beside coel";
         Report {
+            is_dense: model.engine.config().sparse_layers().next().is_none(),
             precision: self.local.precision().to_string(),
             trunk: self.local.trunk().to_string(),
             threads: self.local.threads(),
@@ -498,10 +501,11 @@ impl Report {
             ])
         });
         let out = &mut super::console::stdout();
+        let precisions = print::weight_precisions(self.is_dense, &self.precision, &self.trunk);
         writeln!(
             out,
-            "experts {}, trunk {}, {} threads, {}, medians of {} rounds",
-            self.precision, self.trunk, self.threads, self.kernel_class, self.rounds
+            "{precisions}, {} threads, {}, medians of {} rounds",
+            self.threads, self.kernel_class, self.rounds
         )?;
         writeln!(out, "{}", print::table(&["tokens/s", "coel", "llama.cpp", "ratio"], 1, rows))?;
         writeln!(

@@ -92,9 +92,12 @@ pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<()
     let mut period = tokio::time::interval(WATCH_PERIOD);
     loop {
         period.tick().await;
-        let status = client.scope().status().await?;
+        let mut status = client.scope().status().await?;
         match (client.output.json, watch) {
-            (true, _) => print::json(&status)?,
+            (true, _) => {
+                status.extra.context_tokens.clear();
+                print::json(&status)?;
+            }
             (false, false) => write!(std::io::stdout(), "{}", print::status(status, verbose)?)?,
             (false, true) => print::redraw(&print::status(status, verbose)?)?,
         }

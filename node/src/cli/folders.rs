@@ -160,7 +160,7 @@ impl Inspection {
         writeln!(out, "architecture  {} ({})", self.architecture, self.source_type.as_ref().unwrap_or(&self.dtype))?;
         let is_dense = self.sparse_layers == 0;
         if is_dense {
-            writeln!(out, "experts       none: a dense model of {} layers", self.num_hidden_layers)?;
+            writeln!(out, "layers        {}, dense", self.num_hidden_layers)?;
         } else {
             writeln!(
                 out,

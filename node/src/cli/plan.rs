@@ -137,7 +137,7 @@ impl Plan {
             if plan.layers == 0 && plan.extra.pipeline.stages.is_empty() {
                 return Ok(());
             }
-            return print::placement_details(&mut std::io::stdout(), &plan.base.extra);
+            return print::placement_details(&mut std::io::stdout(), &plan.base.extra, plan.layers == 0);
         };
         let mut machines = read_nodes(file).map_err(Failure::usage)?;
         if !self.client.output.json {

@@ -7,6 +7,7 @@ mod plan;
 mod stages;
 mod status;
 
+use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
@@ -52,8 +53,9 @@ pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec
 }
 
 /// The settings, outside load and latest moves below the table of `coel plan`.
-pub fn placement_details(out: &mut impl Write, details: &PlacementDetails) -> Result<(), Failure> {
-    writeln!(out, "replicas  {} wanted of each expert", details.replicas_wanted)?;
+pub fn placement_details(out: &mut impl Write, details: &PlacementDetails, is_dense: bool) -> Result<(), Failure> {
+    let part = if is_dense { "layer" } else { "expert" };
+    writeln!(out, "replicas  {} wanted of each {part}", details.replicas_wanted)?;
     if details.precision_frozen {
         writeln!(out, "precision frozen")?;
     }
@@ -88,6 +90,11 @@ fn moves(out: &mut impl Write, details: &PlacementDetails, now_ms: u64) -> std::
         writeln!(out, "move      {} ({} ago)", single_line(&one.text), age(seconds))?;
     }
     Ok(())
+}
+
+/// The precisions at which a model is loaded.
+pub fn weight_precisions(is_dense: bool, experts: impl Display, trunk: impl Display) -> String {
+    if is_dense { format!("weights {trunk}") } else { format!("experts {experts}, trunk {trunk}") }
 }
 
 /// What was set by `coel model precision`.

@@ -96,7 +96,7 @@ impl Replicas {
         if replicas > nodes {
             let plural = if nodes == 1 { "" } else { "s" };
             note(format_args!(
-                "Only {nodes} node{plural} can host experts, and a node holds at most one replica of each. More replicas are added as nodes join."
+                "Only {nodes} node{plural} can compute, and each holds at most one replica. More replicas are added as nodes join."
             ));
         }
         Ok(())

@@ -89,8 +89,9 @@ pub(crate) fn record(data: &Path) -> Result<(), String> {
     let bytes = serde_json::to_vec_pretty(&recorded).expect("versions are plain data");
     replace_file(&path, &bytes).map_err(|error| match coel_store::free_disk_bytes(data) {
         Ok(free) if error.kind() == ErrorKind::StorageFull => format!(
-            "cannot write {}: the disk is full ({free} bytes free). Nothing that was stored is lost; free some space and start again",
-            path.display()
+            "cannot write {}: the disk is full ({} free). Nothing that was stored is lost; free some space and start again",
+            path.display(),
+            super::Size(free)
         ),
         _ => format!("cannot write {}", fault::explain(&path, &error)),
     })

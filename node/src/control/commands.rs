@@ -245,7 +245,7 @@ fn json(value: &impl serde::Serialize) -> Result<Value, String> {
 }
 
 pub(super) async fn propose(view: &MeshView, command: Command) -> Result<(), String> {
-    view.propose_for_person(command).await.map(drop).map_err(|error| error.to_string())
+    view.propose_for_person(command).await.map(drop).map_err(|error| error.describe(&view.mesh().labels()))
 }
 
 /// Places what a measurement wants to have placed.
@@ -287,7 +287,7 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
             while view.log().peers().contains_key(&node) {
                 if Instant::now() > deadline {
                     return Err(format!(
-                        "node {node} was removed, but its vote still counts; wait until the vote has been handed \
+                        "node {name} was removed, but its vote still counts; wait until the vote has been handed \
                          over before you invite another node"
                     ));
                 }
@@ -342,7 +342,7 @@ fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str
     match find_member(state, name)? {
         node if node == own => Err("this node cannot forget itself; `coel leave` leaves the mesh".into()),
         node if !down.contains(&node) => {
-            Err(format!("node {node} is not down; run `coel leave` on it, or stop it and try again"))
+            Err(format!("{} is not down; run `coel leave` on it, or stop it and try again", state.labels().of(node)))
         }
         node => Ok(node),
     }
@@ -446,7 +446,7 @@ pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), Str
             Err(ProposalError::Refused { refusal: Refusal::Needed(_) }) if Instant::now() < deadline => {
                 sleep(ASKED_AGAIN).await;
             }
-            answer => return answer.map(drop).map_err(|error| error.to_string()),
+            answer => return answer.map(drop).map_err(|error| error.describe(&view.mesh().labels())),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use coel_model::weights::input::fault;
+use coel_store::Log;
 
 /// Why a command cannot look into `data`. `None` if it can, or if the folder simply does not exist.
 pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
@@ -22,7 +23,7 @@ pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
 /// Why no node was found on `data`.
 pub(super) fn no_node(data: &Path) -> String {
     unusable_folder(data).unwrap_or_else(|| {
-        let data = data.display();
-        format!("no node runs on the data folder {data}; start one with `coel up --data {data}` or name another folder with --data")
+        let (new, data) = (if Log::exists(data) { "" } else { " --new" }, data.display());
+        format!("no node runs on the data folder {data}; start one with `coel up --data {data}{new} --detach` or name another folder with --data")
     })
 }

@@ -35,7 +35,7 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
     };
     match view.other_releases().into_keys().find(holds) {
         Some(node) => Err(format!(
-            "layers and experts cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
+            "weights cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
             state.labels().of(node)
         )),
         None => Ok(()),
@@ -112,7 +112,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     let handovers: Vec<_> = models.iter().map(|model| handed_over(&model.view, runs_layers(&model.view))).collect();
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
-        return Err("the other nodes did not take over this node's layers and experts in time, so it stays. `coel \
+        return Err("the other nodes did not take over this node's weights in time, so it stays. `coel \
                     status` shows why"
             .into());
     }

@@ -14,6 +14,7 @@ use super::experts::dispatch::MissingExperts;
 use super::hosting::{LoadProgress, Loaded};
 use super::stages;
 use crate::catalog::imports::Imports;
+use crate::config::Size;
 use crate::mesh::MeshView;
 use crate::placement::LeaderReport;
 
@@ -104,8 +105,11 @@ impl ReadinessView {
 
     fn why_leaderless(&self) -> String {
         self.view.exclusion().unwrap_or_else(|| {
-            let missing = self.view.upgrade_blocks_quorum().or_else(|| self.view.quorum().missing());
-            missing.map_or_else(|| "the voters are electing a leader".into(), |missing| format!("no leader: {missing}"))
+            let missing = self
+                .view
+                .upgrade_blocks_quorum()
+                .or_else(|| self.view.quorum().why_missing(&self.view.mesh().labels()));
+            missing.unwrap_or_else(|| "the nodes are electing a leader".into())
         })
     }
 
@@ -155,18 +159,16 @@ impl ReadinessView {
                 None => "no model is registered; import one with `coel model import DIR`".into(),
             });
         }
-        let (assigned, held) = (progress.bytes_assigned, progress.bytes_held);
+        let (assigned, held) = (Size(progress.bytes_assigned), Size(progress.bytes_held));
         if self.is_store_only() {
-            return Some(format!(
-                "this node only stores weights ({held} of {assigned} bytes are here); ask another one"
-            ));
+            return Some(format!("this node only stores weights ({held} of {assigned} is here); ask another one"));
         }
         if !loaded && self.waits_for_memory() {
             return Some("waiting for running requests of other models to free memory".into());
         }
         if matches!(layers, Layers::Loading) {
-            let problem = self.leader_report().problem.filter(|_| state.placement().is_none() && assigned == 0);
-            return problem.or_else(|| Some(format!("loading the trunk: {held} of {assigned} bytes are here")));
+            let problem = self.leader_report().problem.filter(|_| state.placement().is_none() && assigned.0 == 0);
+            return problem.or_else(|| Some(format!("loading weights: {held} of {assigned} is here")));
         }
         // Requests wait while a trunk is being replaced, but not after that has failed.
         if progress.problem.is_some()
@@ -191,14 +193,13 @@ impl ReadinessView {
             experts: lost.filter(|(_, nodes)| nodes.iter().all(|node| down.contains(node))).collect(),
         };
         if !lost.experts.is_empty() {
-            return Some(lost.to_string());
+            return Some(lost.describe(&state.labels()));
         }
         (!absent.is_empty()).then(|| {
             let experts = placement.replicas.len();
             let ready = experts - absent.len();
             format!(
-                "loading: {ready} of {experts} experts are ready on some node; this node holds {held} of the {assigned} bytes assigned \
-                 to it"
+                "loading: {ready} of {experts} experts are ready on some node; this node holds {held} of the {assigned} assigned to it"
             )
         })
     }

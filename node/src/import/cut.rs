@@ -16,6 +16,7 @@ use coel_model::weights::slicing::quantized::ExactOnly;
 use coel_model::weights::slicing::source::{SourceError, SourceFiles};
 use coel_model::weights::slicing::writer::{Kept, Made, PartError, SliceSink, slice_parts};
 use coel_model::weights::slicing::{Digest, ReadAt};
+use coel_store::internal::Rounded;
 use coel_store::{
     BlobEntry, BlobError, BlobHasher, Blobs, CHUNK_BYTES, Draft, Manifest, NewPart, NewSlices, PartKey, Segment, Slices,
 };
@@ -47,17 +48,17 @@ pub enum CutError {
     Keep(#[from] BlobError),
     /// There is no room for the slices.
     #[error(
-        "the slices of this model need {} more in {}, where {} are free: {missing_bytes} bytes are missing. Free \
+        "the slices of this model need {} more in {}, where {} is free: {} is missing. Free \
          some space there, or give the node a data folder on a larger disk, and import again to resume ({done} of \
          {total} parts are done)",
-        Size(*.needed_bytes), .folder.display(), Size(*.free_bytes)
+        Size(*.needed_bytes), .folder.display(), Size(*.free_bytes), Rounded::Up(*.missing_bytes)
     )]
     Full { folder: PathBuf, needed_bytes: u64, free_bytes: u64, missing_bytes: u64, done: usize, total: usize },
     /// The node may not keep the slices.
     #[error(
-        "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {missing_bytes} \
-         bytes are missing. Raise --disk and import again to resume ({done} of {total} parts are done)",
-        Size(*.needed_bytes), Size(*.budget_bytes), Size(*.used_bytes)
+        "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {} \
+         is missing. Raise --disk and import again to resume ({done} of {total} parts are done)",
+        Size(*.needed_bytes), Size(*.budget_bytes), Size(*.used_bytes), Rounded::Up(*.missing_bytes)
     )]
     OverBudget { needed_bytes: u64, budget_bytes: u64, used_bytes: u64, missing_bytes: u64, done: usize, total: usize },
     /// The node is stopping.

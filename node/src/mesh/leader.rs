@@ -139,7 +139,8 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
         }
         Effect::Propose { .. } if view.is_placement_held() => {}
         Effect::Propose { command, nodes, paged_bytes } => {
-            let paged = paged_bytes.iter().map(|(node, bytes)| format!("node {node} {}", Size(*bytes)));
+            let labels = view.mesh().labels();
+            let paged = paged_bytes.iter().map(|(node, bytes)| format!("{} {}", labels.of(*node), Size(*bytes)));
             let paged = paged.collect::<Vec<_>>().join(", ");
             let outcome = view.log().propose(command, PROPOSE_DEADLINE).await;
             if let Ok(Outcome::Epoch(epoch)) = outcome {
@@ -166,7 +167,7 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
             if !said.awaited.is_empty() {
                 info!(
                     members = view.mesh().labels().list(said.awaited.iter().copied()),
-                    "waiting for members before placing their experts elsewhere"
+                    "waiting for members before placing their parts of the model elsewhere"
                 );
             }
             report.send_replace(said);

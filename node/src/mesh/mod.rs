@@ -59,7 +59,7 @@ pub mod welcome;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use coel_store::{ProposeError, Refusal};
+use coel_store::{NodeLabels, ProposeError, Refusal};
 
 pub use crate::compat::in_mesh::*;
 pub use advert::OwnOffer;
@@ -80,11 +80,25 @@ pub enum ProposalError {
     #[error("{why}")]
     NoQuorum { why: String },
     /// The voters went down while the command was under way.
-    #[error("{why}. The command may still take effect when they are back; `coel status` shows the committed state")]
+    #[error("{why}. The command may still take effect later; `coel status` shows the committed state")]
     QuorumLost { why: String },
     /// No answer came in time; the command may still have happened.
     #[error(transparent)]
     Failed(#[from] ProposeError),
+}
+
+impl ProposalError {
+    /// The message, with the node that it concerns by name. The log's own errors know only ids.
+    pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
+        let node = match self {
+            Self::Refused { refusal: Refusal::LastMember(node) | Refusal::Needed(node) | Refusal::StillUp(node) } => {
+                node
+            }
+            Self::Failed(ProposeError::Unreachable { leader, .. }) => leader,
+            _ => return self.to_string(),
+        };
+        self.to_string().replacen(&format!("node {node}"), &labels.of(*node), 1)
+    }
 }
 
 /// The wall clock in milliseconds since the Unix epoch, for the log's expiry dates only.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{NodeId, majority};
+use coel_store::{NodeId, NodeLabels, majority};
 
 /// The voters of the log, those of them that can be reached, and those that are down.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,37 +34,49 @@ impl Quorum {
 
     /// Why nothing can be agreed at this moment, if so, and what to do.
     pub fn missing(&self) -> Option<String> {
-        self.shortage(self.up.len())
+        self.why_missing(&NodeLabels::default())
+    }
+
+    /// Like [`Self::missing`], with names instead of ids.
+    pub(crate) fn why_missing(&self, labels: &NodeLabels) -> Option<String> {
+        self.shortage(&self.up, labels)
     }
 
     /// Why nothing can be agreed until a voter comes back, if so, and what to do. Then no election can help, and there is nothing to
     /// wait for.
     pub fn lost(&self) -> Option<String> {
-        self.shortage(self.voters.len() - self.down.len() - self.disqualified.len())
+        self.why_lost(&NodeLabels::default())
     }
 
-    fn shortage(&self, reached: usize) -> Option<String> {
+    /// Like [`Self::lost`], with names instead of ids.
+    pub(crate) fn why_lost(&self, labels: &NodeLabels) -> Option<String> {
+        self.shortage(&(&(&self.voters - &self.down) - &self.disqualified), labels)
+    }
+
+    /// Names the voters that are not among `reached`, if there is no majority without them.
+    pub(crate) fn absent(&self, reached: &BTreeSet<NodeId>, labels: &NodeLabels) -> Option<String> {
+        let absent = &self.voters - reached;
+        let lacking = self.needed().saturating_sub(self.voters.len() - absent.len());
+        let which = if absent.len() == 1 { "it".into() } else { format!("{lacking} of them") };
         // A node that has just joined does not know the voters yet.
-        let is_known = !self.voters.is_empty();
-        (is_known && reached < self.needed()).then(|| {
-            if !self.disqualified.is_empty() {
-                return format!(
-                    "{reached} of {} voters can vote, and {} must: {} lost a part of their logs when disks were \
-                     restored to an earlier state. If this persists, stop every node and run `coel recover` on each, \
-                     which shows where its log ends; then `coel recover --yes` on the one to keep, and `coel join \
-                     INVITE` on the others",
-                    self.voters.len(),
-                    self.needed(),
-                    self.disqualified.len()
-                );
-            }
-            format!(
-                "{reached} of {} voters can be reached, and {} must be; start the others, or name one with --peer if it has moved. If \
-                 they are lost for good, stop this node and run `coel recover`",
-                self.voters.len(),
-                self.needed()
-            )
-        })
+        (lacking > 0 && !self.voters.is_empty())
+            .then(|| format!("{} cannot be reached, and changes to the mesh need {which}", labels.list(absent)))
+    }
+
+    fn shortage(&self, reached: &BTreeSet<NodeId>, labels: &NodeLabels) -> Option<String> {
+        let absent = self.absent(reached, labels)?;
+        if self.disqualified.is_empty() {
+            return Some(format!(
+                "{absent}; run `coel up` there, or pass --peer here if an address has changed. If the loss is permanent, \
+                 stop this node and run `coel recover`"
+            ));
+        }
+        Some(format!(
+            "{} lost a part of the log when a disk was restored to an earlier state, and too few other nodes are up to \
+             change the mesh. If this persists, stop every node and run `coel recover` on each, which shows where its \
+             log ends; then `coel recover --yes` on the one to keep, and `coel join INVITE` on the others",
+            labels.list(self.disqualified.iter().copied())
+        ))
     }
 }
 
@@ -106,11 +118,11 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_named_with_its_numbers_and_its_remedies() {
+    fn a_loss_is_named_with_its_machines_and_its_remedies() {
         let quorum =
             Quorum { voters: nodes(&[1, 2, 3]), up: nodes(&[1]), down: nodes(&[2, 3]), disqualified: nodes(&[]) };
-        let why = quorum.lost().unwrap();
-        for part in ["1 of 3 voters can be reached, and 2 must be", "start the others", "coel recover"] {
+        let why = quorum.why_lost(&NodeLabels::new([(NodeId(2), "desk"), (NodeId(3), "attic")])).unwrap();
+        for part in ["desk, attic cannot be reached", "need 1 of them", "coel up", "coel recover"] {
             assert!(why.contains(part), "{why}");
         }
     }
@@ -125,6 +137,6 @@ mod tests {
         };
         assert_eq!(quorum(&[1, 2], &[3]).lost(), None, "it comes back under a new id");
         let why = quorum(&[3], &[1, 2]).lost().unwrap();
-        assert!(why.contains("1 of 3 voters can vote, and 2 must: 2 lost") && why.contains("coel recover"), "{why}");
+        assert!(why.contains("node 1, node 2 lost a part of the log") && why.contains("coel recover"), "{why}");
     }
 }

@@ -186,7 +186,8 @@ impl MeshView {
     /// Why nothing can be agreed until voters come back, if so, and what to do.
     pub fn quorum_lost(&self) -> Option<String> {
         let lost = || {
-            self.quorum().lost().map(|lost| self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(lost))
+            let lost = self.quorum().why_lost(&self.mesh().labels());
+            lost.map(|lost| self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(lost))
         };
         self.only_voter_lost().or_else(lost)
     }
@@ -232,11 +233,10 @@ impl MeshView {
             let farthest_us = quorum.voters.iter().filter_map(|voter| round_trips.get(voter)).max().copied();
             let round_trip = Duration::from_micros(farthest_us.unwrap_or(0).into()).min(ROUND_TRIP_MAX);
             let answering = self.log.answering_voters(ANSWER_PATIENCE + 2 * round_trip).await;
-            let reached = answering.difference(&quorum.disqualified).count();
-            let (voters, needed) = (quorum.voters.len(), quorum.needed());
-            // Others may vote by now, and a node that has just joined knows no voters yet.
-            if voters > 0 && reached < needed && *self.log.voters().borrow() == quorum.voters {
-                return format!("{reached} of {voters} voters can be reached, and {needed} must be");
+            let absent = quorum.absent(&(&answering - &quorum.disqualified), &self.mesh().labels());
+            // Others may vote by now.
+            if let Some(why) = absent.filter(|_| *self.log.voters().borrow() == quorum.voters) {
+                return why;
             }
         }
     }
@@ -328,11 +328,7 @@ impl MeshView {
         let blocking = quorum.voters.iter().filter(|voter| others.contains_key(voter));
         (quorum.spare().is_none() && self.is_upgrading()).then(|| {
             format!(
-                "{} of {} voters are up on this release, and {} must be. On another release: {}. The mesh resumes by itself \
-                 once enough nodes are upgraded",
-                quorum.up.len(),
-                quorum.voters.len(),
-                quorum.needed(),
+                "another release runs on {}. The mesh resumes by itself once enough nodes are upgraded",
                 state.labels().list(blocking.copied())
             )
         })

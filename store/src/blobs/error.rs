@@ -4,6 +4,7 @@ use crate::cbor::CborError;
 use crate::disk::{DiskError, FullDisk, OpenError};
 use crate::ids::BlobId;
 use crate::manifest::ManifestError;
+use crate::size::Rounded;
 use std::path::{Path, PathBuf};
 
 /// Why a blob cannot be read or kept.
@@ -31,8 +32,8 @@ pub enum BlobError {
     },
     /// It would be more than may be kept.
     #[error(
-        "{wanted_bytes} more bytes of weights do not fit the disk budget of {budget_bytes} bytes, of which {used_bytes} are \
-         used; raise --disk"
+        "another {} of weights does not fit the disk budget of {}, of which {} is used; raise --disk",
+        Rounded::Up(*.wanted_bytes), Rounded::Down(*.budget_bytes), Rounded::Nearest(*.used_bytes)
     )]
     OverBudget {
         /// How many bytes were to be added.

@@ -5,6 +5,7 @@
 //! refused one of them. Other processes may fill the disk between the look and the write; the reserve is for them too. The module
 //! does not know what is written.
 
+use crate::size::Rounded;
 use crate::sync::lock;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,8 +23,8 @@ const PROBE_BYTES: usize = 64 << 10;
 /// There is too little room on a disk. Retryable: nothing was written, and what was on the disk is there.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the disk of {path} is full: {free_bytes} bytes are free there, and {needed_bytes} are needed; free some space \
-     on it"
+    "the disk of {path} is full: {} is free there, and {} is needed; free some space on it",
+    Rounded::Down(*.free_bytes), Rounded::Up(*.needed_bytes)
 )]
 pub struct FullDisk {
     /// What was to be written there.
@@ -203,10 +204,7 @@ mod tests {
         let full = room.check(5).unwrap_err();
         assert_eq!(full, FullDisk { path: "/data".into(), free_bytes: 20, needed_bytes: 21 });
         let said = full.to_string();
-        assert!(
-            said.contains("/data") && said.contains("20 bytes are free") && said.contains("21 are needed"),
-            "{said}"
-        );
+        assert!(said.contains("/data") && said.contains("20 B is free") && said.contains("21 B is needed"), "{said}");
         let silent = room.with(|_| Err(io::ErrorKind::Unsupported.into()));
         assert_eq!(silent.check(u64::MAX), Ok(()));
     }

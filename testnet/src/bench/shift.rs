@@ -17,6 +17,7 @@ use coel_model::weights::checkpoint::folder_of;
 use coel_model::weights::{hub_cache, input};
 use coel_node::budget::ModelSizes;
 use coel_node::cloud::standalone;
+use coel_node::config::Size;
 use coel_node::control::Request;
 use coel_node::placement::Candidate;
 use coel_node::service::ModelInfo;
@@ -125,14 +126,14 @@ impl Shift {
         progress.done(&format!("scored {} held-out tokens", held_out.len()));
         progress.clear();
         let mut out = std::io::stdout();
-        writeln!(out, "{:<30} {:>8} {:>12} {:>6} {:>9}", "placement", "replicas", "bytes", "bits", "KL")?;
+        writeln!(out, "{:<30} {:>8} {:>12} {:>6} {:>9}", "placement", "replicas", "size", "bits", "KL")?;
         let names = ["calibrated at import", "after the shift", "calibrated on the new domain"];
         for ((name, replicas), kl) in names.iter().zip(&placements).zip(scores.kl) {
             let held = replicas.iter().flat_map(|(&expert, nodes)| nodes.values().map(move |&at| (expert, at)));
             let bytes: u64 = held.clone().map(|(expert, at)| sizes.expert_bytes(expert, at)).sum();
             let q4_bytes: u64 = held.clone().map(|(expert, _)| sizes.expert_bytes(expert, Precision::Q4)).sum();
             let bits = 4.5 * bytes as f64 / q4_bytes as f64;
-            writeln!(out, "{name:<30} {:>8} {bytes:>12} {bits:>6.2} {kl:>9.3e}", held.count())?;
+            writeln!(out, "{name:<30} {:>8} {:>12} {bits:>6.2} {kl:>9.3e}", held.count(), Size(bytes).to_string())?;
         }
         match scores.gap_closed {
             Some((share, error)) => {
@@ -232,6 +233,11 @@ fn print_transfers(before: &Snapshot, after: &Snapshot, requests: usize) -> Resu
     let mut out = std::io::stdout();
     writeln!(out, "{requests} requests served; replicas: {raised} raised, {lowered} lowered, {moved} moved")?;
     let (fetched, cloud) = (after.fetched_bytes - before.fetched_bytes, after.cloud_bytes - before.cloud_bytes);
-    writeln!(out, "bytes during the shift: {} from peers, {cloud} from the cloud", fetched.saturating_sub(cloud))?;
-    Ok(writeln!(out, "bytes from the cloud for the pull: {}", before.cloud_bytes)?)
+    writeln!(
+        out,
+        "during the shift: {} from peers, {} from the cloud",
+        Size(fetched.saturating_sub(cloud)),
+        Size(cloud)
+    )?;
+    Ok(writeln!(out, "from the cloud for the pull: {}", Size(before.cloud_bytes))?)
 }

@@ -57,6 +57,14 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
         return Verdict::Waiting(progress(statuses, ready));
     }
     let first = &statuses[0];
+    if wanted.experts == 0
+        && statuses.iter().any(|status| status.coverage < 1.0 || status.replicas_min < wanted.replicas)
+    {
+        return Verdict::Waiting(format!(
+            "{} of {} copies of the model are ready",
+            first.replicas_min, wanted.replicas
+        ));
+    }
     if first.placement.len() < wanted.experts || statuses.iter().any(|status| status.coverage < 1.0) {
         return Verdict::Waiting(format!("{} of {} experts are placed", first.placement.len(), wanted.experts));
     }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use coel_node::config::Size;
 use coel_store::Split;
 use serde::Deserialize;
 use tokio::task::JoinSet;
@@ -84,8 +85,9 @@ impl RoutePlan {
         for name in &self.entry_only {
             let (status, _) = view(&mesh.nodes()[scenario.index(name)]).await?;
             let bytes = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
-            failures
-                .extend((bytes > 0).then(|| format!("{name} should be entry-only, but holds {bytes} bytes of trunk")));
+            failures.extend(
+                (bytes > 0).then(|| format!("{name} should be entry-only, but holds {} of trunk", Size(bytes))),
+            );
         }
         Ok(failures)
     }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use coel_node::config::Size;
+
 use crate::checkpoint::budget::Budget;
 use crate::main_job::report::{NodeReport, Report};
 
@@ -103,8 +105,10 @@ fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
         let wrong = wrong || node.bytes_assigned == 0;
         wrong.then(|| {
             let NodeReport { name, bytes_fetched, bytes_assigned, .. } = node;
+            let [fetched, off, expected, assigned] =
+                [*bytes_fetched, bytes_fetched.abs_diff(expected), expected, *bytes_assigned].map(Size);
             format!(
-                "{name} fetched {bytes_fetched} bytes instead of {expected}; {bytes_assigned} bytes are assigned to it"
+                "{name} fetched {fetched} instead of {expected}, a difference of {off}; {assigned} is assigned to it"
             )
         })
     })
@@ -156,11 +160,12 @@ fn agreed(report: &Report) -> Option<String> {
 fn within_budget(report: &Report) -> impl Iterator<Item = String> {
     report.nodes.iter().flat_map(|node| {
         let NodeReport { name, memory_bytes, memory_budget_bytes, rss_bytes, rss_before_bytes, .. } = node;
+        let budget = Size(*memory_budget_bytes);
         let ledger = (memory_bytes > memory_budget_bytes || *memory_bytes == 0)
-            .then(|| format!("{name} accounts for {memory_bytes} bytes with a budget of {memory_budget_bytes}"));
+            .then(|| format!("{name} accounts for {} with a budget of {budget}", Size(*memory_bytes)));
         let grown = rss_bytes.saturating_sub(*rss_before_bytes);
         let process = (grown > memory_budget_bytes + RSS_SLACK_BYTES || *rss_bytes == 0)
-            .then(|| format!("{name} grew by {grown} bytes (to {rss_bytes}) with a budget of {memory_budget_bytes}"));
+            .then(|| format!("{name} grew by {} (to {}) with a budget of {budget}", Size(grown), Size(*rss_bytes)));
         [ledger, process].into_iter().flatten()
     })
 }

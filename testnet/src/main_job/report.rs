@@ -5,7 +5,7 @@
 
 use coel_node::config::Size;
 use coel_node::status::{Counts, Status};
-use comfy_table::{CellAlignment, Table, presets};
+use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 
 use crate::ask::Answer;
@@ -150,15 +150,22 @@ impl Report {
                 node.rows_served.to_string(),
             ]);
         }
-        for column in table.column_iter_mut().skip(1) {
+        for (column, title) in table.column_iter_mut().zip(HEADER).skip(1) {
             column.set_cell_alignment(CellAlignment::Right);
+            if self.is_dense() && (matches!(title, "experts" | "precision") || title.ends_with("rows")) {
+                column.set_constraint(ColumnConstraint::Hidden);
+            }
         }
         table
     }
 
+    fn is_dense(&self) -> bool {
+        self.nodes.iter().all(|node| node.experts == 0)
+    }
+
     /// One line below the table.
     pub fn summary(&self) -> String {
-        if self.nodes.iter().all(|node| node.experts == 0) {
+        if self.is_dense() {
             return format!("{:.1} tokens/s; a dense model, whole on {} node(s)", self.tokens_per_s, self.replicas_min);
         }
         format!(

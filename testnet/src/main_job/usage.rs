@@ -70,8 +70,10 @@ impl Usage {
             )
         });
         let repeated = self.pull.filter(|(_, limit)| self.hub_bytes() > *limit);
-        over.chain(repeated.map(|(copy, _)| format!("{} bytes were downloaded; one copy has {copy}", self.hub_bytes())))
-            .collect()
+        over.chain(
+            repeated.map(|(copy, _)| format!("{} was downloaded; one copy has {}", Size(self.hub_bytes()), Size(copy))),
+        )
+        .collect()
     }
 
     /// Adds the figures to the report's JSON document.
@@ -100,7 +102,8 @@ impl Usage {
         let (downloaded, copies) = (self.hub_bytes(), self.hub_bytes() as f64 / copy as f64);
         let cached = if downloaded < copy { "; the rest was in the Hugging Face cache" } else { "" };
         format!(
-            "{table}\nDownloaded {downloaded} bytes in all, {copies:.3} copies of the {} checkpoint{cached}.",
+            "{table}\nDownloaded {} in all, {copies:.3} copies of the {} checkpoint{cached}.",
+            Size(downloaded),
             Size(copy)
         )
     }
@@ -129,7 +132,7 @@ mod tests {
     #[test]
     fn a_second_copy_or_a_peak_beyond_the_slack_fails_the_run() {
         assert_eq!(failures(55, 9 + PEAK_SLACK_BYTES), [""; 0]);
-        assert_eq!(failures(56, 9), ["112 bytes were downloaded; one copy has 100"]);
+        assert_eq!(failures(56, 9), ["112 B was downloaded; one copy has 100 B"]);
         assert!(failures(0, 10 + PEAK_SLACK_BYTES)[1].starts_with("b peaked at"));
     }
 }

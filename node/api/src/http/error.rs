@@ -12,6 +12,7 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use coel_store::internal::Rounded;
 use serde::Serialize;
 use serde_json::json;
 
@@ -183,7 +184,7 @@ fn abridge(message: String) -> String {
     format!("{}…{}", &message[..head], &message[tail..])
 }
 
-/// Adds the node's progress: what the node waits for, unless the message says so already; the share of experts held
+/// Adds the node's progress: what the node waits for, unless the message says so already; the share of the model held
 /// somewhere; and the node's own weights. A node that was ready is on its way out, and has no progress to report.
 fn with_progress(message: String, readiness: &Readiness) -> String {
     if readiness.ready {
@@ -191,12 +192,11 @@ fn with_progress(message: String, readiness: &Readiness) -> String {
     }
     let waiting = readiness.to_string();
     let waiting = if message.contains(&waiting) { String::new() } else { format!("{waiting}; ") };
-    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     format!(
-        "{message} ({waiting}{:.0} % of the experts ready in the mesh, {:.1} of {:.1} MiB held here)",
+        "{message} ({waiting}{:.0} % of the model ready in the mesh, {} of {} held here)",
         readiness.coverage * 100.0,
-        mib(readiness.bytes_held),
-        mib(readiness.bytes_assigned),
+        Rounded::Nearest(readiness.bytes_held),
+        Rounded::Nearest(readiness.bytes_assigned),
     )
 }
 

@@ -1,6 +1,7 @@
 //! Whether a node's limits hold a model at all, and what to do where they do not.
 
 use coel_store::Precision;
+use coel_store::internal::Rounded;
 
 use super::{Limits, ModelSizes};
 use crate::size::Size;
@@ -10,9 +11,9 @@ use crate::size::Size;
 pub enum TooSmall {
     /// Memory, for what every node holds.
     #[error(
-        "the memory budget of {} ({budget_bytes} bytes) is too small for the trunk of model '{model}': the trunk ({}), a KV cache of \
-         {kv_tokens} tokens ({}) and buffers need {} ({needed_bytes} bytes); raise {flag} or lower --kv-tokens",
-        Size(*.budget_bytes), Size(*.trunk_bytes), Size(*.kv_bytes), Size(*.needed_bytes)
+        "the memory budget of {} is too small for the trunk of model '{model}': the trunk ({}), a KV cache of \
+         {kv_tokens} tokens ({}) and buffers need {}; raise {flag} or lower --kv-tokens",
+        Rounded::Down(*.budget_bytes), Size(*.trunk_bytes), Size(*.kv_bytes), Rounded::Up(*.needed_bytes)
     )]
     Memory {
         model: String,
@@ -25,16 +26,16 @@ pub enum TooSmall {
     },
     /// Machine memory below a GPU, for experts that are read from disk.
     #[error(
-        "--memory {} ({budget_bytes} bytes) below a GPU is too small to read experts from disk, which --disk asks for: that needs \
-         {} ({needed_bytes} bytes); raise --memory or leave --disk out",
-        Size(*.budget_bytes), Size(*.needed_bytes)
+        "--memory {} below a GPU is too small to read experts from disk, which --disk asks for: that needs \
+         {}; raise --memory or leave --disk out",
+        Rounded::Down(*.budget_bytes), Rounded::Up(*.needed_bytes)
     )]
     Offload { budget_bytes: u64, needed_bytes: u64 },
     /// Disk, for what every node keeps.
     #[error(
-        "the disk budget of {} ({budget_bytes} bytes) is too small for the trunk of model '{model}': its weights at {trunk} and its \
-         files need {} ({needed_bytes} bytes); raise --disk, leave it out, or accept a lower precision with --trunk",
-        Size(*.budget_bytes), Size(*.needed_bytes)
+        "the disk budget of {} is too small for the trunk of model '{model}': its weights at {trunk} and its \
+         files need {}; raise --disk, leave it out, or accept a lower precision with --trunk",
+        Rounded::Down(*.budget_bytes), Rounded::Up(*.needed_bytes)
     )]
     Disk { model: String, trunk: Precision, budget_bytes: u64, needed_bytes: u64 },
 }

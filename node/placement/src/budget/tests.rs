@@ -1,3 +1,4 @@
+use coel_store::internal::Rounded;
 use coel_store::manifest::FORMAT;
 use coel_store::{BlobEntry, PartEntry};
 use coel_weights::checkpoint::Checkpoint;
@@ -142,12 +143,18 @@ fn what_is_too_small_is_named_with_both_numbers_and_the_remedy() {
     let memory = |memory_bytes| sizes.check_memory("tiny", &Limits { memory_bytes, ..limits() });
     assert_eq!(memory(fixed), Ok(()));
     let said = memory(fixed - 1).unwrap_err().to_string();
-    for part in [&format!("({} bytes)", fixed - 1), &format!("({fixed} bytes)"), "'tiny'", "--memory", "--kv-tokens"] {
+    for part in [
+        &format!("of {} is", Rounded::Down(fixed - 1)),
+        &format!("need {};", Rounded::Up(fixed)),
+        "'tiny'",
+        "--memory",
+        "--kv-tokens",
+    ] {
         assert!(said.contains(part), "{part}: {said}");
     }
     assert_eq!(sizes.check_disk("tiny", 310, Precision::Q4), Ok(()));
     let said = sizes.check_disk("tiny", 309, Precision::Q4).unwrap_err().to_string();
-    assert!(said.contains("(309 bytes)") && said.contains("(310 bytes)") && said.contains("--trunk"), "{said}");
+    assert!(said.contains("309 B") && said.contains("310 B") && said.contains("--trunk"), "{said}");
     let needed = sizes.offload_fixed_bytes(Precision::Q4) + sizes.paging_bytes_min(Precision::Q4);
     let offload = |bytes, disk_bytes| {
         let limits = Limits { offload_bytes: Some(bytes), disk_bytes, ..limits() };
@@ -155,7 +162,7 @@ fn what_is_too_small_is_named_with_both_numbers_and_the_remedy() {
     };
     assert_eq!((offload(needed, Some(1)), offload(0, None)), (Ok(()), Ok(())));
     let said = offload(needed - 1, Some(1)).unwrap_err().to_string();
-    assert!(said.contains(&format!("({needed} bytes)")) && said.contains("leave --disk out"), "{said}");
+    assert!(said.contains(&format!("needs {};", Rounded::Up(needed))) && said.contains("leave --disk out"), "{said}");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use coel_store::internal::Rounded;
 use coel_store::{Bounds, ExpertId, NodeId, Precision, Replica};
 
 use super::loss::ExpectedLoss;
@@ -29,10 +30,11 @@ const REBALANCES_MAX: usize = 8;
 /// The budgets cannot hold every expert once.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the budgets of {nodes} node(s) leave {available_bytes} bytes for experts, but the model's experts need {needed_bytes} bytes at \
-     the lowest accepted precision: {missing_bytes} bytes are missing, {} on each node; raise --memory on a node, add a node, accept a \
-     lower precision or give a node --disk",
-    missing_bytes.div_ceil((*nodes).max(1) as u64)
+    "the budgets of {nodes} node(s) leave {} for experts, but the model's experts need {} at the lowest accepted \
+     precision: {} is missing, {} on each node; raise --memory on a node, add a node, accept a lower precision or give \
+     a node --disk",
+    Rounded::Down(*.available_bytes), Rounded::Up(*.needed_bytes), Rounded::Up(*.missing_bytes),
+    Rounded::Up(missing_bytes.div_ceil((*nodes).max(1) as u64))
 )]
 pub struct Shortfall {
     /// Nodes that were counted.

@@ -316,7 +316,7 @@ fn a_mesh_without_room_says_so_and_proposes_nothing_at_first() {
     let mut world = World::new(&[1]);
     let effects = world.at(0);
     let [Effect::Report(LeaderReport { problem: Some(problem), .. })] = &effects[..] else { panic!("{effects:?}") };
-    assert!(problem.contains("bytes are missing"), "{problem}");
+    assert!(problem.contains("B is missing"), "{problem}");
     assert_eq!(world.at(1), vec![], "it is said once");
     // A second node brings the room; the problem is gone with it.
     let model = world.facts.model.clone().unwrap();
@@ -364,7 +364,7 @@ fn a_member_can_be_spared_where_the_others_have_room() {
     assert_eq!(can_spare(&world.facts, NodeId(2)), Ok(()));
     let mut small = World::settled(&[1, 4]);
     let Err(Unplaceable::Short(why)) = can_spare(&small.facts, NodeId(2)) else { panic!("node 1 has no room") };
-    assert!(why.starts_with("without this node, ") && why.contains("bytes are missing"), "{why}");
+    assert!(why.starts_with("without this node, ") && why.contains("B is missing"), "{why}");
     assert_eq!(can_hold(&small.facts, Bounds::only(Precision::Q8)), Ok(()));
     small.facts.members.get_mut(&NodeId(2)).unwrap().offer = None;
     assert!(matches!(can_hold(&small.facts, Bounds::AUTO), Err(Unplaceable::NotYet(_))));

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use coel_store::internal::Rounded;
 use coel_store::{Bounds, ModelId, NodeId, Split};
 
 use super::division::fit;
@@ -10,7 +11,6 @@ use super::facts::ResidencyFacts;
 use super::needs::{FLOOR, Needs, Room, Rooms, least};
 use super::packing::{Tenant, pack};
 use crate::budget::ModelSizes;
-use crate::size::Size;
 
 const NO_SIZES: Unloadable = Unloadable::NotYet("this node does not have the model's manifest yet");
 /// More disk than any model takes.
@@ -59,10 +59,10 @@ impl fmt::Display for Shortage {
         let what = if self.is_disk { "disk" } else { "memory" };
         write!(
             f,
-            "model '{model}' does not fit: it needs {} ({needed} bytes) of {what} at the lowest accepted precision, and {} \
-             ({available} bytes) are available on {nodes} node(s)",
-            Size(*needed),
-            Size(*available)
+            "model '{model}' does not fit: it needs {} of {what} at the lowest accepted precision, and {} \
+             is available on {nodes} node(s)",
+            Rounded::Up(*needed),
+            Rounded::Down(*available)
         )?;
         if !self.pinned.is_empty() {
             write!(f, " beside the pinned model(s) {}", self.pinned.join(", "))?;

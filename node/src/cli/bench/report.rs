@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use coel_model::tools::report::{DeviceReport, SYNTHETIC_BYTES, SYNTHETIC_NAME, start_synthetic};
+use coel_model::weights::folder::ModelFolder;
 
 use crate::base::system::release;
 use crate::cli::console::note;
@@ -30,7 +31,9 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
         // Only the last part of a path, which may hold a user's name.
         let name = local.dir().file_name().unwrap_or(local.dir().as_os_str()).to_string_lossy().into_owned();
         local.fetch()?;
-        format!("{name}, experts {}, trunk {}", local.precision(), local.trunk())
+        let is_dense =
+            ModelFolder::open(local.dir()).is_ok_and(|folder| folder.config().sparse_layers().next().is_none());
+        format!("{name}, {}", print::weight_precisions(is_dense, local.precision(), local.trunk()))
     };
     note(format_args!("checking and measuring; this takes about a minute"));
     let start = |device, kv_tokens| match is_synthetic {

@@ -35,7 +35,7 @@ pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &FullStatus)
         ("nodes", &|model| model.nodes.join(", ")),
         ("requests", &requests),
         ("context", &|model| {
-            super::status::context_of(status, model).map(|tokens| tokens.to_string()).unwrap_or_default()
+            status.extra.context_tokens.get(&model.id).map(|tokens| tokens.to_string()).unwrap_or_default()
         }),
         ("memory here", &|model| memory(model.memory_bytes)),
     ];

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use coel_store::{NodeId, NodeLabels};
+use comfy_table::ColumnConstraint;
 
 use super::table;
 use crate::cli::Failure;
@@ -139,7 +140,11 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan) -> R
         ]
     });
     let mut out = stdout();
-    writeln!(out, "{}", table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holdings))?;
+    let mut holdings = table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holdings);
+    if let Some(experts) = holdings.column_mut(3).filter(|_| proposal.layers == 0) {
+        experts.set_constraint(ColumnConstraint::Hidden);
+    }
+    writeln!(out, "{holdings}")?;
     let routes = pipeline.routes.iter().map(|route| {
         let hops = route.stages.iter().filter_map(|&index| pipeline.stages.get(index));
         let hops: Vec<_> = hops.map(|stage| format!("{} {}", device(stage), layers(stage))).collect();

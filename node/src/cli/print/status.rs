@@ -37,10 +37,6 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&out).into_owned())
 }
 
-pub(super) fn context_of(status: &FullStatus, model: &ModelSummary) -> Option<u64> {
-    status.extra.deployment.kv_tokens.filter(|_| status.selected_summary() == Some(model))
-}
-
 fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
     let what = model.map_or("none".into(), |model| {
         let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
@@ -56,7 +52,7 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
     let api = local_api(status);
     let others = if api == status.api { "" } else { ", and this machine's other addresses" };
     writeln!(out, "API       {}/v1{others}", line(&api))?;
-    let context = model.and_then(|model| context_of(status, model));
+    let context = model.and_then(|model| status.extra.context_tokens.get(&model.id));
     context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens"))
 }
 
@@ -117,9 +113,10 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
     let mut shown = Vec::<&str>::new();
     for (label, text) in causes.into_iter().chain(status.warnings.iter().map(|text| ("warning", Some(text)))) {
         let Some(text) = text else { continue };
-        if !shown.iter().any(|other| other.contains(text) || text.ends_with(other)) {
+        let cause = text.split_once(": ").map_or(text.as_str(), |(_, cause)| cause);
+        if !shown.iter().any(|other| other.contains(cause)) {
             writeln!(out, "{label:<10}{}", line(text))?;
-            shown.push(text);
+            shown.extend((label != "warning").then_some(text.as_str()));
         }
     }
     if !status.awaited.is_empty() {
@@ -203,3 +200,6 @@ fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         if own.adapter_bytes > 0 { format!(", adapters {}", Size(own.adapter_bytes)) } else { String::new() },
     )
 }
+
+#[cfg(test)]
+mod tests;

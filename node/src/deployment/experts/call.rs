@@ -28,7 +28,7 @@ use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::nn::sums::ExpertSums;
 use coel_model::serve::expert_source::{ExpertOutputs, Share};
-use coel_store::{ExpertId, ModelId, NodeId, Precision};
+use coel_store::{ExpertId, ModelId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 
 use super::auto::CallSize;
@@ -134,10 +134,10 @@ impl HostFailure {
 pub enum CallError {
     /// No host is left for some experts, and for one of them none is expected: the placement names no node for it that does not
     /// fail it for good.
-    #[error("{missing}{}", named(.failures))]
+    #[error("{}", self.describe(&NodeLabels::default()))]
     Missing { missing: MissingExperts, failures: Vec<(NodeId, HostFailure)> },
     /// No host is left for some experts, but each is placed on a node that may come back or become ready. Retryable.
-    #[error("{missing}{}", named(.failures))]
+    #[error("{}", self.describe(&NodeLabels::default()))]
     Unavailable { missing: MissingExperts, failures: Vec<(NodeId, HostFailure)> },
     /// This node's engine failed: a fault of this node.
     #[error("this node's engine: {0}")]
@@ -147,9 +147,16 @@ pub enum CallError {
     Cancelled,
 }
 
-fn named(failures: &[(NodeId, HostFailure)]) -> String {
-    let each: Vec<_> = failures.iter().map(|(node, failure)| format!("node {node} {failure}")).collect();
-    if each.is_empty() { String::new() } else { format!(" ({})", each.join("; ")) }
+impl CallError {
+    /// The message, with nodes by name.
+    pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
+        let (Self::Missing { missing, failures } | Self::Unavailable { missing, failures }) = self else {
+            return self.to_string();
+        };
+        let each: Vec<_> = failures.iter().map(|(node, failure)| format!("{} {failure}", labels.of(*node))).collect();
+        let missing = missing.describe(labels);
+        if each.is_empty() { missing } else { format!("{missing} ({})", each.join("; ")) }
+    }
 }
 
 /// One attempt under way.

@@ -196,7 +196,7 @@ async fn drive(
                     handles.metrics.expert_calls_failed.inc();
                 }
                 CallEffect::Finish(outcome) => {
-                    return reply.answer(outcome.map_err(|error| source_error(layer, &error)));
+                    return reply.answer(outcome.map_err(|error| source_error(layer, &error, &handles.view)));
                 }
             }
         }
@@ -217,8 +217,8 @@ fn bytes(frame: &Frame) -> u64 {
 }
 
 /// What the engine is told of a call that failed.
-fn source_error(layer: u16, error: &CallError) -> SourceError {
-    let why = error.to_string();
+fn source_error(layer: u16, error: &CallError, view: &MeshView) -> SourceError {
+    let why = error.describe(&view.mesh().labels());
     match error {
         CallError::Missing { .. } => SourceError::Missing(why),
         CallError::Unavailable { missing, .. } => {

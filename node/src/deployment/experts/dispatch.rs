@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use coel_store::internal::MeshState;
-use coel_store::{ExpertId, NodeId, Precision};
+use coel_store::{ExpertId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -161,28 +161,32 @@ impl Assignment {
 
 /// Experts that no live node has ready.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
-#[error("{}", describe(.experts))]
+#[error("{}", self.describe(&NodeLabels::default()))]
 pub struct MissingExperts {
     /// Each missing expert, with the nodes that have it by the placement, ready or not.
     pub experts: BTreeMap<ExpertId, Vec<NodeId>>,
 }
 
-fn describe(experts: &BTreeMap<ExpertId, Vec<NodeId>>) -> String {
-    let each = experts.iter().map(|(expert, nodes)| {
-        let nodes: Vec<_> = nodes.iter().map(|node| format!("node {node}")).collect();
-        if nodes.is_empty() {
-            format!("{expert} (no replica in the placement)")
-        } else {
-            format!("{expert} (placed on {})", nodes.join(" and "))
-        }
-    });
-    let named: Vec<_> = each.take(NAMED_MAX).collect();
-    let more = experts.len().saturating_sub(named.len());
-    let more = if more == 0 { String::new() } else { format!(" and {more} more") };
-    let named = named.join(", ");
-    format!(
-        "no live replica of expert {named}{more}; start a node that holds what is missing, or add one with free memory"
-    )
+impl MissingExperts {
+    /// The message, with nodes by name.
+    pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
+        let experts = &self.experts;
+        let each = experts.iter().map(|(expert, nodes)| {
+            let nodes: Vec<_> = nodes.iter().map(|node| labels.of(*node)).collect();
+            if nodes.is_empty() {
+                format!("{expert} (no replica in the placement)")
+            } else {
+                format!("{expert} (placed on {})", nodes.join(" and "))
+            }
+        });
+        let named: Vec<_> = each.take(NAMED_MAX).collect();
+        let more = experts.len().saturating_sub(named.len());
+        let more = if more == 0 { String::new() } else { format!(" and {more} more") };
+        let named = named.join(", ");
+        format!(
+            "no live replica of expert {named}{more}; start a node that holds what is missing, or add one with free memory"
+        )
+    }
 }
 
 /// How willingly a host is asked: lower is better.

@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use coel_model::serve::device::Device;
 use coel_model::serve::expert_source::ExpertSource;
+use coel_store::internal::Rounded;
 use coel_store::{BlobId, Blobs, Split};
 
 pub use blobs::{PartStore, WantedPart};
@@ -136,8 +137,9 @@ pub enum HostingError {
     #[error("{what} cannot be loaded: {why}")]
     Load { what: String, why: String },
     #[error(
-        "{what} is waiting for free memory: loading it would use {total} bytes of the {budget} that --memory allows. \
-         The placement was made for a larger budget; the leader plans a new one"
+        "{what} is waiting for free memory: loading it would use {} of the {} that --memory allows. \
+         The placement was made for a larger budget; the leader plans a new one",
+        Rounded::Up(*.total), Rounded::Down(*.budget)
     )]
     Room { what: String, total: u64, budget: u64 },
     #[error("{what} is served from memory, but its weights are gone from the disk and cannot be fetched again: {why}")]

@@ -90,7 +90,7 @@ impl Deployments {
                 return Ok(found);
             }
             if let Some(why) = self.view().quorum_lost() {
-                return Err(format!("{why}. The command takes effect when the voters are back"));
+                return Err(format!("{why}. The command takes effect once enough nodes are back"));
             }
             let is_closed = matches!(timeout(POLL, log.changed()).await, Ok(Err(_)));
             if is_closed || self.0.node.lifecycle.stopping().is_cancelled() {

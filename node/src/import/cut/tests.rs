@@ -159,7 +159,7 @@ fn a_full_disk_is_told_in_bytes() {
         total: 9,
     };
     let text = full.to_string();
-    for part in ["5.0 MiB", "2.0 MiB", "3145728 bytes are missing", "import again", "/data", "3 of 9"] {
+    for part in ["5.0 MiB", "2.0 MiB", "3.0 MiB is missing", "import again", "/data", "3 of 9"] {
         assert!(text.contains(part), "{text}");
     }
     assert!(free_disk_bytes(Path::new("/tmp")).unwrap() > 0);

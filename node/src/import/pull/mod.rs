@@ -23,6 +23,7 @@ use coel_model::text::model::TextModel;
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_model::weights::tensors::Tensors;
+use coel_store::internal::Rounded;
 use coel_store::{Model, ModelDetails, Slices};
 use futures::future::BoxFuture;
 use futures::future::{OptionFuture, join, try_join_all};
@@ -42,7 +43,6 @@ use super::{
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::config::Size;
 use crate::mesh::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use coel_transfer::exact::mapped_tensors;
@@ -398,11 +398,11 @@ impl Lanes {
         };
         let absent: String = self.faults.iter().map(|fault| format!("; not counting {fault}")).collect();
         Err(format!(
-            "model '{model}' does not fit: its weights and slices need {} ({needed} bytes) of disk, and {} ({available} \
-             bytes) are available on {} node(s){absent}. Raise --disk, free some space (`coel model rm`, `coel weights gc`) \
+            "model '{model}' does not fit: its weights and slices need {} of disk, and {} \
+             is available on {} node(s){absent}. Raise --disk, free some space (`coel model rm`, `coel weights gc`) \
              or add a node",
-            Size(needed),
-            Size(available),
+            Rounded::Up(needed),
+            Rounded::Down(available),
             self.kept.len()
         ))
     }

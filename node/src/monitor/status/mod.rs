@@ -71,6 +71,9 @@ pub struct StatusDetails {
     /// Removed models whose weights some members have not yet deleted.
     #[serde(default)]
     pub removals: Vec<RemovalStatus>,
+    /// The longest request of each model, by id. For text output only.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) context_tokens: BTreeMap<String, usize>,
 }
 
 /// A node's own figures that [`OwnStatus`] does not have.

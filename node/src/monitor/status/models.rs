@@ -56,6 +56,10 @@ impl StatusView {
                 .filter(|bytes| *bytes == 0)
                 .map(|_| Ledger::default()))
         }));
+        extra.context_tokens.extend(all.iter().filter_map(|one| {
+            let id = one.model?.to_string();
+            one.requests.max_model_len(&id).map(|tokens| (id, tokens))
+        }));
         extra.own.adapter_bytes = all.iter().map(|one| one.loaded.adapters().loaded_bytes()).sum();
         base.own.memory_budget_bytes = limits.memory_bytes;
         base.own.host_budget_bytes = limits.host_bytes();

@@ -86,6 +86,7 @@ impl StatusView {
                 selected_model: None,
                 model_details: Vec::new(),
                 removals: Vec::new(),
+                context_tokens: BTreeMap::new(),
             },
         }
     }

@@ -22,7 +22,7 @@ pub(super) fn warnings(
     let names = |nodes: BTreeSet<NodeId>| labels.list(nodes);
     let (voters, members) = (quorum.voters.len(), state.members.len());
     let mut warnings: Vec<_> =
-        quorum.missing().map(|missing| format!("nothing can be agreed: {missing}")).into_iter().collect();
+        quorum.why_missing(&labels).map(|missing| format!("nothing can be agreed: {missing}")).into_iter().collect();
     if !copied.is_empty() {
         warnings.push(format!(
             "two processes run as {}: the data folder was copied or restored while the original runs. The one that started later stops \
@@ -59,9 +59,8 @@ pub(super) fn warnings(
             names(quorum.voters.clone())
         )),
         _ if voters > 1 && quorum.spare() == Some(0) => warnings.push(format!(
-            "no more voters may be lost: {} of {voters} are up, and {} must be. Bring back {}; or if it is lost for good, `coel forget` it",
-            quorum.up.len(),
-            quorum.needed(),
+            "changes to the mesh now need all of {}. Bring back {}; or if it is lost for good, `coel forget` it",
+            names(quorum.up.clone()),
             names(quorum.voters.difference(&quorum.up).copied().collect())
         )),
         _ => {}
@@ -161,8 +160,8 @@ mod tests {
         check(&mesh(2), &quorum(1, &[1]), &["only node-1 votes"]);
         check(&mesh(3), &quorum(1, &[1]), &["others are given a vote once both"]);
         check(&mesh(3), &quorum(3, &[1, 3]), &["Bring back node-2"]);
-        check(&mesh(2), &quorum(1, &[]), &["coel recover"]);
-        check(&mesh(5), &quorum(5, &[1, 2]), &["2 of 5 voters can be reached, and 3 must be"]);
+        check(&mesh(2), &quorum(1, &[]), &["node-1 cannot be reached, and changes to the mesh need it;"]);
+        check(&mesh(5), &quorum(5, &[1, 2]), &["node-3, node-4, node-5 cannot be reached"]);
     }
 
     #[test]
@@ -170,11 +169,11 @@ mod tests {
         let full = |needed_bytes| FullDisk { path: "/data".into(), free_bytes: 7, needed_bytes };
         let weights = full_disk(None, Some(full(64))).unwrap();
         assert!(
-            weights.contains("/data") && weights.contains("7 bytes") && weights.contains("no more weights"),
+            weights.contains("/data") && weights.contains("7 B") && weights.contains("no more weights"),
             "{weights}"
         );
         let log = full_disk(Some(full(16)), Some(full(64))).unwrap();
-        assert!(log.contains("16 are needed") && log.contains("log accepts no writes"), "{log}");
+        assert!(log.contains("16 B is needed") && log.contains("log accepts no writes"), "{log}");
         assert_eq!(full_disk(None, None), None);
     }
 

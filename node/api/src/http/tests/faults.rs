@@ -190,7 +190,7 @@ async fn not_ready_tells_how_far_it_is() {
         bytes_held: 5 << 20,
     };
     let leaving = Readiness { ready: true, ..waiting.clone() };
-    let held = "62 % of the experts ready in the mesh, 5.0 of 8.0 MiB held here";
+    let held = "62 % of the model ready in the mesh, 5.0 MiB of 8.0 MiB held here";
     for (said, readiness, expected) in [
         ("not yet", &waiting, format!("not serving: not yet (3 blobs from two peers; {held})")),
         ("3 blobs from two peers", &waiting, format!("not serving: 3 blobs from two peers ({held})")),

@@ -1,6 +1,7 @@
 //! What the model planner does in particular situations.
 
 use Precision::{Exact, Q4};
+use coel_store::internal::Rounded;
 
 use super::*;
 
@@ -223,7 +224,7 @@ fn a_refusal_has_the_bytes_needed_and_available() {
     let mut mesh = Mesh::new([node; 3]);
     let short = shortage(mesh.facts.can_add("big", &sizes));
     assert_eq!((short.needed_bytes, short.available_bytes), (bytes(DENSE, Q4), 3 * node.memory_bytes));
-    let numbers = [short.needed_bytes, short.available_bytes].map(|bytes| format!("({bytes} bytes)"));
+    let numbers = [Rounded::Up(short.needed_bytes), Rounded::Down(short.available_bytes)].map(|size| size.to_string());
     assert!(numbers.iter().all(|number| short.to_string().contains(number)), "{short}");
 
     (3..=4).for_each(|id| mesh.start(id, holding(0.9, DENSE, Q4)));

@@ -19,6 +19,7 @@ use super::super::{ENGINE_JOBS, WantedPart, steps};
 use super::{Driver, Fault, Hosted, HostingError, Stop};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
+use crate::config::Size;
 use crate::placement::Popularity;
 
 /// How long the cache may take to return memory. The batches that need it now are computed long before.
@@ -89,7 +90,7 @@ impl Driver {
         let is_spare = || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
         if pages {
             let rest = budget.cache_bytes(&engine.memory(), bytes);
-            let why = || format!("the experts on disk need more than {rest} bytes of memory all the time");
+            let why = || format!("the experts on disk need more than {} of memory all the time", Size(rest));
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
         } else if before.is_some() && total() > most && is_spare() {

@@ -1,0 +1,84 @@
+//! The text of `coel status` for constructed documents.
+
+use serde_json::{Value, json};
+
+use crate::monitor::status::OwnStatus;
+
+/// A dense model that is ready on `desk` and on another node.
+fn document(model: &str, other: &str) -> Value {
+    let node = |id: u64, name: &str, liveness: &str| {
+        json!({"node_id": id, "name": name, "peer_id": "", "liveness": liveness, "leaving": false, "voter": id == 1,
+               "experts": 0, "experts_ready": 0, "precisions": {"q4": 0, "q8": 0, "exact": 0}, "trunk": "q8",
+               "memory_budget_bytes": 1_867_970_380})
+    };
+    let (info, own) =
+        (json!({"id": "ab", "name": model}), OwnStatus { ledger: Some(Default::default()), ..Default::default() });
+    json!({
+        "mesh": "00", "node_id": 1, "name": "desk", "peer_id": "", "api": "http://127.0.0.1:4680", "leader": 1, "term": 3,
+        "applied": 9, "state_hash": "", "epoch": 2, "models": [info], "model": info, "selected_model": info,
+        "model_details": [{"id": "ab", "name": model, "default": true, "state": "loaded", "nodes": ["desk", other]}],
+        "context_tokens": {"ab": 4096}, "precisions": super::Bounds::AUTO, "coverage": 1.0, "replicas_min": 2,
+        "readiness": {"ready": true, "coverage": 1.0, "bytes_assigned": 0, "bytes_held": 0},
+        "nodes": [node(1, "desk", "self"), node(2, other, "up")], "own": own, "placement": {},
+    })
+}
+
+fn text(document: &Value, verbose: bool) -> String {
+    super::status(serde_json::from_value(document.clone()).unwrap(), verbose).unwrap()
+}
+
+#[test]
+fn it_begins_with_the_model_its_address_its_context_and_the_next_step() {
+    let document = document("qwen", "attic");
+    let (brief, verbose) = (text(&document, false), text(&document, true));
+    let start = "model     qwen, ready\n\
+                 API       http://127.0.0.1:4680/v1\n\
+                 context   4096 tokens\n\
+                 next      run `coel chat` or open http://127.0.0.1:4680 in a browser\n";
+    assert!(brief.starts_with(start) && brief.contains("1.7 GiB") && verbose.starts_with(&brief), "{verbose}");
+    for internal in ["leader desk", "term 3", "epoch 2", "voter", "learner"] {
+        assert!(verbose.contains(internal) && !brief.contains(internal), "{internal}: {verbose}");
+    }
+}
+
+#[test]
+fn a_machine_that_is_needed_is_named_and_its_cause_is_given_once() {
+    let mut document = document("qwen", "attic");
+    document["nodes"][1]["liveness"] = "down".into();
+    document["readiness"]["ready"] = false.into();
+    document["readiness"]["waiting_for"] = "attic cannot be reached".into();
+    document["warnings"] = json!(["nothing can be agreed: attic cannot be reached", "a: damaged", "b: damaged"]);
+    let text = text(&document, false);
+    assert!(text.contains("qwen, unavailable") && text.contains("run `coel up` on attic"), "{text}");
+    assert_eq!(["cannot be reached", "damaged"].map(|cause| text.matches(cause).count()), [1, 2], "{text}");
+}
+
+#[test]
+fn a_dense_model_reports_no_experts_in_any_state() {
+    let mut document = document("qwen", "attic");
+    document["awaited"] = json!([2]);
+    for state in ["loaded", "loading", "unloaded"] {
+        document["model_details"][0]["state"] = state.into();
+        let text = text(&document, true);
+        assert!(!text.contains("expert"), "{text}");
+        document["model"] = Value::Null;
+    }
+}
+
+#[test]
+fn long_and_wide_names_fit_80_columns_and_stay_text() {
+    for name in ["M".repeat(128), "語".repeat(42), "a\x1b[2J\nb ".repeat(9)] {
+        let mut document = document(&name, &name);
+        let second = json!({"id": "cd", "name": name, "pinned": true, "requests_waiting": 3, "memory_bytes": 900_000_000,
+                            "problem": name});
+        document["model_details"].as_array_mut().unwrap().push(second);
+        document["warnings"] = json!(["word ".repeat(60)]);
+        document["nodes"][1]["relay"] = json!(name);
+        let stages = json!([{"node": 2, "name": name, "device": 0, "layers": [0, 24], "trunk": "q4", "trunk_wanted": "q8",
+                             "state": "running", "kv_tokens": 131_072}]);
+        document["deployment"] = json!({"layers": 24, "stages": stages, "route": stages});
+        let text = text(&document, true);
+        assert!(text.lines().all(|line| line.chars().count() + line.matches('語').count() <= 80), "{text}");
+        assert!(!text.contains('\x1b') && text.matches("word").count() == 60, "{text}");
+    }
+}
