@@ -265,8 +265,18 @@ fn compat_modules_are_only_re_exported() {
 #[test]
 fn core_code_does_not_read_the_released_views() {
     let views = ["State", "Extensions", "Replicated", "Recovery", "gather", "views"];
-    let readers =
-        ["MeshFacts", "MeshContext", ".extensions()", ".replicated()", "log().state()", "view.state()", "view.facts()"];
+    let readers = [
+        "MeshFacts",
+        "MeshContext",
+        ".extensions()",
+        ".replicated()",
+        "log().state()",
+        "view.state()",
+        "view.facts()",
+        ".state().node_of",
+        ".state().members",
+        ".state().borrow",
+    ];
     for (path, text) in sources("node") {
         let name = path.strip_prefix(root()).unwrap().to_string_lossy();
         if name.contains(COMPAT) || name.contains("tests") || name.ends_with("lib.rs") {

@@ -32,7 +32,7 @@ pub(super) async fn plan(
             return if_loaded_alone(&view, trace.as_ref(), answers, split);
         }
         let facts = PlanFacts { reports, ..view.plan_facts() };
-        coel_placement::internal::proposal(&view.for_planning(facts.clone()), trace.as_ref(), answers, split)
+        coel_placement::internal::proposal(&view.for_planning(facts), trace.as_ref(), answers, split)
     });
     let (proposal, pipeline) = planned.await?;
     let plan = Extended { base: node.status.plan(proposal), extra: json!({ "pipeline": pipeline }) };

@@ -108,17 +108,16 @@ impl Application {
 /// that is down, or from joiners while the mesh can serve nothing yet.
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
     let mesh = importer.view.model_inputs();
-    let fits = if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) };
-    let Err(Unloadable::Short(shortage)) = fits else { return Ok(()) };
     let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());
-    if is_serving && shortage.down.is_empty() {
-        return Err(shortage.to_string());
-    }
-    // A node that could never take part is most likely misconfigured.
+    // No joiner helps a node that could never take part.
     let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
-    if shortage.down.is_empty() && (is_useless || mesh.state.settings.split == Split::Experts) {
+    if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {
         sizes.check_memory(name, &importer.limits).map_err(|short| sizes.explain(&short))?;
     }
-    warn!("{shortage}");
+    match if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) } {
+        Err(Unloadable::Short(shortage)) if is_serving && shortage.down.is_empty() => return Err(shortage.to_string()),
+        Err(why) => warn!(%why, "the mesh may not be able to load this model yet"),
+        Ok(()) => {}
+    }
     Ok(())
 }

@@ -47,7 +47,9 @@ impl MeshView {
         part: &PartKind,
         slice: Slice,
     ) -> Vec<BlobSource> {
-        let deployment = state.deployment(meta.id);
+        // `state` may be as old as the download.
+        let now = self.mesh();
+        let deployment = now.deployment(meta.id);
         let next = deployment.pending.iter().flat_map(|pending| &pending.layout.stages);
         let mut stages = deployment.stages.iter().chain(next).peekable();
         match part {

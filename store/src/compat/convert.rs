@@ -115,6 +115,8 @@ fn table(mesh: &MeshState, mut known: BTreeMap<ModelId, StoredModel>) -> Option<
 
 /// The status field of that name, which is defined on the released view.
 pub fn state_hash(state: &MeshState) -> String {
-    let encoded = crate::cbor::to_vec(&*views(state).state).expect("the state is plain data");
+    let mut view = State::default();
+    write_state(state, &mut view);
+    let encoded = crate::cbor::to_vec(&view).expect("the state is plain data");
     blake3::hash(&encoded).to_hex().to_string()
 }

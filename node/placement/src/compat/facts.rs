@@ -59,13 +59,19 @@ pub struct MeshContext {
 impl MeshFacts {
     pub(crate) fn with(&self, context: &MeshContext) -> PlanFacts {
         let (Self { node, leader, state, members, model, reports }, context) = (self.clone(), context.clone());
+        let mut mesh = gather(&state, &context.extensions).only(model_to_serve(&state).map(|(id, _)| id));
+        // Before a placement, that model need not be the default one, whose settings `state` has.
+        for settings in mesh.models.values_mut().map(|record| &mut Arc::make_mut(record).precision) {
+            (settings.bounds, settings.preference) = (state.precisions, state.preference);
+            settings.preferred.clone_from(&state.preferred);
+        }
         PlanFacts {
             node,
             leader,
             members,
             model,
             reports,
-            state: Arc::new(gather(&state, &context.extensions).only(model_to_serve(&state).map(|(id, _)| id))),
+            state: Arc::new(mesh),
             incompatible: context.incompatible,
             stopped: context.stopped,
             allowances: context.allowances,

@@ -28,7 +28,7 @@ const IN_FLIGHT_MAX: usize = 64;
 pub(crate) async fn run(incoming: Incoming, view: MeshView) {
     let receiver = view.clone();
     let receive = move |peer, frame: Frame| {
-        let node = receiver.state().node_of(&ids::peer_key(peer));
+        let node = receiver.mesh().node_of(&ids::peer_key(peer));
         if let Some((node, adverts)) = node.zip(cbor::from_slice(&frame.payload, FACTS_BYTES_MAX).ok()) {
             receiver.heard().receive(node, adverts);
         }
