@@ -128,7 +128,7 @@ async fn what_memories_do_not_hold_is_served_from_disks_until_they_do() {
     let per_node: Vec<_> = shared.nodes.iter().map(|node| node.experts).collect();
     assert!(per_node.iter().all(|experts| (70..=74).contains(experts)), "{per_node:?}");
     let printed = coel_at(&mesh.nodes()[1].data(), ["status"]).await;
-    assert!(printed.printed().contains(" from disk"), "{printed:#?}");
+    assert!(printed.printed().contains(" pages"), "{printed:#?}");
 
     // The answer is that of a machine with everything in memory at the same precisions.
     let expected = Alone::at(Slices::Q4).answer(QUESTION).text;

@@ -3,13 +3,11 @@
 use std::io::{self, Write};
 
 use comfy_table::presets::NOTHING;
-use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
+use comfy_table::{ColumnConstraint, Table, Width};
 
 const WIDTH: u16 = 80;
 /// A labelled line has its value from this column on.
 const LABEL_WIDTH: u16 = 10;
-/// The width, with padding, that each further column keeps beside a wide first one.
-const COLUMN_WIDTH_MIN: u16 = 9;
 
 /// Writes the labelled lines that `lines` produces. A long value continues below its beginning.
 pub fn wrapped(out: &mut impl Write, lines: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> io::Result<()> {
@@ -28,14 +26,24 @@ pub fn wrapped(out: &mut impl Write, lines: impl FnOnce(&mut Vec<u8>) -> io::Res
     writeln!(out, "{}", table.load_style(NOTHING).trim_fmt())
 }
 
-/// Wraps the cells of a table that is too wide. The first column, which names the row, is the last to wrap.
+/// Wraps the cells of a table that is too wide. Words are broken only if wrapping between them is not enough.
 pub fn fit(mut table: Table) -> String {
-    let widths = table.column_max_content_widths();
-    let others: u16 = widths.iter().skip(1).map(|width| (width + 2).min(COLUMN_WIDTH_MIN) + 1).sum();
-    let first = widths.first().map_or(0, |width| (width + 2).min(WIDTH.saturating_sub(others)));
-    for column in table.column_iter_mut() {
-        column.remove_constraint();
+    let mut widths = table.column_max_content_widths();
+    let longest_word = |column| {
+        let cells = table.column_cells_with_header_iter(column).flatten();
+        cells.filter_map(|cell| cell.content().split(' ').map(|word| word.chars().count() as u16).max()).max()
+    };
+    let words: Vec<_> = (0..widths.len()).map(|column| longest_word(column).unwrap_or(0)).collect();
+    // Each column has one space of padding, and another lies between two columns.
+    let total: u16 = widths.iter().map(|width| width + 2).sum();
+    for _ in WIDTH + 1..total {
+        let loosest = widths.iter_mut().zip(&words).max_by_key(|(width, word)| (width.saturating_sub(**word), **width));
+        if let Some((width, _)) = loosest {
+            *width -= 1;
+        }
     }
-    table.set_constraints([ColumnConstraint::Absolute(Width::Fixed(first))]);
-    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(WIDTH).trim_fmt()
+    for (column, width) in table.column_iter_mut().zip(widths) {
+        column.set_padding((0, 1)).set_constraint(ColumnConstraint::Absolute(Width::Fixed(width + 1)));
+    }
+    table.trim_fmt()
 }

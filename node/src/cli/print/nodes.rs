@@ -41,7 +41,7 @@ fn part(status: &FullStatus, node: &NodeStatus) -> String {
         (ready, all) if ready < all => Some(format!("{ready} of {all} experts ready")),
         _ => Some(format!("{} experts", node.precisions)),
     };
-    let paged = node.paged_bytes.filter(|bytes| *bytes > 0).map(|bytes| format!("{} from disk", Size(bytes)));
+    let paged = node.paged_bytes.filter(|bytes| *bytes > 0).map(|bytes| format!("pages {} from disk", Size(bytes)));
     [layers, experts, paged].into_iter().flatten().reduce(|all, one| format!("{all}; {one}")).unwrap_or("-".into())
 }
 
