@@ -162,7 +162,7 @@ async fn a_model_that_the_mesh_has_is_not_pulled_and_one_that_does_not_fit_is_re
     let pulled = coel_at(&data, ["model", "pull", REPOSITORY]).await;
     assert!(pulled.printed().contains(&imported.id), "{pulled:?}");
     coel_at(&data, ["model", "pull", &other.web(), "--name", "fixture"]).await.refused(1, &["another name"]);
-    coel_at(&data, ["model", "pull", &other.web()]).await.refused(1, &["does not fit", "bytes) of disk", "available"]);
+    coel_at(&data, ["model", "pull", &other.web()]).await.refused(1, &["does not fit", "B of disk", "available"]);
     let (weights, sent) = (bytes().0, (hub.bytes_sent(), other.bytes_sent()));
     assert!(sent.0 < weights / 2 && sent.1 < weights / 2, "{sent:?} of {weights}");
 }

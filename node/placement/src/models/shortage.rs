@@ -20,7 +20,7 @@ const UNLIMITED: u64 = 1 << 60;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unloadable {
-    /// ResidencyFacts are missing that arrive in a moment.
+    /// Facts are missing that arrive in a moment.
     #[error("{0}")]
     NotYet(&'static str),
     /// It does not fit.
