@@ -141,7 +141,9 @@ def pulling() -> None:
 
 def options() -> None:
     def reply(**given: float) -> str:
-        prompt = "The capital of France is Paris.\nOnce upon a time there was a little dog.\nThe capital of France is"
+        # The likeliest next token is " the", which occurs earlier in the prompt.
+        story = "Once upon a time there was a little dog who liked to play in the park. " * 6
+        prompt = f"The capital of France is Paris.\n{story}\nThe capital of France is"
         return client.generate(DEFAULT, prompt, raw=True, options={"temperature": 0, "num_predict": 1} | given).response
 
     assert reply() == reply(temperature=5, top_k=1) == reply(repeat_penalty=20, repeat_last_n=2)
