@@ -72,7 +72,9 @@ impl Train {
                 problems.iter().for_each(|problem| note(single_line(&problem.to_string())));
             }
         })?;
-        run.overview().iter().filter(|_| !run.is_finished()).chain(run.notes()).for_each(note);
+        // Line by line, because `note` abridges a long message.
+        run.overview().iter().filter(|_| !run.is_finished()).flat_map(|paragraph| paragraph.split('\n')).for_each(note);
+        run.notes().iter().for_each(note);
         let resumed_at = run.report().losses.len();
         match run.is_finished() {
             true => note("This run is already complete; add --restart to train again."),

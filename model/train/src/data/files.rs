@@ -25,6 +25,8 @@ const TEXT: [&str; 5] = ["txt", "text", "md", "markdown", "rst"];
 const TABLES: [&str; 6] = ["csv", "tsv", "parquet", "arrow", "xlsx", "xls"];
 /// Keys under which an export may wrap its list of records.
 const WRAPPERS: [&str; 5] = ["data", "examples", "records", "rows", "train"];
+const NO_DATA: &str = "it has no .jsonl, .json, .txt or .md file with training data";
+const OTHER_KIND: &str = "not JSON or text";
 
 impl Dataset {
     /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Faults are reported when a run opens.
@@ -46,15 +48,32 @@ impl Dataset {
                 }
             }
             if dataset.records.len() + dataset.problems.len() == before {
-                let cause = if path.is_dir() {
-                    "it has no .jsonl, .json, .txt or .md file with training data"
-                } else {
-                    "it is empty"
-                };
+                let cause = if path.is_dir() { NO_DATA } else { "it is empty" };
                 dataset.refuse(path, cause);
             }
         }
         dataset
+    }
+
+    /// With every JSON and text file of its folders, in the order in which release 8d6fda7 read them.
+    pub(crate) fn undivided(&self) -> Self {
+        let (mut whole, mut copied) = (Self::default(), 0);
+        for (position, path, _) in &self.set_aside {
+            whole.records.extend_from_slice(&self.records[copied..*position]);
+            whole.read_file(path);
+            copied = *position;
+        }
+        whole.records.extend_from_slice(&self.records[copied..]);
+        whole.problems.extend(self.problems.iter().filter(|problem| problem.cause != NO_DATA).cloned());
+        whole.skipped.extend(self.skipped.iter().filter(|(_, why)| *why == OTHER_KIND).cloned());
+        whole
+    }
+
+    /// Reads the test splits of its folders, if they have any.
+    pub(super) fn test_split(&self) -> Option<Self> {
+        let files = self.set_aside.iter().filter(|(.., role)| *role == Role::TEST);
+        let paths: Vec<_> = files.map(|(_, path, _)| path.clone()).collect();
+        (!paths.is_empty()).then(|| Self { named_splits: Vec::new(), ..Self::read(&paths, &[]) })
     }
 
     fn refuse(&mut self, path: &Path, cause: &str) {
@@ -69,6 +88,9 @@ impl Dataset {
         let relative: Vec<_> =
             files.iter().map(|(path, kind)| (path.strip_prefix(folder).unwrap_or(path), *kind)).collect();
         for ((path, _), role) in files.iter().zip(splits::roles(&relative)) {
+            if role != Role::Training {
+                self.set_aside.push((self.records.len(), path.clone(), role));
+            }
             match role {
                 Role::Training => self.read_file(path),
                 Role::Validation => self.validation.get_or_insert_default().read_file(path),
@@ -98,7 +120,7 @@ impl Dataset {
             match kind(&path) {
                 _ if path.is_dir() => self.list(&path, other_uses, depth + 1, files),
                 Some(kind) => files.push((path, kind)),
-                None => self.skipped.push((path.display().to_string(), "not JSON or text")),
+                None => self.skipped.push((path.display().to_string(), OTHER_KIND)),
             }
         }
     }

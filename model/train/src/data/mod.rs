@@ -14,10 +14,11 @@ mod splits;
 mod tests;
 mod tokens;
 
-use std::{fmt, ops::Range, sync::Arc};
+use std::{fmt, ops::Range, path::PathBuf, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+use splits::Role;
 pub(crate) use tokens::{Encoder, windows};
 
 /// The records of some files, and what was wrong with the rest.
@@ -31,17 +32,33 @@ pub struct Dataset {
     named_splits: Vec<String>,
     /// The validation splits of its folders.
     validation: Option<Box<Dataset>>,
+    /// The JSON and text files of its folders that are not for training, each after the number of records that precede it.
+    set_aside: Vec<(usize, PathBuf, Role)>,
 }
 
 impl Dataset {
     /// The validation data for this dataset: what was `given`, or else its own split.
     pub(crate) fn take_validation(&mut self, given: Option<Self>) -> Option<Self> {
         let own = self.validation.take().map(|split| *split);
-        let Some(mut given) = given else { return own };
-        let given = given.validation.take().map_or(given, |split| *split);
+        let Some(given) = given.map(Self::held_out) else { return own };
         let unused = own.iter().flat_map(Self::files).filter(|file| given.files().all(|used| used != *file));
         self.skipped.extend(unused.map(|(file, _)| (file.to_owned(), "replaced by --validation")));
         Some(given)
+    }
+
+    /// Its validation split, or else its test split, or else all of it.
+    fn held_out(mut self) -> Self {
+        let Some(mut split) = self.validation.take().map(|split| *split).or_else(|| self.test_split()) else {
+            return self;
+        };
+        split.skipped.extend(self.files().map(|(file, _)| (file.to_owned(), "not a held-out split")));
+        split.skipped.append(&mut self.skipped);
+        split
+    }
+
+    /// Whether [`undivided`](Self::undivided) reads further files.
+    pub(crate) fn is_divided(&self) -> bool {
+        !self.set_aside.is_empty()
     }
 
     /// Each file with its number of records.

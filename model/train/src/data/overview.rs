@@ -11,9 +11,9 @@ pub(crate) fn files(training: &Dataset, validation: Option<&Dataset>) -> Vec<Str
     let used = |(file, count): (&str, usize)| format!("{file} ({})", records(count));
     let mut skipped: Vec<_> =
         training.skipped.iter().chain(validation.iter().flat_map(|dataset| &dataset.skipped)).collect();
-    // A file of a folder may also have been given directly.
-    let read: BTreeMap<_, _> = training.files().collect();
-    skipped.retain(|(file, _)| !read.contains_key(file.as_str()));
+    // A file of a folder may also have been given directly, or for validation.
+    let mut listed: BTreeMap<_, _> = training.files().chain(validation.into_iter().flat_map(Dataset::files)).collect();
+    skipped.retain(|&(file, _)| listed.insert(file.as_str(), 0).is_none());
     let paragraphs = [
         paragraph("Training data:", training.files().map(used)),
         match validation {

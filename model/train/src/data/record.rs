@@ -12,7 +12,7 @@ use super::{
 };
 
 /// Keys of a prompt and of its answer. All but the first pair stand for a chat.
-const PAIRS: [(&str, &str); 9] = [
+const PAIRS: [(&str, &str); 7] = [
     ("prompt", "completion"),
     ("instruction", "output"),
     ("instruction", "response"),
@@ -20,9 +20,9 @@ const PAIRS: [(&str, &str); 9] = [
     ("question", "answer"),
     ("question", "response"),
     ("input", "output"),
-    ("query", "response"),
-    ("problem", "solution"),
 ];
+/// Further pairs, for a record that has no `text`.
+const PAIRS_WITHOUT_TEXT: [(&str, &str); 2] = [("query", "response"), ("problem", "solution")];
 const REASONING: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
 /// Keys of what follows the prompt of a pair.
 const CONTEXT: [&str; 3] = ["input", "context", "contexts"];
@@ -64,7 +64,10 @@ pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Resu
         let turns = chat.messages(list, key)?;
         return chat.finish(turns);
     }
-    if let Some(keys) = PAIRS.into_iter().find(|(one, other)| record.peek(one).and(record.peek(other)).is_some()) {
+    let further = PAIRS_WITHOUT_TEXT.into_iter().filter(|_| record.peek("text").is_none());
+    if let Some(keys) =
+        PAIRS.into_iter().chain(further).find(|(one, other)| record.peek(one).and(record.peek(other)).is_some())
+    {
         return pair(&record, keys, reading);
     }
     if let Some((key, value)) = record.first(&["text"], Some) {
@@ -127,7 +130,7 @@ fn pair(record: &Fields, keys: (&'static str, &'static str), reading: Reading) -
     }
     let chat = Chat::new(record)?;
     let mut turns = match record.first(&CONTEXT, |value| (is_messages(value) && value != asked).then_some(value)) {
-        Some((key, earlier)) => chat.messages(earlier, key)?,
+        Some((key, earlier)) => chat.earlier(earlier, key),
         None => Vec::new(),
     };
     match is_messages(asked) {
@@ -152,6 +155,18 @@ fn passages(value: &Value) -> String {
         }
         other => padding::without_nulls(other).to_string(),
     }
+}
+
+/// The turns of a list of `[prompt, reply]` pairs. The replies are trained.
+fn exchanges(list: &Value) -> Option<Turns> {
+    let mut turns = Vec::new();
+    for pair in list.as_array()? {
+        let [prompt, reply] = pair.as_array()?.as_slice() else { return None };
+        let (prompt, reply) = (text(prompt, "prompt").ok()?, text(reply, "reply").ok()?);
+        let is_trained = !reply.trim().is_empty();
+        turns.extend([(Message::user(prompt), false), (Message::new("assistant", reply), is_trained)]);
+    }
+    Some(turns)
 }
 
 /// A record that is read as a chat.
@@ -179,11 +194,15 @@ impl<'a> Chat<'a> {
         let record = self.record;
         let has_system = |turns: &Turns| turns.first().is_some_and(|(first, _)| first.role == "system");
         let start = usize::from(has_system(&turns));
-        turns.splice(start..start, self.history()?);
+        let list = |value| Some(unquoted(value)).filter(Value::is_array);
+        if let Some((key, history)) = record.first(&["history", "chat_history"], list) {
+            turns.splice(start..start, self.earlier(&history, key));
+        }
+        let prompt = |value| column(value, "system").ok().filter(|text| !text.is_empty());
         if !has_system(&turns)
-            && let Some((key, system)) = record.filled(&["system", "system_prompt"])
+            && let Some((_, system)) = record.first(&["system", "system_prompt"], prompt)
         {
-            turns.insert(0, (Message::new("system", column(system, key)?), false));
+            turns.insert(0, (Message::new("system", system), false));
         }
         // A greeting that opens a chat answers no prompt.
         let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].1).collect();
@@ -200,34 +219,23 @@ impl<'a> Chat<'a> {
         let mut variables = match field("chat_template_kwargs") {
             None => Map::new(),
             Some(Value::Object(variables)) => variables,
-            Some(_) => return Err("`chat_template_kwargs` must be an object".into()),
+            Some(_) => {
+                record.leave_out("`chat_template_kwargs`, which is not an object");
+                Map::new()
+            }
         };
         variables.extend(field("documents").map(|documents| ("documents".to_owned(), documents)));
         let messages = turns.into_iter().map(|(message, _)| message).collect();
         Ok(Content::Chat(Conversation { messages, tools: self.tools, variables }, trained))
     }
 
-    /// The earlier turns: messages, or pairs of a prompt and its reply. Their replies are trained too.
-    fn history(&self) -> Result<Turns, String> {
-        let list = |value| Some(unquoted(value)).filter(Value::is_array);
-        let Some((key, history)) = self.record.first(&["history", "chat_history"], list) else { return Ok(Vec::new()) };
-        if is_messages(&history) {
-            return self.messages(&history, key);
-        }
-        let mut turns = Vec::new();
-        for (index, pair) in history.as_array().into_iter().flatten().enumerate() {
-            let path = format!("{key}[{index}]");
-            let Some([prompt, reply]) = pair.as_array().map(Vec::as_slice) else {
-                return Err(format!(
-                    r#"`{path}` must be a pair such as ["prompt", "reply"], or a message with a role"#
-                ));
-            };
-            let reply = text(reply, &path)?;
-            let is_trained = !reply.trim().is_empty();
-            turns
-                .extend([(Message::user(text(prompt, &path)?), false), (Message::new("assistant", reply), is_trained)]);
-        }
-        Ok(turns)
+    /// The earlier turns: messages, or pairs of a prompt and its reply. Any other list is left out.
+    fn earlier(&self, list: &Value, key: &str) -> Turns {
+        let turns = if is_messages(list) { self.messages(list, key).ok() } else { exchanges(list) };
+        turns.unwrap_or_else(|| {
+            self.record.leave_out(format!("`{key}`, which is not a list of valid messages or [prompt, reply] pairs"));
+            Vec::new()
+        })
     }
 
     fn messages(&self, list: &Value, key: &str) -> Result<Turns, String> {

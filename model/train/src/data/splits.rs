@@ -23,6 +23,10 @@ pub(super) enum Role {
     LeftOut(&'static str),
 }
 
+impl Role {
+    pub const TEST: Self = Self::LeftOut("test split");
+}
+
 /// What a file's extension says.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -32,27 +36,40 @@ pub(super) enum Kind {
     Page,
 }
 
-/// The last split that a word of `path` names.
+/// The split that a folder of `path` is named exactly, or else the last that a word of it names.
 pub(super) fn named(path: &Path, kind: Kind) -> Option<Split> {
-    let path = if kind == Kind::Page { path.parent()? } else { path };
-    path.to_string_lossy().to_lowercase().rsplit(|c: char| !c.is_alphabetic()).find_map(|word| match word {
+    let (folder, stem) = (path.parent()?, path.file_stem().filter(|_| kind != Kind::Page));
+    let words = if kind == Kind::Page { folder } else { path }.to_string_lossy();
+    match folder.iter().rev().find_map(|name| of_word(name.to_str()?)) {
+        // `training/test.jsonl` is still held out.
+        Some(Split::Train) => stem.and_then(|stem| of_word(stem.to_str()?)).or(Some(Split::Train)),
+        Some(split) => Some(split),
+        None => words.rsplit(|c: char| !c.is_alphabetic()).find_map(of_word),
+    }
+}
+
+fn of_word(word: &str) -> Option<Split> {
+    match word.to_lowercase().as_str() {
         "train" | "training" => Some(Split::Train),
         "validation" | "valid" | "val" | "dev" => Some(Split::Validation),
         "eval" | "evaluation" => Some(Split::Eval),
         "test" | "testing" => Some(Split::Test),
         _ => None,
-    })
+    }
 }
 
 /// The role of each of a folder's files, which are given relative to it.
 pub(super) fn roles(files: &[(&Path, Kind)]) -> Vec<Role> {
-    let has_train = files.iter().any(|&(path, kind)| named(path, kind) == Some(Split::Train));
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let is_notice = |path: &Path| ["readme.", "license."].iter().any(|start| name(path).starts_with(start));
+    // Among other documents, `training/` and `dev/` are topics.
+    let texts_are_splits =
+        files.iter().all(|&(path, kind)| kind == Kind::Json || is_notice(path) || named(path, kind).is_some());
+    let claimed = |&(path, kind): &(&Path, Kind)| named(path, kind).filter(|_| kind == Kind::Json || texts_are_splits);
+    let has_train = files.iter().any(|file| claimed(file) == Some(Split::Train));
     let is_dataset = has_train || files.iter().any(|(_, kind)| *kind == Kind::Json);
-    let is_description = |path: &Path| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        METADATA.contains(&name.as_str()) || is_dataset && (name.starts_with("readme.") || name.starts_with("license."))
-    };
-    let split = |&(path, kind): &(&Path, Kind)| named(path, kind).filter(|_| has_train || kind == Kind::Json);
+    let is_description = |path: &Path| METADATA.contains(&name(path).as_str()) || is_dataset && is_notice(path);
+    let split = |file: &(&Path, Kind)| claimed(file).filter(|_| has_train || file.1 == Kind::Json);
     let splits: Vec<_> = files.iter().filter(|(path, _)| !is_description(path)).map(split).collect();
     let is_divided =
         splits.iter().any(|split| *split != splits[0]) && splits.iter().flatten().any(|split| *split != Split::Train);
@@ -65,7 +82,7 @@ pub(super) fn roles(files: &[(&Path, Kind)]) -> Vec<Role> {
         None | Some(Split::Train) => Role::Training,
         Some(Split::Validation) => Role::Validation,
         Some(Split::Eval) if !has_validation => Role::Validation,
-        Some(Split::Eval | Split::Test) => Role::LeftOut("test split"),
+        Some(Split::Eval | Split::Test) => Role::TEST,
     };
     files.iter().map(role).collect()
 }

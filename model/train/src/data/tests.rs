@@ -294,6 +294,9 @@ fn the_splits_of_a_folder_are_kept_apart() {
         ["data/train-00000-of-00001.json", "data/my_eval.json", "Test/0.json"],
         ["contest.jsonl", "", "contest_test.jsonl"],
         ["wiki.train.txt", "wiki.dev.txt", "wiki.test.txt"],
+        ["README.md dev/setup.md faq.md training/intro.md", "", ""],
+        ["train/a.md", "dev/b.md", "README.md"],
+        ["train/blood_test.jsonl", "", "test/training_questions.jsonl train/test.jsonl"],
         ["blood_test.jsonl", "", ""],
         ["more.jsonl train.jsonl", "", ""],
         ["README.md dev/setup.md test.txt testing.md training.md", "", ""],
@@ -311,5 +314,42 @@ fn the_splits_of_a_folder_are_kept_apart() {
             training.skipped.iter().map(|(file, _)| file.as_str()).collect(),
         ];
         assert_eq!(found.map(|files| files.join(" ").replace(&format!("{}/", dir.path().display()), "")), expected);
+    }
+}
+
+#[test]
+fn a_folder_given_for_validation_supplies_a_held_out_split() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["train.jsonl", "test.jsonl", "valid.jsonl"] {
+        fs::write(dir.path().join(name), CHAT).unwrap();
+        let used = Dataset::default().take_validation(Some(Dataset::read(&[dir.path().into()], &[]))).unwrap();
+        assert!(matches!(&used.records[..], [record] if record.file.ends_with(name)), "{used:?}");
+    }
+}
+
+#[test]
+fn optional_fields_of_another_shape_are_left_out() {
+    let text = text_model(None);
+    for (key, value) in [
+        ("history", json!(["a", "b"])),
+        ("context", json!([{"role": "editor"}])),
+        ("chat_template_kwargs", json!("none")),
+        ("system", json!({"os": "Linux"})),
+    ] {
+        let record = json!({"question": "Hi", "answer": "Hello.", key: value}).to_string();
+        assert_eq!(shown(&text, &record), SHOWN);
+        let mut encoder = Encoder::new(&text, &Settings::default(), 2048);
+        encoder.encode(&read("a.jsonl", record), "training");
+        assert!(overview::fields(&encoder.left_out).unwrap().contains(&format!("`{key}`")));
+    }
+}
+
+#[test]
+fn text_takes_precedence_over_a_query_or_a_problem() {
+    let text = text_model(None);
+    for mut record in [json!({"query": "Hi", "response": "Hello."}), json!({"problem": "Hi", "solution": "Hello."})] {
+        assert_eq!(shown(&text, &record.to_string()), SHOWN);
+        record["text"] = "one two".into();
+        assert_eq!(shown(&text, &record.to_string()), shown(&text, r#"{"text": "one two"}"#));
     }
 }

@@ -31,6 +31,7 @@ pub(super) struct Examples {
 }
 
 /// What encoding has to tell the user.
+#[derive(Default)]
 pub(super) struct Remarks {
     pub notes: Vec<String>,
     /// The paragraph of the overview that lists the fields left out.

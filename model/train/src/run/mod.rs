@@ -13,6 +13,7 @@ mod tests;
 use std::{
     collections::BTreeMap,
     fs::{DirBuilder, File, TryLockError},
+    mem,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     time::Duration,
@@ -139,15 +140,27 @@ impl Run {
         if job.general_text.is_some() && job.general_text == job.kl_text {
             return Err(Error::Invalid("--general-text must not be the text that --kl-text trains on".into()));
         }
-        job.validation = job.data.take_validation(job.validation.take());
         job.chat_format = chat_format(&job, text);
+        let saved = saved_identity(dir).filter(|_| !job.restart);
+        let is_undivided = saved.as_ref().is_some_and(|saved| restore_undivided(&mut job, saved));
+        job.validation = job.data.take_validation(job.validation.take());
+        let identity = identity(&job);
         let replaced = job.chat_format.as_ref().map(|format| with_chat_format(text, format)).transpose();
         let replaced = replaced.map_err(|why| Error::Invalid(format!("the chat template cannot be used: {why}")))?;
         let text = replaced.as_ref().unwrap_or(text);
         let folders = [vec![examples_folder(dir)], job.replay_folders.clone()].concat();
         let history = job.from.as_ref().map(|from| History::find(from, &folders)).unwrap_or_default();
+        let can_resume = saved.as_ref() == Some(&identity) && is_readable(&job);
         let (examples, Remarks { mut notes, left_out }) =
-            Examples::encode(&job, &history, text, spec.config().max_position_embeddings)?;
+            match Examples::encode(&job, &history, text, spec.config().max_position_embeddings) {
+                // An earlier release read fewer fields, so its records may be too long now. Its tokens are saved.
+                Err(_) if can_resume => (Reader::open(dir.join(PREPARED))?.read()?, Remarks::default()),
+                encoded => encoded?,
+            };
+        if is_undivided {
+            notes
+                .push("The saved run uses every file of its folders. Add --restart to keep their splits apart.".into());
+        }
         if job.from.is_some() && job.settings.replay > 0 && (history.missing > 0 || history.found.is_empty()) {
             let which = if history.found.is_empty() { "The" } else { "Some of the" };
             notes.push(format!(
@@ -155,7 +168,7 @@ impl Run {
                  it learned from them, add them to the data."
             ));
         }
-        let progress = Progress { identity: identity(&job), ..Progress::default() };
+        let progress = Progress { identity, ..Progress::default() };
         let (dir, _lock, spec, references) = (dir.to_owned(), lock(dir)?, spec.clone(), Vec::new());
         let overview = overview::files(&job.data, job.validation.as_ref());
         let mut run =
@@ -285,6 +298,30 @@ fn chat_format(job: &Job, text: &TextModel) -> Option<ChatFormat> {
     let of_user =
         template_source(&text.chat).filter(|(_, is_users)| *is_users).map(|(source, _)| ChatFormat::new(source.into()));
     job.chat_format.clone().or_else(|| job.from.as_ref()?.metadata.chat_format.clone()).or(of_user)
+}
+
+/// `None` without a readable checkpoint. [`Run::resume`] reports a damaged one.
+fn saved_identity(dir: &Path) -> Option<BTreeMap<String, String>> {
+    Some(Reader::open(dir.join(CHECKPOINT)).ok()?.read::<Progress>().ok()?.identity)
+}
+
+/// Release 8d6fda7 used every file of a folder. Gives `job` that data if it then matches the `saved` run, and returns whether it did.
+fn restore_undivided(job: &mut Job, saved: &BTreeMap<String, String>) -> bool {
+    if !job.validation.iter().chain([&job.data]).any(Dataset::is_divided) {
+        return false;
+    }
+    let (data, validation) = (job.data.undivided(), job.validation.as_ref().map(Dataset::undivided));
+    let divided = (mem::replace(&mut job.data, data), mem::replace(&mut job.validation, validation));
+    // A file that was set aside may add problems without adding records.
+    let matches = identity(job) == *saved && is_readable(job);
+    if !matches {
+        (job.data, job.validation) = divided;
+    }
+    matches
+}
+
+fn is_readable(job: &Job) -> bool {
+    job.validation.iter().chain([&job.data]).all(|dataset| dataset.problems.is_empty())
 }
 
 fn identity(job: &Job) -> BTreeMap<String, String> {

@@ -185,3 +185,30 @@ fn the_overview_shows_the_splits_and_the_template_of_the_adapter_to_continue() {
     let rest = "\n  | Q\n  | :«train<|im_end|>»\nFields left out:\n  `id` (2 records)";
     assert!(shown.starts_with(files) && shown.ends_with(rest), "{shown}");
 }
+
+#[test]
+fn a_run_on_every_file_of_a_folder_resumes() {
+    let (model, dir) = (model(), tempfile::tempdir().unwrap());
+    let (data, work) = (dir.path().join("data"), dir.path().join("work"));
+    fs::create_dir(&data).unwrap();
+    let files = ["README.md", "test.jsonl", "train.jsonl", "valid.jsonl"].map(|name| data.join(name));
+    for (number, file) in files.iter().enumerate() {
+        fs::write(file, format!(r#"{{"question": "Q", "answer": "{number}"}}"#)).unwrap();
+    }
+    for validates in [false, true] {
+        let open = |paths: &[PathBuf], restart| {
+            let data = Dataset::read(paths, &[]);
+            let job = Job { validation: validates.then(|| data.clone()), data, restart, ..Job::default() };
+            Run::open(&work, job, &model.spec, &model.text).unwrap()
+        };
+        // Release 8d6fda7 read a folder as the list of its files.
+        let old = open(&files, true);
+        checkpoint::write(&work, PREPARED, |file| file.push(&old.examples).and(file.push(&old.references))).unwrap();
+        checkpoint::write(&work, CHECKPOINT, |file| file.push(&old.progress)).unwrap();
+        drop(old);
+        for (restart, expected) in [(false, (true, 4)), (true, (false, 1))] {
+            let run = open(std::slice::from_ref(&data), restart);
+            assert_eq!((run.is_saved, run.job.data.records.len()), expected);
+        }
+    }
+}
