@@ -13,7 +13,7 @@ import sys
 import time
 from statistics import median
 
-from harness import metrics, post
+from harness import cleanup, metrics, post, spawn
 
 TOKENS = 128
 PROMPTS = ["The story of the", "A river begins", "The capital of France", "In the year 1900", "She said that", "Iron is"]
@@ -37,18 +37,19 @@ def write(node, prompt, tokens):
 
 def measure(testnet, budget, precision):
     command = [*testnet.split(), "--nodes", "3", "--budget", budget, "--precision", precision, "--json"]
-    mesh = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    nodes = document(mesh.stdout)["nodes"]
-    asked = [(node, prompt) for node in nodes for prompt in PROMPTS]
-    for node, prompt in asked:
-        write(node, prompt, TOKENS)
-    counts, seconds = [], []
-    for tokens in [1, TOKENS + 1]:
-        before = counted(nodes)
-        seconds.append([write(node, prompt, tokens) for node, prompt in asked])
-        counts.append([after - before for after, before in zip(counted(nodes), before)])
-    mesh.send_signal(signal.SIGINT)
-    mesh.wait()
+    with cleanup() as stack:
+        mesh = spawn(stack, *command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        nodes = document(mesh.stdout)["nodes"]
+        asked = [(node, prompt) for node in nodes for prompt in PROMPTS]
+        for node, prompt in asked:
+            write(node, prompt, TOKENS)
+        counts, seconds = [], []
+        for tokens in [1, TOKENS + 1]:
+            before = counted(nodes)
+            seconds.append([write(node, prompt, tokens) for node, prompt in asked])
+            counts.append([after - before for after, before in zip(counted(nodes), before)])
+        mesh.send_signal(signal.SIGINT)
+        mesh.wait()
     token = lambda short, long: (long - short) / TOKENS
     sent, received, pairs = (token(*both) / len(asked) for both in zip(*counts))
     return sent, received, pairs, 1 / median(token(*both) for both in zip(*seconds))
