@@ -1,18 +1,24 @@
 //! Items that are public only for coel's other crates. They may change in any release.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_adapters::ChatFormat;
+use coel_weights::config::ModelConfig;
 
 pub use crate::text::chat::replacement::{read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
-use crate::text::model::TextModel;
-use crate::text::tokenizer::BREAK;
+use crate::text::model::{TextError, TextModel};
+use crate::text::sequence::{GenerateParams, Sequence, SequenceError};
+use crate::text::tokenizer::{BREAK, Tokenizer};
 
-/// The model with other chat templates. The error says why they cannot be used.
+/// The model with other chat templates and their end token. The error says why they cannot be used.
 pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, String> {
     let mut replaced = text.clone();
     replaced.chat = Arc::new(text.chat.replaced(format, &text.tokenizer)?);
+    if let Some(name) = format.special_tokens.get("eos_token") {
+        replaced.end_with(name);
+    }
     Ok(replaced)
 }
 
@@ -24,4 +30,19 @@ pub fn token_named(text: &TextModel, name: &str) -> Option<u32> {
 /// A rendered prompt without the marks that keep its messages from spelling control tokens. It must not be tokenized.
 pub fn without_breaks(prompt: &str) -> String {
     prompt.replace(BREAK, "")
+}
+
+/// Like [`TextModel::from_files`], but a template that does not compile fails only when it is used, so that it can be replaced.
+pub fn lenient_text_model(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<TextModel, TextError> {
+    TextModel::load(config, files)
+}
+
+/// Like [`Sequence::new`], with any temperature and penalties that the sampler can compute. Ollama's API has no ranges.
+pub fn lenient_sequence(
+    prompt_tokens: Vec<u32>,
+    params: GenerateParams,
+    context_len: usize,
+    tokenizer: Arc<Tokenizer>,
+) -> Result<Sequence, SequenceError> {
+    Sequence::lenient(prompt_tokens, params, context_len, tokenizer)
 }

@@ -115,9 +115,14 @@ impl ChatTemplate {
         let files = [("chat_template.jinja", jinja), (CONFIG, tokenizer_config)];
         let files = files.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))).collect();
         let chat = Self::load(&files, &TokenizerConfig::read(&files)?)?;
-        match (chat.templates.get(DEFAULT), chat.sources.get(DEFAULT)) {
+        chat.check_default().map(|()| chat)
+    }
+
+    /// Fails if the default template does not compile.
+    pub(crate) fn check_default(&self) -> Result<(), ChatError> {
+        match (self.templates.get(DEFAULT), self.sources.get(DEFAULT)) {
             (Some(Err(reason)), Some(Source { file, .. })) => Err(ChatError::Template { file, reason: reason.clone() }),
-            _ => Ok(chat),
+            _ => Ok(()),
         }
     }
 

@@ -229,7 +229,9 @@ impl Grammars {
         let word = |token| {
             let bytes = tokenizer.token_bytes(token);
             let is_marker = markers.as_ref().is_some_and(|markers| markers.name(token).is_some());
-            match (tokenizer.is_special(token) || is_marker, bytes.len()) {
+            // As text, an end could cut a string short. Single bytes stay, since the parser spells literals with them.
+            let is_end = tokenizer.is_eos(token) && bytes.len() > 1;
+            match (tokenizer.is_special(token) || is_marker || is_end, bytes.len()) {
                 (_, TOKEN_BYTES_MAX..) => Vec::new(),
                 // No text holds this byte, so special tokens are no text.
                 (true, _) => [&[TokTrie::SPECIAL_TOKEN_MARKER], bytes].concat(),

@@ -13,7 +13,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use chrono::Local;
@@ -57,8 +57,11 @@ pub struct TextModel {
     /// From `generation_config.json`.
     pub sampling: SamplingPreferences,
     /// Made when the first answer of a given form is asked for.
-    grammars: Arc<OnceLock<Result<Grammars, GrammarError>>>,
+    grammars: Arc<Mutex<GrammarsByEnd>>,
 }
+
+/// By the end token that an adapter adds, if any.
+type GrammarsByEnd = BTreeMap<Option<u32>, Result<Arc<Grammars>, GrammarError>>;
 
 impl TextModel {
     /// Reads the files of an open checkpoint.
@@ -81,6 +84,13 @@ impl TextModel {
 
     /// From the contents of the files [`Checkpoint::files`] lists, by name.
     pub fn from_files(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+        let text = Self::load(config, files)?;
+        text.chat.check_default()?;
+        Ok(text)
+    }
+
+    /// The same, but a default template that does not compile fails only when it is used.
+    pub(crate) fn load(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         let tokenizer_json = files.get("tokenizer.json").ok_or(TextError::Missing { file: "tokenizer.json" })?;
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
@@ -118,8 +128,19 @@ impl TextModel {
         self.grammars()?.constrain_with(form, self.chat.call_format(), Some((prompt, &self.tokenizer)))
     }
 
-    fn grammars(&self) -> Result<&Grammars, GrammarError> {
-        self.grammars.get_or_init(|| Grammars::new(&self.tokenizer)).as_ref().map_err(Clone::clone)
+    fn grammars(&self) -> Result<Arc<Grammars>, GrammarError> {
+        let mut grammars = self.grammars.lock().unwrap_or_else(PoisonError::into_inner);
+        grammars
+            .entry(self.tokenizer.adapter_end)
+            .or_insert_with(|| Grammars::new(&self.tokenizer).map(Arc::new))
+            .clone()
+    }
+
+    /// Makes an adapter's `eos_token` end replies too, if the model has it. The vocabulary stays shared.
+    pub(crate) fn end_with(&mut self, name: &str) {
+        if let Some(token) = self.tokenizer.token_named(name).filter(|token| !self.tokenizer.is_eos(*token)) {
+            Arc::make_mut(&mut self.tokenizer).adapter_end = Some(token);
+        }
     }
 
     /// A conversation as the model was trained to read it, ending where the assistant's answer begins: text for

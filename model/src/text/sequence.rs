@@ -125,6 +125,17 @@ impl Sequence {
         context_len: usize,
         tokenizer: Arc<Tokenizer>,
     ) -> Result<Self, SequenceError> {
+        params.validate()?;
+        Self::lenient(prompt_tokens, params, context_len, tokenizer)
+    }
+
+    /// The same, with any temperature and penalties that the sampler can compute.
+    pub(crate) fn lenient(
+        prompt_tokens: Vec<u32>,
+        params: GenerateParams,
+        context_len: usize,
+        tokenizer: Arc<Tokenizer>,
+    ) -> Result<Self, SequenceError> {
         params.check(&Ranges::SUPPORTED)?;
         if prompt_tokens.is_empty() {
             return Err(SequenceError::EmptyPrompt);

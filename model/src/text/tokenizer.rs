@@ -20,6 +20,7 @@ mod pieces;
 pub(crate) mod splice;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use aho_corasick::AhoCorasick;
 use serde::de::Error;
@@ -74,21 +75,24 @@ pub enum TokenizerError {
 }
 
 /// The checkpoint's tokenizer. Immutable, shared between requests behind an `Arc`.
+#[derive(Clone)]
 pub struct Tokenizer {
-    encoder: tokenizers::Tokenizer,
+    encoder: Arc<tokenizers::Tokenizer>,
     /// The bytes of all tokens by id, end to end: a vector per token would cost more than the text itself.
-    bytes: Vec<u8>,
+    bytes: Arc<Vec<u8>>,
     /// Token `id` is `bytes[ends[id - 1]..ends[id]]`; ids the vocabulary skips are empty.
-    ends: Vec<u32>,
+    ends: Arc<Vec<u32>>,
     special: BTreeSet<u32>,
     /// Finds the names of special tokens in a text.
     special_names: AhoCorasick,
     /// The same names.
-    names: Fragments,
+    names: Arc<Fragments>,
     markers: Option<Markers>,
     eos: BTreeSet<u32>,
     /// Tokens that end a generation because of their names.
     conventional_ends: BTreeSet<u32>,
+    /// The `eos_token` of an adapter, if it is none of the other ends.
+    pub(super) adapter_end: Option<u32>,
     /// How many leading spaces of a text are an artefact of the encoding, to be dropped when decoding.
     leading_spaces: usize,
 }
@@ -137,15 +141,16 @@ impl Tokenizer {
         let leading_spaces = decoder.leading_spaces();
         let conventional_ends = BTreeSet::new();
         Ok(Self {
-            encoder,
-            bytes,
-            ends,
+            encoder: encoder.into(),
+            bytes: bytes.into(),
+            ends: ends.into(),
             special,
             special_names,
             names,
             markers,
             eos,
             conventional_ends,
+            adapter_end: None,
             leading_spaces,
         })
     }
@@ -264,12 +269,12 @@ impl Tokenizer {
     /// The tokens that end a text: those that the tokenizer or the model declares, ascending. In a
     /// [`TextModel`](super::model::TextModel), conventional ones such as `<|file_sep|>` follow.
     pub fn eos_tokens(&self) -> impl Iterator<Item = u32> + '_ {
-        self.eos.iter().chain(self.conventional_ends.difference(&self.eos)).copied()
+        self.adapter_end.iter().chain(&self.eos).chain(self.conventional_ends.difference(&self.eos)).copied()
     }
 
     /// Whether `token` ends a text.
     pub fn is_eos(&self, token: u32) -> bool {
-        self.eos.contains(&token) || self.conventional_ends.contains(&token)
+        self.eos.contains(&token) || self.conventional_ends.contains(&token) || self.adapter_end == Some(token)
     }
 
     /// Whether `token` steers the model and is not shown.
@@ -314,9 +319,9 @@ impl Tokenizer {
             vocab_size,
             "tokens were added to the tokenizer that the model does not have; they are not used"
         );
-        beyond.extend(self.names.into_names());
+        beyond.extend(Arc::unwrap_or_clone(self.names).into_names());
         (self.names, self.special_names) = searched(beyond.into_iter().collect())?;
-        self.ends.truncate(vocab_size);
+        Arc::make_mut(&mut self.ends).truncate(vocab_size);
         self.eos.retain(|token| (*token as usize) < vocab_size);
         Ok(self)
     }
@@ -324,15 +329,18 @@ impl Tokenizer {
 
 /// Whether an added token steers the model even if it is not declared special, as DeepSeek's roles are not.
 fn steers(name: &str) -> bool {
-    TOOL_RESULTS.contains(&name) || ARGUMENT_TAGS.contains(&name) || name.starts_with("<｜") && name.ends_with("｜>")
+    ends::is_unambiguous(name)
+        || TOOL_RESULTS.contains(&name)
+        || ARGUMENT_TAGS.contains(&name)
+        || name.starts_with("<｜") && name.ends_with("｜>")
 }
 
 /// What finds `names` in a text, those that it can find: a break has to fit into them.
-fn searched(mut names: Vec<String>) -> Result<(Fragments, AhoCorasick), TokenizerError> {
+fn searched(mut names: Vec<String>) -> Result<(Arc<Fragments>, AhoCorasick), TokenizerError> {
     names.retain(|name| name.chars().count() > 1);
     let searched = AhoCorasick::new(&names)
         .map_err(|error| TokenizerError::Unsupported(config::without_type_names(&error.to_string())))?;
-    Ok((Fragments::new(names), searched))
+    Ok((Fragments::new(names).into(), searched))
 }
 
 /// The bytes of every token, end to end by id, and where each ends.

@@ -184,7 +184,7 @@ impl LocalModel {
         let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(most_tokens));
         let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
-        let text = TextModel::from_files(config, &folder.read_files()?.into_iter().collect())?;
+        let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
         // An adapter's weights are resident already. Their BF16 copy, a third of its bytes, is made on first use.
         let reserved = logit_rows.map_or(0, |rows| READING_BYTES + 4 * (rows * config.vocab_size) as u64)
             + adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coel_autodiff::{Device, Memory, Part};
-use coel_model::{system, text::model::TextModel};
+use coel_model::{internal::lenient_text_model, system, text::model::TextModel};
 use coel_weights::{config::ModelSpec, folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
 
 use crate::{Base, Error, Pipeline, Run, Worker, error::mebibytes, pipeline::ROWS_PREFERRED};
@@ -52,7 +52,7 @@ impl LocalModel {
         let experts = layout::experts(spec.config()).map(|id| folder.expert(id, precision));
         let tensors = Tensors::merge([Ok(trunk)].into_iter().chain(experts).collect::<Result<Vec<_>, _>>()?)?;
         tensors.release();
-        let text = TextModel::from_files(spec.config(), &files.into_iter().collect())?;
+        let text = lenient_text_model(spec.config(), &files.into_iter().collect())?;
         Ok(Self { spec, text, id: id.finalize().to_string(), tensors })
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use coel_model::internal::USER_TEMPLATE;
+use coel_model::internal::{USER_TEMPLATE, lenient_text_model};
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::{ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
@@ -73,7 +73,7 @@ impl ModelMeta {
     ) -> Result<Self, String> {
         let text = files.get("config.json").ok_or("it has no config.json")?;
         let spec = ModelSpec::from_bytes(text).map_err(|error| error.to_string())?;
-        let text = TextModel::from_files(spec.config(), files).map_err(|error| error.to_string())?;
+        let text = lenient_text_model(spec.config(), files).map_err(|error| error.to_string())?;
         let tokens = 0..text.tokenizer.vocab_size() as u32;
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));

@@ -245,7 +245,7 @@ fn json(value: &impl serde::Serialize) -> Result<Value, String> {
 }
 
 pub(super) async fn propose(view: &MeshView, command: Command) -> Result<(), String> {
-    view.propose_for_person(command).await.map(drop).map_err(|error| error.describe(&view.mesh().labels()))
+    view.propose_for_person(command).await.map(drop).map_err(|error| error.describe(view))
 }
 
 /// Places what a measurement wants to have placed.
@@ -446,7 +446,7 @@ pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), Str
             Err(ProposalError::Refused { refusal: Refusal::Needed(_) }) if Instant::now() < deadline => {
                 sleep(ASKED_AGAIN).await;
             }
-            answer => return answer.map(drop).map_err(|error| error.describe(&view.mesh().labels())),
+            answer => return answer.map(drop).map_err(|error| error.describe(view)),
         }
     }
 }

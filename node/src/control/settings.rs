@@ -83,7 +83,7 @@ fn current(view: &MeshView) -> MeshSettings {
 /// Commits the update and waits until this node has applied it, so that the user's next command sees it.
 async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState) -> bool) -> Result<(), String> {
     view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
-    view.update_for_person(update).await.map_err(|error| error.to_string())?;
+    view.update_for_person(update).await.map_err(|error| error.describe(view))?;
     let mut state = view.watch_mesh();
     // The update is committed whether or not this wait succeeds.
     let _ = timeout(APPLY_TIMEOUT, state.wait_for(|now| is_applied(now))).await;

@@ -43,7 +43,7 @@ pub(super) async fn handle(
         details.files.clone_from(&state.record(id).details.files);
         details.files.insert(USER_TEMPLATE.into(), source);
         let update = Update::RegisterModel { id, model: model.clone(), details };
-        view.update_for_person(update).await.map_err(|error| error.to_string())?;
+        view.update_for_person(update).await.map_err(|error| error.describe(view))?;
         view.until_applied_everywhere().await;
         meta = registry.obtain(id, model, &sources).await.map_err(|error| error.to_string())?;
     }

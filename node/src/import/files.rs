@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use coel_model::internal::USER_TEMPLATE;
+use coel_model::internal::{USER_TEMPLATE, lenient_text_model};
 use coel_model::text::model::TextModel;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::config::ModelConfig;
@@ -61,7 +61,7 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
 /// Loads the tokenizer and tries the chat template. Only a new local folder is refused for its template, since the user can edit
 /// that. Any other model can be given a template once it is registered.
 pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, String> {
-    let text = TextModel::from_files(config, files).map_err(|error| error.to_string())?;
+    let text = lenient_text_model(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {
         Err(error) if is_new_folder => Err(format!(
             "no trial chat renders; {error}; write a working template to chat_template.jinja in the model's folder"

@@ -88,13 +88,23 @@ pub enum ProposalError {
 }
 
 impl ProposalError {
-    /// The message, with the node that it concerns by name. The log's own errors know only ids.
-    pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
+    /// The message, with the nodes that it concerns by name. The log's own errors know only ids.
+    pub(crate) fn describe(&self, view: &MeshView) -> String {
+        self.with_names(&view.quorum(), &view.mesh().labels())
+    }
+
+    fn with_names(&self, quorum: &Quorum, labels: &NodeLabels) -> String {
         let node = match self {
             Self::Refused { refusal: Refusal::LastMember(node) | Refusal::Needed(node) | Refusal::StillUp(node) } => {
                 node
             }
             Self::Failed(ProposeError::Unreachable { leader, .. }) => leader,
+            Self::Failed(ProposeError::NoLeader | ProposeError::TimedOut { .. }) if !quorum.voters.is_empty() => {
+                let why = quorum.why_missing(labels).unwrap_or_else(|| {
+                    format!("{} did not agree on the change in time", labels.list(quorum.voters.iter().copied()))
+                });
+                return Self::QuorumLost { why }.to_string();
+            }
             _ => return self.to_string(),
         };
         self.to_string().replacen(&format!("node {node}"), &labels.of(*node), 1)
@@ -104,4 +114,24 @@ impl ProposalError {
 /// The wall clock in milliseconds since the Unix epoch, for the log's expiry dates only.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::NodeId;
+
+    use super::{Duration, NodeLabels, ProposalError, ProposeError, Quorum};
+
+    #[test]
+    fn a_failed_proposal_names_machines() {
+        let nodes = [NodeId(1), NodeId(2)];
+        let labels = NodeLabels::new([(nodes[0], "desk"), (nodes[1], "attic")]);
+        for (up, expected) in [(1, "attic cannot be reached"), (2, "desk, attic did not agree")] {
+            let quorum = Quorum { voters: nodes.into(), up: nodes.into_iter().take(up).collect(), ..Quorum::default() };
+            for error in [ProposeError::NoLeader, ProposeError::TimedOut { waited: Duration::ZERO }] {
+                let said = ProposalError::Failed(error).with_names(&quorum, &labels);
+                assert!(said.starts_with(expected), "{said}");
+            }
+        }
+    }
 }

@@ -26,6 +26,16 @@ pub enum UpdateError {
     Uncommitted(#[from] ProposalError),
 }
 
+impl UpdateError {
+    /// The message, with nodes by name.
+    pub(crate) fn describe(&self, view: &MeshView) -> String {
+        match self {
+            Self::Uncommitted(error) => error.describe(view),
+            Self::Refused(_) => self.to_string(),
+        }
+    }
+}
+
 impl MeshView {
     /// Like [`Self::propose`], for an update.
     ///

@@ -235,6 +235,15 @@ impl Service for Generator {
         async move { self.requests(&model).count(&model, prompt).await }.boxed()
     }
 
+    fn count_pinned(
+        &self,
+        _model: &str,
+        pinned_id: &str,
+        prompt: Prompt,
+    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        Service::count(self, pinned_id, prompt)
+    }
+
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
         self.requests(model).token_bytes(model, token)
     }

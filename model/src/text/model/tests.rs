@@ -250,3 +250,38 @@ fn a_users_template_replaces_one_that_does_not_compile() {
     assert_eq!(render("Q: {{ messages[0].content }}").unwrap(), "Q: Hi");
     assert!(render("").unwrap_err().to_string().contains("does not compile"));
 }
+
+#[test]
+fn a_default_template_that_does_not_compile_is_refused() {
+    let loaded = load(&[("chat_template.jinja", "{% if")], 0);
+    assert!(matches!(loaded, Err(TextError::Chat(ChatError::Template { .. }))));
+}
+
+/// Whether `token` may follow `start` in an answer that matches `regex`.
+fn may_follow(model: &TextModel, regex: &str, start: &str, token: u32) -> bool {
+    let mut constraint = model.constrain(&Form::Regex(regex.into())).unwrap();
+    model.tokenizer.encode(start, false).unwrap().into_iter().for_each(|token| constraint.accept(token).unwrap());
+    constraint.allowed().unwrap().contains(token as usize)
+}
+
+#[test]
+fn an_end_that_is_not_special_is_never_text() {
+    let end = fixture().vocab_size() as u32;
+    let model = load(&[("added_tokens.json", &json!({"<|file_sep|>": end}).to_string())], 1).unwrap();
+    let tokenizer = &model.tokenizer;
+    assert!(tokenizer.is_eos(end) && !tokenizer.is_special(end));
+    assert!(!tokenizer.encode_prompt(&tokenizer.plain("a<|file_sep|>b"), false, 99).unwrap().contains(&end));
+    assert_eq!(["a", "az"].map(|start| may_follow(&model, "a.*z", start, end)), [false, true]);
+}
+
+#[test]
+fn the_eos_token_of_an_adapter_is_an_end_for_it_alone() {
+    let (base, end) = (with_special_tokens(&["<done>"]), fixture().vocab_size() as u32);
+    let mut format = coel_adapters::ChatFormat::new("{{ messages[0].content }}".into());
+    format.special_tokens.insert("eos_token".into(), "<done>".into());
+    let adapted = crate::internal::with_chat_format(&base, &format).unwrap();
+    assert_eq!(adapted.tokenizer.eos_tokens().next(), Some(end));
+    for (model, ends) in [(adapted, true), (base, false)] {
+        assert_eq!((model.tokenizer.is_eos(end), may_follow(&model, "a+", "a", end)), (ends, ends));
+    }
+}

@@ -205,6 +205,9 @@ fn parameters_outside_their_range_are_named() {
     assert_eq!(field(stopping_at(&["x".repeat(STOP_BYTES_MAX + 1).as_str()])), "stop");
     let sampling = SamplingParams { top_p: 1.5, ..SamplingParams::greedy() };
     assert_eq!(field(GenerateParams { sampling, ..greedy() }), "top_p");
+    let hot = GenerateParams { sampling: SamplingParams { temperature: 3.0, ..SamplingParams::greedy() }, ..greedy() };
+    assert_eq!(field(hot.clone()), "temperature");
+    assert!(Sequence::lenient(vec![1], hot, 8, fixture()).is_ok());
 }
 
 /// Short strings over few characters, some of several bytes, so that stop strings overlap themselves and each

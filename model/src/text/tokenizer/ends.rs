@@ -14,6 +14,13 @@ const OF_CALL: &[&str] = &["<|call|>", "<|calls|>", "<|tool_response>"];
 const OF_INFILL: &[&str] = &["<EOT>", "_<EOT>", "▁<EOT>", "<|file_sep|>", "<file_sep>", "<|file_separator|>"];
 const PADDING: &[&str] = &["<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"];
 const REPOSITORY: &[&str] = &["<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"];
+const ALL: [&[&str]; 7] = [OF_TEXT, OF_TURN, OF_MESSAGE, OF_CALL, OF_INFILL, PADDING, REPOSITORY];
+
+/// Whether an added token of this name is an end even if it is not declared special, as Qwen's separators are not. In Gemma,
+/// `</s>` is an HTML tag.
+pub(super) fn is_unambiguous(name: &str) -> bool {
+    name != "</s>" && ALL.iter().any(|names| names.contains(&name))
+}
 
 impl Tokenizer {
     /// Adds these tokens to the declared ends. Call it after [`within`](Self::within).
@@ -21,12 +28,11 @@ impl Tokenizer {
         let added = self.encoder.get_added_tokens_decoder();
         let find = |name: &str| {
             let id = self.encoder.token_to_id(name).filter(|id| (*id as usize) < self.vocab_size())?;
-            // Qwen does not declare its separators special. In Gemma, `</s>` is an HTML tag.
-            (added.get(&id)?.special || name != "</s>").then_some(id)
+            (added.get(&id)?.special || is_unambiguous(name)).then_some(id)
         };
         // In these formats, `<|end|>` ends one message of a reply.
         let has_messages = find(harmony::RETURN).or(find("<|flush|>")).is_some();
-        let mut names = [OF_TEXT, OF_TURN, OF_MESSAGE, OF_CALL, OF_INFILL, PADDING, REPOSITORY].concat();
+        let mut names = ALL.concat();
         names.retain(|name| !has_messages || *name != harmony::END);
         let ends = names.into_iter().filter_map(find).collect();
         self.conventional_ends = ends;

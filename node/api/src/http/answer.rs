@@ -218,7 +218,7 @@ pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, T
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field())?;
     let mut tokens = 0;
     for prompt in asked.prompts {
-        let counted = app.service.count(&target.pinned_id, prompt).await;
+        let counted = app.service.count_pinned(&target.id, &target.pinned_id, prompt).await;
         tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
     Ok(tokens)

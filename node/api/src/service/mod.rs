@@ -343,9 +343,21 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// As for a generation that is refused for its prompt.
-    ///
-    /// As in a request, `model` may name an adapter, which can have its own chat template.
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>>;
+
+    /// Like [`Self::count`], with the chat template of the adapter that a [pinned id](Selected::pinned_id) names, if it names one.
+    /// By default it counts for the base `model`.
+    ///
+    /// # Errors
+    /// Those of [`Self::count`].
+    fn count_pinned(
+        &self,
+        model: &str,
+        _pinned_id: &str,
+        prompt: Prompt,
+    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        self.count(model, prompt)
+    }
 
     /// The bytes that `token` stands for in the vocabulary of `model` (an id or a name): possibly a part of a character, empty
     /// for an id or a model that there is not.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use coel_base::text::single_line;
+use coel_model::internal::lenient_text_model;
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::memory::{Buffer, WeightBytes};
@@ -62,7 +63,7 @@ impl Mesh {
         let ModelFiles { id, name, files } = connection.recv_value(&mut |_, _| ())?;
         let files: BTreeMap<_, _> = files.into_iter().map(|(name, bytes)| (name, bytes.into_vec())).collect();
         let spec = ModelSpec::from_bytes(files.get("config.json").context("the model has no config.json")?)?;
-        let text = TextModel::from_files(spec.config(), &files)?;
+        let text = lenient_text_model(spec.config(), &files)?;
         let (data, run) = (data.to_owned(), rand::random());
         Ok(Self { name, id: id.to_string(), spec, text, model: id, data, run, _connection: connection })
     }

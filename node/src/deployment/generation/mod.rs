@@ -25,8 +25,9 @@ use coel_api::service::{
     AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, SubmitOptions, TracedAnswer,
     Usage, take_final_message, take_prefill,
 };
+use coel_model::internal::lenient_sequence;
 use coel_model::nn::rounding::WireMode;
-use coel_model::text::sequence::{Sequence, SequenceError};
+use coel_model::text::sequence::SequenceError;
 use coel_placement::internal::expected_kv_tokens;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
@@ -292,9 +293,7 @@ impl Requests {
         self.until_known().await;
         let (mut meta, adapter) = self.select(&request.model)?;
         if let Some(adapter) = &adapter {
-            let adapted = adapter.adapt(meta).await?;
-            request.params.stop.extend(adapted.stop.filter(|_| !request.params.ignore_eos));
-            meta = adapted.meta;
+            meta = adapter.adapt(meta).await?.meta;
         }
         let admitter = &self.node.admitter;
         let hold = admitter.try_hold();
@@ -332,7 +331,7 @@ impl Requests {
         let sequence = |answer: usize, limit: Limit| {
             let mut params = params.clone();
             params.sampling.seed = params.sampling.seed.wrapping_add(answer as u64);
-            let sequence = Sequence::new(prompt.clone(), params, limit.tokens(), meta.text.tokenizer.clone());
+            let sequence = lenient_sequence(prompt.clone(), params, limit.tokens(), meta.text.tokenizer.clone());
             let sequence = sequence.map(|sequence| sequence.with_penalty_window(options.penalty_window));
             let sequence = sequence.map(|sequence| if starts_text { sequence.starting_text() } else { sequence });
             let sequence = sequence.map(|sequence| if is_chat { sequence.chat_reply() } else { sequence });

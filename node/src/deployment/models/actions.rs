@@ -76,7 +76,7 @@ impl Deployments {
     /// Returns once this node's copy of the log has the wish.
     async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), String> {
         for update in [Update::Wish { model, wish }, Update::Sync] {
-            self.view().update_for_person(update).await.map_err(|error| error.to_string())?;
+            self.view().update_for_person(update).await.map_err(|error| error.describe(self.view()))?;
         }
         Ok(())
     }

@@ -138,7 +138,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
         if truncates {
-            let dropped = truncation::truncate(&*app.service, &target.pinned_id, chat, asked.params.max_tokens);
+            let dropped = truncation::truncate(&*app.service, &target, chat, asked.params.max_tokens);
             let dropped = until_closing(app, dropped).await.map_err(|error| target.refusal(app, &error))?;
             let remark = format!("the oldest {dropped} messages (they do not fit the context)");
             asked.ignored.extend((dropped > 0).then_some(remark));

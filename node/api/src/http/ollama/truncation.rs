@@ -2,6 +2,7 @@
 
 use coel_model::text::chat::{Conversation, Message};
 
+use crate::http::answer::Target;
 use crate::service::{ModelState, Prompt, Service, ServiceError};
 
 /// The reply gets a quarter of the context, but no more than this.
@@ -14,15 +15,15 @@ const REPLY_TOKENS_MAX: usize = 2048;
 /// The model had to be loaded to know its context, and could not be.
 pub(super) async fn truncate(
     service: &dyn Service,
-    model: &str,
+    target: &Target,
     chat: &mut Conversation,
     max_tokens: Option<usize>,
 ) -> Result<usize, ServiceError> {
-    let mut kept = fitting(service, model, chat, max_tokens).await;
+    let mut kept = fitting(service, target, chat, max_tokens).await;
     // Until a model is loaded, only the minimum size of its KV cache is known.
-    if kept.is_some() && service.model_state(model) != ModelState::Loaded {
-        service.load(model).await?;
-        kept = fitting(service, model, chat, max_tokens).await;
+    if kept.is_some() && service.model_state(&target.id) != ModelState::Loaded {
+        service.load(&target.id).await?;
+        kept = fitting(service, target, chat, max_tokens).await;
     }
     Ok(kept.map_or(0, |kept| std::mem::replace(&mut chat.messages, kept).len() - chat.messages.len()))
 }
@@ -30,19 +31,19 @@ pub(super) async fn truncate(
 /// The messages that fit, unless all do.
 async fn fitting(
     service: &dyn Service,
-    model: &str,
+    target: &Target,
     chat: &Conversation,
     max_tokens: Option<usize>,
 ) -> Option<Vec<Message>> {
     let starts = starts(&chat.messages);
-    let context = service.max_model_len(model)?;
+    let context = service.max_model_len(&target.id)?;
     let limit = context - (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX));
     // A binary search that tries the whole chat first, since most fit.
     let (mut low, mut high, mut tried) = (0, starts.len() - 1, 0);
     while low < high {
         let (tools, variables) = (chat.tools.clone(), chat.variables.clone());
         let prompt = Prompt::Chat(Conversation { messages: kept(&chat.messages, starts[tried]), tools, variables });
-        match service.count(model, prompt).await {
+        match service.count_pinned(&target.id, &target.pinned_id, prompt).await {
             Ok(tokens) if tokens <= limit => high = tried,
             Ok(_) => low = tried + 1,
             Err(_) => return None,

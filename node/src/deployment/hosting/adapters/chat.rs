@@ -11,10 +11,8 @@ use crate::catalog::registry::ModelMeta;
 
 /// A model as requests for one of its adapters see it.
 pub(crate) struct Adapted {
-    /// With the adapter's chat templates, if it has any.
+    /// With the adapter's chat templates and end token, if it has any.
     pub meta: Arc<ModelMeta>,
-    /// The adapter's `eos_token`, unless that ends the model's replies anyway.
-    pub stop: Option<String>,
     /// For the user who publishes it.
     pub warnings: Vec<String>,
 }
@@ -23,21 +21,19 @@ impl Adapted {
     /// Compiles and tries the templates.
     pub fn new(meta: Arc<ModelMeta>, manifest: &Manifest) -> Result<Self, AdapterError> {
         let Some(format) = &manifest.metadata.chat_format else {
-            return Ok(Self { meta, stop: None, warnings: Vec::new() });
+            return Ok(Self { meta, warnings: Vec::new() });
         };
         let text = with_chat_format(&meta.text, format).map_err(|why| {
             AdapterError::Unusable(format!(
                 "the adapter's chat template cannot be used: {why}. Import it with --chat-template FILE or --no-chat-template"
             ))
         })?;
-        let is_new_end = |name: &&String| token_named(&text, name).is_some_and(|token| !text.tokenizer.is_eos(token));
-        let stop = format.special_tokens.get("eos_token").filter(is_new_end).cloned();
         let warning = |name: &str| {
             let token = format.special_tokens.get(name).filter(|token| token_named(&text, token).is_none())?;
             Some(format!("the model does not have the adapter's {name} {token:?}, and uses its own"))
         };
         let warnings = ["bos_token", "eos_token"].into_iter().filter_map(warning).collect();
-        Ok(Self { meta: Arc::new(meta.with_text(text)), stop, warnings })
+        Ok(Self { meta: Arc::new(meta.with_text(text)), warnings })
     }
 }
 

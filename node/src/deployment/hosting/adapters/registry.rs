@@ -312,7 +312,7 @@ impl Registry {
                 Ok(()) if versions == expect => return Ok(versions.last().copied()),
                 Ok(()) => None,
                 Err(error @ UpdateError::Refused(UpdateRefusal::AdapterChanged(_))) => Some(error),
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.describe(view)),
             };
             let differs =
                 state.wait_for(|now| now.deployment(model).adapters.get(name).map_or(&[][..], Vec::as_slice) != expect);
