@@ -180,6 +180,11 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     });
     model.edit("config.json", |config| config["eos_token_id"] = unused.into());
     model.edit("tokenizer_config.json", |config| config["eos_token"] = serde_json::Value::Null);
+    // These two would end a reply by their names alone.
+    for file in ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"].map(|name| model.dir().join(name)) {
+        let text = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(file, text.replace("<|im_end|>", "<|one|>").replace("<|endoftext|>", "<|two|>")).unwrap();
+    }
     let data = tempfile::tempdir().unwrap();
     let mut terminal = Terminal::start(command(data.path(), &["run", model.dir().to_str().unwrap()], LOOPBACK));
     terminal.exchange("", PROMPT).await;

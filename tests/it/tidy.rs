@@ -279,7 +279,8 @@ fn core_code_does_not_read_the_released_views() {
     ];
     for (path, text) in sources("node") {
         let name = path.strip_prefix(root()).unwrap().to_string_lossy();
-        if name.contains(COMPAT) || name.contains("tests") || name.ends_with("lib.rs") {
+        // The API crate has a stricter test of its own, and uses the `extensions` of HTTP requests.
+        if name.starts_with("node/api") || name.contains(COMPAT) || name.contains("tests") || name.ends_with("lib.rs") {
             continue;
         }
         let code = code(&text);

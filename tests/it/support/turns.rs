@@ -4,7 +4,7 @@
 //! that need an idle machine run alone, after the others: draining it once is cheaper than draining it for each of them.
 
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit, watch};
 
@@ -28,6 +28,14 @@ static SHARING: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::ne
 pub struct Turn {
     _slots: SemaphorePermit<'static>,
     _sharing: Option<watch::Receiver<()>>,
+    began: Instant,
+}
+
+/// libtest's own times include the wait for a turn. `--show-output` prints these.
+impl Drop for Turn {
+    fn drop(&mut self) {
+        println!("the turn took {:.1} s", self.began.elapsed().as_secs_f64());
+    }
 }
 
 /// Waits for a turn beside other tests, which may slow this one down.
@@ -35,7 +43,7 @@ pub async fn turn() -> Turn {
     let sharing = SHARING.subscribe();
     let _next = NEXT.lock().await;
     while SLOTS as usize - FREE.available_permits() >= RUNNING_MIN && idle_share().await < Some(IDLE_MIN) {}
-    Turn { _slots: FREE.acquire().await.unwrap(), _sharing: Some(sharing) }
+    Turn { _slots: FREE.acquire().await.unwrap(), _sharing: Some(sharing), began: Instant::now() }
 }
 
 /// The share of the next [`SAMPLE`] that the machine's cores are idle, if the system reports it.
@@ -54,5 +62,5 @@ async fn idle_share() -> Option<f64> {
 /// measured speed, and a slow expert call is retried elsewhere.
 pub async fn exclusive_turn() -> Turn {
     SHARING.closed().await;
-    Turn { _slots: FREE.acquire_many(SLOTS).await.unwrap(), _sharing: None }
+    Turn { _slots: FREE.acquire_many(SLOTS).await.unwrap(), _sharing: None, began: Instant::now() }
 }
