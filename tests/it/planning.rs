@@ -109,6 +109,6 @@ async fn machines_are_planned_for_that_are_in_no_mesh() {
     assert!(["route", " → desk-", "split by layers"].iter().all(|word| shown.printed().contains(word)));
 
     let refused = coel(["plan", "--nodes", &nodes, "--model", &model, "--split", "experts"]).await;
-    refused.refused(1, &["pi: ", "too small for the trunk", "bytes"]);
+    refused.refused(1, &["pi: ", "too small for the trunk", "need 13.8 MiB"]);
     coel(["plan", "--nodes", &nodes]).await.refused(2, &["--model"]);
 }

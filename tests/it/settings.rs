@@ -30,7 +30,7 @@ async fn replicas_and_the_freeze_apply_to_the_mesh_and_survive_a_restart() {
     }
     coel_at(&a, ["model", "precision", "--freeze"]).await.refused(1, &["no experts are placed", "import a model"]);
     let early = coel_at(&a, ["model", "replicas", "3"]).await;
-    assert!(early.printed() == "3" && early.stderr.contains("Only 1 node can host"), "{early:#?}");
+    assert!(early.printed() == "3" && early.stderr.contains("Only 1 node can compute"), "{early:#?}");
 
     let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();

@@ -489,7 +489,7 @@ fn the_budget_is_never_passed_and_both_numbers_are_named() {
         "{error}"
     );
     let words = error.to_string();
-    assert!(words.contains(&BUDGET.to_string()) && words.contains(&(5 << 20).to_string()), "{words}");
+    assert!(words.contains("budget of 10.0 MiB") && words.contains("another 5.0 MiB"), "{words}");
     assert_eq!(blobs.usage().room_bytes(), Some(BUDGET - (6 << 20)));
 
     // What is on its way counts whole, so that two that do not fit together are not both begun.
