@@ -2,8 +2,11 @@
 
 #![allow(deprecated)]
 
+pub(crate) mod generator;
 pub(crate) mod in_config;
 pub(crate) mod in_weights;
+pub(crate) mod inventory;
+mod methods;
 pub(crate) mod tasks;
 pub(crate) mod views;
 

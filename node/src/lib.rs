@@ -52,8 +52,8 @@ pub use monitor::{dashboard, status};
 
 /// Requests, from a prompt to a completion.
 pub mod generation {
+    pub use crate::compat::generator::{Generator, GeneratorHandles};
     pub use crate::deployment::generation::*;
-    pub use crate::runtime::service::{Generator, GeneratorHandles};
 }
 
 /// The crate `coel-placement`.

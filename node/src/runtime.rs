@@ -6,7 +6,7 @@
 
 mod api_pull;
 mod open;
-pub(crate) mod service;
+mod service;
 mod wiring;
 
 use std::fs::{File, TryLockError};

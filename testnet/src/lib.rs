@@ -25,6 +25,7 @@ mod bench;
 mod checkpoint;
 mod cli;
 mod cluster;
+mod compat;
 mod faults;
 #[doc(hidden)]
 pub mod internal;

@@ -1,15 +1,33 @@
-//! Released planner inputs, and the deprecated names of release 4994005 that `coel-node` re-exports.
+//! Released planner inputs, superseded methods, and the deprecated names of release 4994005 that `coel-node` re-exports.
 
 pub(crate) mod facts;
 pub(crate) mod models;
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use coel_store::Placement;
+use coel_store::{Manifest, Placement};
+use coel_weights::config::ModelConfig;
 
+use crate::budget::ModelSizes;
 pub use crate::experts::obtainable::{explain_unobtainable as out_of_reach, obtainable as had};
 use crate::facts::since::Since;
 use crate::leader::unavailable::Unavailable;
+
+impl ModelSizes {
+    /// The sizes of a registered model, whose encoded manifest has `manifest_bytes`.
+    pub fn of_manifest(manifest: &Manifest, manifest_bytes: u64, config: &ModelConfig) -> Self {
+        Self::of_spec(manifest, manifest_bytes, &Arc::new(config.clone()).into())
+    }
+}
+
+impl Since {
+    /// Where the condition is being down: which members are waited for and which are given up. Members that have only just vanished
+    /// are in neither set. Only a holder of something in `placed` is worth waiting for.
+    pub fn unavailable(&self, placed: Option<&Placement>, now: Instant) -> Unavailable {
+        self.unavailable_if(|node| placed.is_some_and(|placed| placed.of(*node).next().is_some()), now)
+    }
+}
 
 #[doc(hidden)]
 impl Since {

@@ -14,7 +14,7 @@ use coel_model::weights::config::{ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
 use coel_store::internal::MeshState;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelId, Precision, replace_file};
+use coel_store::{BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelId, replace_file};
 use tokio::sync::{Mutex, watch};
 
 use crate::budget::ModelSizes;
@@ -84,17 +84,6 @@ impl ModelMeta {
     /// The same model with another chat template.
     pub(crate) fn with_text(&self, text: TextModel) -> Self {
         Self { text, manifest: self.manifest.clone(), sizes: self.sizes.clone(), config: self.config.clone(), ..*self }
-    }
-
-    /// The blobs that every node keeps, whatever experts it hosts: files, and the trunk at this precision. The manifest is not among
-    /// them.
-    pub fn fixed_blobs(&self, trunk: Precision) -> impl Iterator<Item = &BlobEntry> {
-        let files = self.manifest.files.iter().map(|file| &file.blob);
-        let trunk = self.manifest.trunk.iter().flat_map(move |part| {
-            let precision = part.slices.nearest(trunk).0;
-            part.slices.at(precision).into_iter().flatten().map(|(_, blob)| blob)
-        });
-        files.chain(trunk)
     }
 }
 

@@ -3,18 +3,22 @@
 use std::sync::Arc;
 
 use coel_gossip::Incoming;
+use coel_transfer::uploads::Uploads;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::base::lifecycle::Lifecycle;
+use crate::base::metrics::Metrics;
 use crate::control::Conversation;
 use crate::control::commands::{CommandHandles, converse_with};
 use crate::control::weights::pushing;
-use crate::deployment::experts::host::{self, HostHandles, Hosts};
+use crate::deployment::experts::host::{self, Hosts};
 use crate::deployment::hosting::broker::Broker;
 use crate::deployment::hosting::budget::Request;
-use crate::deployment::hosting::{HostingHandles, Settings, keep, run_until};
+use crate::deployment::hosting::{HostingHandles, Loaded, Settings, keep, run_until};
 use crate::mesh::reports::{self, OwnMeasurements};
-use crate::mesh::{MeshView, leader};
+use crate::mesh::{MeshView, exclusion, leader};
+use crate::monitor::dashboard::stats::{self, OwnStats};
 use crate::placement::LeaderReport;
 
 /// Does the leader's duties for a mesh with one model, while this node leads, until the node stops. `report` shows what the
@@ -31,6 +35,17 @@ pub async fn converse(conversation: Conversation, node: CommandHandles) {
 /// Fetches what members push, until the swarm stops.
 pub async fn serve_pushes(incoming: Incoming, node: CommandHandles) {
     pushing::accept(incoming, node, None).await;
+}
+
+/// What a host needs of its node.
+#[derive(Clone)]
+pub struct HostHandles {
+    /// The model that is loaded, with its engine, and the experts held in it.
+    pub loaded: Loaded,
+    /// Counts the rows that were served.
+    pub metrics: Arc<Metrics>,
+    /// Weights that leave this node, which wait for calls.
+    pub uploads: Uploads,
 }
 
 /// Serves expert calls until the swarm stops. The calls of one stream are answered in order.
@@ -58,4 +73,14 @@ pub async fn host_model(node: HostingHandles) {
 /// Tells members what this home has measured, until the swarm stops.
 pub async fn serve_reports(incoming: Incoming, own: OwnMeasurements) {
     reports::serve_models(incoming, move |_| own.clone()).await;
+}
+
+/// Asks now and then whether this node is excluded, until the node stops.
+pub async fn follow_exclusion(view: MeshView, lifecycle: Lifecycle) {
+    exclusion::follow_and_mark(view, lifecycle, None).await;
+}
+
+/// Tells members this node's stats, until the swarm stops.
+pub async fn serve_stats(incoming: Incoming, own: OwnStats) {
+    stats::serve_from(incoming, move |_| own.clone()).await;
 }

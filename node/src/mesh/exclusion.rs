@@ -1,7 +1,7 @@
 //! Notices that this node is excluded: that the members of its mesh go on without it.
 //!
 //! A mesh that has removed this node takes it for a stranger, and so does a member that has recovered the mesh. The node may have missed the
-//! entry of the log that says so: nobody sends the log to a stranger. So it asks members that do not let it in. Owns [`follow`].
+//! entry of the log that says so: nobody sends the log to a stranger. So it asks members that do not let it in.
 //! Invariant: this node ends only by the word of a majority of the other voters that it knows. A member that was removed itself, or whose disk
 //! was put back, ends nobody.
 
@@ -21,6 +21,7 @@ use super::raft_network::PROTOCOL;
 use super::{MeshView, orphan};
 use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
+pub use crate::compat::tasks::follow_exclusion as follow;
 
 /// Pause between two rounds, and between the first ones: a node that was removed while it was down should say so soon.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -29,12 +30,7 @@ const FIRST_ROUNDS: u32 = 10;
 /// Members that are looked at in one round.
 const ASKED_MAX: usize = 3;
 
-/// Asks now and then, until the node stops.
-pub async fn follow(view: MeshView, lifecycle: Lifecycle) {
-    follow_and_mark(view, lifecycle, None).await;
-}
-
-/// Like [`follow`], and marks the log in `data` while this node is an [`orphan`].
+/// Asks now and then, until the node stops. Marks the log in `data` while this node is an [`orphan`].
 pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
     let data = data.as_deref();
     let mut said_by: Option<NodeId> = None;

@@ -33,22 +33,12 @@ impl Quorum {
     }
 
     /// Why nothing can be agreed at this moment, if so, and what to do.
-    pub fn missing(&self) -> Option<String> {
-        self.why_missing(&NodeLabels::default())
-    }
-
-    /// Like [`Self::missing`], with names instead of ids.
     pub(crate) fn why_missing(&self, labels: &NodeLabels) -> Option<String> {
         self.shortage(&self.up, labels)
     }
 
     /// Why nothing can be agreed until a voter comes back, if so, and what to do. Then no election can help, and there is nothing to
     /// wait for.
-    pub fn lost(&self) -> Option<String> {
-        self.why_lost(&NodeLabels::default())
-    }
-
-    /// Like [`Self::lost`], with names instead of ids.
     pub(crate) fn why_lost(&self, labels: &NodeLabels) -> Option<String> {
         self.shortage(&(&(&self.voters - &self.down) - &self.disqualified), labels)
     }

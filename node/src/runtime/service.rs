@@ -7,29 +7,23 @@ use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
 };
-use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, watch};
 
 use super::api_pull::ApiPuller;
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
-use crate::deployment::generation::{AnswerGate, RequestHandles, Requests};
-use crate::deployment::hosting::Loaded;
-use crate::deployment::readiness::ReadinessView;
-use crate::deployment::{self, Admitter, Deployment, Deployments};
-use crate::mesh::reports::OwnTraffic;
-use crate::mesh::{MeshView, api_address};
+use crate::deployment::generation::Requests;
+use crate::deployment::{self, Deployment, Deployments};
+use crate::mesh::api_address;
 use crate::monitor::dashboard::Dashboard;
-use crate::monitor::status::{update_metrics, update_node_metrics};
+use crate::monitor::status::update_node_metrics;
 
 /// A node's [`Service`].
-pub struct Generator {
-    /// Takes the requests that no deployment does, and refuses them unless `deployments` is absent.
+pub(super) struct NodeService {
+    /// Refuses the requests that no deployment takes.
     requests: Arc<Requests>,
-    deployments: Option<Deployments>,
+    deployments: Deployments,
     dashboard: Dashboard,
     /// The configured memory budget, which is reported until hosting has settled on one.
     memory_bytes: u64,
@@ -37,77 +31,25 @@ pub struct Generator {
     puller: Option<ApiPuller>,
 }
 
-/// What a generator needs of the node.
-#[derive(Clone)]
-pub struct GeneratorHandles {
-    /// The mesh.
-    pub view: MeshView,
-    /// What is loaded here.
-    pub loaded: Loaded,
-    /// Whether a request would be served.
-    pub readiness: ReadinessView,
-    /// Lets answers begin.
-    pub answers: AnswerGate,
-    /// What tokens that are written here need.
-    pub traffic: OwnTraffic,
-    /// What this node counts.
-    pub metrics: Arc<Metrics>,
-    /// Where the mesh is seen at a glance.
-    pub dashboard: Dashboard,
-    /// How the node ends.
-    pub lifecycle: Lifecycle,
-    /// Routers prefer experts that this node holds.
-    pub gate_biased: bool,
-    /// How exactly rows travel to other nodes, and their sums back.
-    pub quality: WireMode,
-    /// KV cache that was configured, in tokens.
-    pub kv_tokens: usize,
-    /// Memory for models that was configured, in bytes.
-    pub memory_bytes: u64,
-}
-
-impl Generator {
-    /// A generator for a node that runs all layers of one model itself. Only [`run`](super::run) connects one to the stages and
-    /// the other models of a mesh.
-    pub fn new(node: GeneratorHandles) -> Self {
-        let requests = Requests::new(RequestHandles {
-            view: node.view,
-            loaded: node.loaded,
-            stages: None,
-            admitter: Admitter::new(None, node.readiness.clone(), node.lifecycle.clone()),
-            readiness: node.readiness,
-            answers: node.answers,
-            traffic: node.traffic,
-            metrics: node.metrics,
-            lifecycle: node.lifecycle,
-            gate_biased: node.gate_biased,
-            gate: Default::default(),
-            quality: node.quality,
-            kv_tokens: node.kv_tokens,
-            grows_kv: false,
-        });
-        let (dashboard, memory_bytes) = (node.dashboard, node.memory_bytes);
-        Self { requests: Arc::new(requests), deployments: None, dashboard, memory_bytes, puller: None }
-    }
-
-    pub(super) fn of_deployments(
+impl NodeService {
+    pub(super) fn new(
         deployments: Deployments,
         dashboard: Dashboard,
         memory_bytes: u64,
         puller: Option<ApiPuller>,
     ) -> Self {
         let requests = deployments.placeholder().requests.clone();
-        Self { requests, deployments: Some(deployments), dashboard, memory_bytes, puller }
+        Self { requests, deployments, dashboard, memory_bytes, puller }
     }
 
     /// The deployment of a model or an adapter.
     fn deployment(&self, asked: &str) -> Option<Deployment> {
-        let (deployments, state) = (self.deployments.as_ref()?, self.requests.node().view.mesh());
+        let state = self.requests.node().view.mesh();
         let of_adapter = || {
             let (models, adapters) = (self.models(), self.adapters());
             state.find(&Selected::find(&models, &adapters, Some(asked))?.model.id)
         };
-        deployments.get(state.find(asked).or_else(of_adapter)?)
+        self.deployments.get(state.find(asked).or_else(of_adapter)?)
     }
 
     fn requests(&self, asked: &str) -> Arc<Requests> {
@@ -122,20 +64,17 @@ impl Generator {
     }
 }
 
-impl Service for Generator {
+impl Service for NodeService {
     fn models(&self) -> Vec<ModelInfo> {
         self.requests.models()
     }
 
     fn adapters(&self) -> Vec<AdapterInfo> {
-        match &self.deployments {
-            Some(deployments) => deployments.all().iter().flat_map(|it| it.requests.adapters()).collect(),
-            None => self.requests.adapters(),
-        }
+        self.deployments.all().iter().flat_map(|it| it.requests.adapters()).collect()
     }
 
     fn default_model(&self) -> Option<String> {
-        Some(self.deployments.as_ref()?.default().model?.to_string())
+        Some(self.deployments.default().model?.to_string())
     }
 
     fn aliases(&self) -> BTreeMap<String, String> {
@@ -144,8 +83,7 @@ impl Service for Generator {
     }
 
     fn readiness(&self) -> Readiness {
-        let Some(deployments) = &self.deployments else { return self.requests.node().readiness.now() };
-        deployments.default().readiness.now()
+        self.deployments.default().readiness.now()
     }
 
     fn model_state(&self, model: &str) -> ModelState {
@@ -172,11 +110,7 @@ impl Service for Generator {
     }
 
     fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
-        let requests = if self.deployments.is_some() {
-            self.registered(model).map(|deployment| deployment.requests)
-        } else {
-            Ok(self.requests.clone())
-        };
+        let requests = self.registered(model).map(|deployment| deployment.requests);
         async move { requests?.load().await }.boxed()
     }
 
@@ -184,8 +118,6 @@ impl Service for Generator {
         let deployment = self.registered(model);
         async move {
             let invalid = |message| ServiceError::Invalid { param: Some("model"), message };
-            let deployments =
-                self.deployments.as_ref().ok_or_else(|| invalid("this node does not unload models".into()))?;
             let deployment = deployment?;
             let Some(id) = deployment.model else { return Ok(()) };
             if deployment.view.mesh().record(id).pinned {
@@ -196,7 +128,7 @@ impl Service for Generator {
             }
             match deployment.state() {
                 deployment::ModelState::Unloaded | deployment::ModelState::Removing => Ok(()),
-                _ => deployments.unload(id).await.map_err(ServiceError::NotReady),
+                _ => self.deployments.unload(id).await.map_err(ServiceError::NotReady),
             }
         }
         .boxed()
@@ -254,21 +186,8 @@ impl Service for Generator {
     }
 
     fn metrics(&self) -> String {
-        let RequestHandles { view, loaded, metrics, .. } = self.requests.node();
-        if let Some(deployments) = &self.deployments {
-            update_node_metrics(deployments, metrics, self.memory_bytes);
-            return metrics.text();
-        }
-        let state = view.mesh();
-        metrics.epoch.set(state.epoch().0 as i64);
-        metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
-        metrics.coverage.set(self.readiness().coverage);
-        metrics.memory_bytes.set(loaded.ledger_bytes() as i64);
-        metrics
-            .memory_budget_bytes
-            .set(loaded.granted().map_or(self.memory_bytes, |limits| limits.memory_bytes) as i64);
-        self.requests.update_metrics();
-        update_metrics(view, loaded, metrics);
+        let metrics = &self.requests.node().metrics;
+        update_node_metrics(&self.deployments, metrics, self.memory_bytes);
         metrics.text()
     }
 
@@ -277,7 +196,7 @@ impl Service for Generator {
     }
 
     fn overview_of(&self, model: &str) -> watch::Receiver<Arc<Overview>> {
-        let model = self.deployments.as_ref().and_then(|deployments| deployments.find(Some(model)).ok()?.model);
+        let model = self.deployments.find(Some(model)).ok().and_then(|deployment| deployment.model);
         model.map_or_else(|| self.dashboard.watch(), |model| self.dashboard.watch_model(model))
     }
 }

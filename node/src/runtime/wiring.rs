@@ -8,7 +8,7 @@ use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::mpsc;
 
 use super::api_pull::ApiPuller;
-use super::service::Generator;
+use super::service::NodeService;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
 use crate::base::system::resident_bytes;
@@ -61,7 +61,7 @@ pub(super) struct Parts {
     pub purge: PurgeHandles,
     pub stats: OwnStats,
     pub dashboard: Dashboard,
-    pub generator: Generator,
+    pub generator: NodeService,
     pub commands: CommandHandles,
     pub downloads: Downloads,
     pub repairs: RepairHandles,
@@ -163,7 +163,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };
     let dashboard = Dashboard::default();
     let puller = config.api_pull.then(|| ApiPuller { importer: importer.clone() });
-    let generator = Generator::of_deployments(deployments.clone(), dashboard.clone(), limits.memory_bytes, puller);
+    let generator = NodeService::new(deployments.clone(), dashboard.clone(), limits.memory_bytes, puller);
     let (complain, damaged) = mpsc::channel(COMPLAINTS_MAX);
     let commands = CommandHandles {
         complain,

@@ -16,6 +16,7 @@ use coel_node::service::ModelInfo;
 
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::NodeSpec;
+pub use crate::compat::measure;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
 
@@ -37,10 +38,6 @@ struct Taken {
 ///
 /// # Errors
 /// A mesh that does not do what it is asked, or too little room on the disk: a model needs three times its bytes.
-pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
-    measure_with(&Launcher::this_program()?, folder, layers).await
-}
-
 pub(crate) async fn measure_with(launcher: &Launcher, folder: &Path, layers: &[u16]) -> Result<()> {
     let mut taken = Vec::new();
     for &layers in layers {

@@ -21,6 +21,7 @@ use self::timeline::{Happened, Record, Stage};
 use self::workload::{Outcome, Request};
 use self::writes::Writes;
 use crate::cluster::mesh::Mesh;
+pub use crate::compat::run;
 use crate::progress::Progress;
 
 pub(crate) mod command;
@@ -47,16 +48,9 @@ pub(crate) const MODEL: &str = "model";
 /// The shortest time for one pass of a repeated workload, so that a dead node is not asked in a tight loop.
 const PASS_MIN: Duration = Duration::from_millis(250);
 
-/// Runs a scenario in an empty mesh. Plots are written to the folder `plots`, if there is one.
-///
-/// # Errors
-/// A step that failed. Expectations that do not hold are in the report.
-pub async fn run(scenario: &Scenario, mesh: &mut Mesh, plots: Option<&Path>) -> Result<Report> {
-    Ok(run_with_load(scenario, &LoadPlan::default(), mesh, plots).await?.0)
-}
-
-/// Like [`run`], with outside load during the disturbed run.
-async fn run_with_load(
+/// Runs a scenario in an empty mesh, with outside load during the disturbed run. Plots are written to the folder `plots`, if
+/// there is one. Expectations that do not hold are in the report.
+pub(crate) async fn run_with_load(
     scenario: &Scenario,
     load: &LoadPlan,
     mesh: &mut Mesh,

@@ -12,7 +12,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use toml::Table;
 
-use super::load::LoadPlan;
 use super::values::{Memory, Share, Time};
 use crate::checkpoint::bundled::SCENARIOS;
 use crate::network::link::Shape;
@@ -354,23 +353,6 @@ impl Action {
 }
 
 impl Scenario {
-    /// Reads and checks a file. Paths in it are relative to its folder.
-    ///
-    /// The name of a built-in scenario stands for that scenario, unless a file has that name.
-    ///
-    /// # Errors
-    /// No file; a file that is no scenario, with the field, its value and what to write instead.
-    /// A scenario with outside load or keys about stages, which this type cannot describe.
-    pub fn read(path: &Path) -> Result<Self> {
-        let (scenario, load) = LoadPlan::read(path)?;
-        ensure!(
-            load == LoadPlan::default(),
-            "{} has outside load or keys about stages; run it with `coel-testnet run`",
-            path.display()
-        );
-        Ok(scenario)
-    }
-
     /// Checks it, and resolves its paths against `folder`.
     pub(super) fn checked(mut self, folder: &Path) -> Result<Self> {
         self.check()?;
@@ -549,6 +531,7 @@ impl Scenario {
 mod tests {
     use std::time::Duration;
 
+    use super::super::load::LoadPlan;
     use super::*;
 
     fn parse(text: &str) -> Result<Scenario> {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use coel_node::config::Size;
 
 use crate::checkpoint::budget::Budget;
+pub use crate::compat::failures;
 use crate::main_job::report::{NodeReport, Report};
 
 /// What a process may take beyond its budget: code, stacks, the allocator's slack, buffers of the network.
@@ -31,14 +32,7 @@ pub(crate) struct BlobSizes {
     pub slice_bytes: u64,
 }
 
-/// Every property that does not hold, in words; empty for a run in which every step truly happened. Assumes experts of equal
-/// size, and that no node fetched slices before exact weights.
-pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
-    let sizes = BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0 };
-    import_failures(report, expected, sizes)
-}
-
-/// The same for any model that the first node imported.
+/// Every property that does not hold after the first node imported the model, in words; empty if every step truly happened.
 pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
     let mut failures = common_failures(report, expected, sizes);
     failures.extend(fetched(report, sizes));

@@ -17,7 +17,6 @@ pub(crate) mod trunk_sources;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
-use std::sync::Arc;
 
 use coel_common::CHUNK_ROWS;
 use coel_common::PAGE_TOKENS;
@@ -27,7 +26,7 @@ use coel_common::inventory::range_needs;
 use coel_common::ledger::Ledger;
 use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, ExpertId, Manifest, Precision, Slices};
-use coel_weights::config::{LayerSpec, ModelConfig, ModelSpec};
+use coel_weights::config::{LayerSpec, ModelSpec};
 use coel_weights::folder::ModelFolder;
 use coel_weights::layout::layer_tensors;
 use coel_weights::memory::PAGE;
@@ -157,11 +156,6 @@ impl Eq for ModelSizes {}
 
 impl ModelSizes {
     /// The sizes of a registered model, whose encoded manifest has `manifest_bytes`.
-    pub fn of_manifest(manifest: &Manifest, manifest_bytes: u64, config: &ModelConfig) -> Self {
-        Self::of_spec(manifest, manifest_bytes, &Arc::new(config.clone()).into())
-    }
-
-    /// Like [`of_manifest`](Self::of_manifest), for a model of any family.
     pub fn of_spec(manifest: &Manifest, manifest_bytes: u64, spec: &ModelSpec) -> Self {
         let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
         let mut sizes = Self::empty(spec, 0..spec.layers().len());

@@ -2,6 +2,7 @@ use coel_store::internal::Rounded;
 use coel_store::manifest::FORMAT;
 use coel_store::{BlobEntry, PartEntry};
 use coel_weights::checkpoint::Checkpoint;
+use coel_weights::config::ModelConfig;
 
 use super::*;
 

@@ -36,13 +36,8 @@ impl Unavailable {
 
 impl Since {
     /// Where the condition is being down: which members are waited for and which are given up. Members that have only just vanished
-    /// are in neither set. Only a holder of something in `placed` is worth waiting for.
-    pub fn unavailable(&self, placed: Option<&Placement>, now: Instant) -> Unavailable {
-        self.unavailable_if(|node| placed.is_some_and(|placed| placed.of(*node).next().is_some()), now)
-    }
-
-    /// The same, where a member is worth waiting for if it `holds` something.
-    fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
+    /// are in neither set. Only a member that `holds` something is worth waiting for.
+    pub(crate) fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
         let down = self.longer_than(COVER_AFTER, now);
         let mut gone = self.longer_than(REPLACE_AFTER, now);
         let (waited_for, others) = down.difference(&gone).copied().partition::<BTreeSet<_>, _>(holds);

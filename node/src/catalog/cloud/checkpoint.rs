@@ -76,7 +76,7 @@ impl Drop for TemporaryFolder {
 }
 
 /// Whether a file other than weights belongs to a model.
-pub(super) fn is_model_file(name: &str) -> bool {
+pub(crate) fn is_model_file(name: &str) -> bool {
     FILES.contains(&name) || name == INDEX || is_extra(name)
 }
 
@@ -85,15 +85,7 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_
 }
 
 impl CloudCheckpoint {
-    /// Reads the headers of `repository` into `folder`, which is made anew.
-    ///
-    /// # Errors
-    /// [`CloudError`].
-    pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
-        Self::open_with(repository, folder, is_model_file).await
-    }
-
-    /// The same with only the `wanted` files beside the headers. The folder is removed when the checkpoint is dropped.
+    /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is dropped.
     pub(super) async fn open_temporary(
         repository: Repository,
         folder: PathBuf,
@@ -104,7 +96,11 @@ impl CloudCheckpoint {
         Ok(Self { _folder: Some(folder), ..opened })
     }
 
-    async fn open_with(repository: Repository, folder: &Path, wanted: fn(&str) -> bool) -> Result<Self, CloudError> {
+    pub(crate) async fn open_with(
+        repository: Repository,
+        folder: &Path,
+        wanted: fn(&str) -> bool,
+    ) -> Result<Self, CloudError> {
         let gguf = repository.gguf_files().await?;
         let first = gguf.as_ref().and_then(|files| files.first()).cloned();
         let location =

@@ -77,12 +77,6 @@ pub(crate) struct Holders<'a> {
     pub stages: Option<BTreeMap<NodeId, Share>>,
 }
 
-impl<'a> From<&Copies<'a>> for Holders<'a> {
-    fn from(copies: &Copies<'a>) -> Self {
-        Self { copies: copies.clone(), stages: None }
-    }
-}
-
 impl Holders<'_> {
     /// The other members that have the slice.
     pub fn of(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
@@ -127,11 +121,6 @@ pub enum Way {
 }
 
 impl Way {
-    /// The cheapest way.
-    pub fn to(part: &ModelPart<'_>, slice: Slice, here: impl Fn(&BlobEntry) -> bool, copies: &Copies<'_>) -> Self {
-        Holders::from(copies).way(part, slice, here)
-    }
-
     /// Bytes that come over the network; `None` where the slice cannot be had.
     pub fn fetched_bytes(&self, part: &ModelPart<'_>, slice: Slice) -> Option<u64> {
         let bytes = |wanted: Slice| part.blobs.iter().find(|(slice, _)| *slice == wanted).map(|(_, blob)| blob.bytes);

@@ -103,24 +103,9 @@ pub struct Assigned {
     pub trunk: Precision,
 }
 
-impl Assigned {
-    /// At which precision the node is to hold the part, if it is.
-    pub fn precision(&self, part: &PartName) -> Option<Precision> {
-        match part {
-            PartName::File(_) => Some(Precision::Exact),
-            PartName::Trunk(_) => Some(self.trunk),
-            PartName::Expert(expert) => self.experts.get(expert).copied(),
-        }
-    }
-}
-
 impl Selection {
     /// Whether the part is meant.
-    pub fn has(&self, part: &PartName, assigned: &Assigned) -> bool {
-        self.includes(part, assigned.precision(part).is_some())
-    }
-
-    fn includes(&self, part: &PartName, is_placed: bool) -> bool {
+    pub(crate) fn includes(&self, part: &PartName, is_placed: bool) -> bool {
         match (self, part) {
             (Self::All, _) => true,
             (Self::Placed, _) => is_placed,
@@ -139,16 +124,6 @@ impl Selection {
     ///
     /// # Errors
     /// In words, where the model has no such expert or layer.
-    pub fn choose<'a>(
-        &self,
-        manifest: &'a Manifest,
-        assigned: &Assigned,
-        precision: Option<Precision>,
-    ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
-        self.choose_for(manifest, &Share::whole(manifest, assigned), precision)
-    }
-
-    /// Like [`Self::choose`], for a node that may run only some layers.
     pub(crate) fn choose_for<'a>(
         &self,
         manifest: &'a Manifest,

@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{BlobId, ExpertId, Manifest, Precision, Slice};
+use coel_store::{BlobId, Manifest, Slice};
 
-use super::copies::{Copies, Holders};
-use super::parts::{Assigned, ModelPart};
+use super::copies::Holders;
+use super::parts::ModelPart;
 use super::share::Share;
+pub use crate::compat::inventory::{Disk, judge};
 
 /// A file of weights on this node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,20 +22,6 @@ pub struct WeightFile {
     pub bytes: u64,
     /// Whether all of the blob is there.
     pub is_whole: bool,
-}
-
-/// What has to be known of a node to judge its files.
-pub struct Disk<'a> {
-    /// The model that is served.
-    pub manifest: &'a Manifest,
-    /// What it is to hold.
-    pub assigned: &'a Assigned,
-    /// What it serves now.
-    pub serves: &'a BTreeMap<ExpertId, Precision>,
-    /// What the others have.
-    pub copies: &'a Copies<'a>,
-    /// Whether blobs of another model are being made.
-    pub importing: bool,
 }
 
 /// What is to become of a file.
@@ -57,14 +44,7 @@ impl Verdict {
     }
 }
 
-/// The verdict on each file, the first to go first.
-pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)> {
-    let mut needed = Share::whole(disk.manifest, disk.assigned);
-    needed.add_experts(disk.serves.clone());
-    judge_for(disk.manifest, &needed, &disk.copies.into(), disk.importing, files)
-}
-
-/// Like [`judge`], for a node that may run only some layers. It `needs` what it is assigned and what it serves.
+/// The verdict on each file, the first to go first. A node `needs` what it is assigned and what it serves.
 pub(crate) fn judge_for(
     manifest: &Manifest,
     needs: &Share,
@@ -115,8 +95,9 @@ pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFil
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{NodeId, Stage};
+    use coel_store::{NodeId, Precision, Stage};
 
+    use super::super::copies::Copies;
     use super::super::copies::tests::{MODEL, others, placement};
     use super::super::parts::tests::{assigned, id, manifest};
     use super::super::share::tests::spec;

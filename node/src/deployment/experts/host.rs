@@ -19,7 +19,7 @@ use super::class;
 use super::wire::{Call, CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply, model_tag};
 use crate::base::ids;
 use crate::base::metrics::Metrics;
-pub use crate::compat::tasks::serve_experts as serve;
+pub use crate::compat::tasks::{HostHandles, serve_experts as serve};
 use crate::deployment::adapters::AdapterError;
 use crate::deployment::hosting::Loaded;
 use coel_transfer::uploads::Uploads;
@@ -29,17 +29,6 @@ use coel_transfer::uploads::Uploads;
 const STREAMS_MAX: usize = 64;
 
 /// What a host needs of its node.
-#[derive(Clone)]
-pub struct HostHandles {
-    /// The model that is loaded, with its engine, and the experts held in it.
-    pub loaded: Loaded,
-    /// Counts the rows that were served.
-    pub metrics: Arc<Metrics>,
-    /// Weights that leave this node, which wait for calls.
-    pub uploads: Uploads,
-}
-
-/// [`HostHandles`] for any number of models.
 #[derive(Clone)]
 pub(crate) struct Hosts {
     /// The model with this [tag](model_tag).

@@ -194,14 +194,6 @@ impl Requests {
         meta.map(|meta| meta.text.tokenizer.token_bytes(token).to_vec()).unwrap_or_default()
     }
 
-    /// Copies the counts of the queue and of all engines into the metrics.
-    pub fn update_metrics(&self) {
-        let (metrics, engines) = (&self.node.metrics, self.node.loaded.engines());
-        metrics.note_engine(meter::activity(&engines));
-        metrics.note_offload(&meter::offload(&engines));
-        metrics.sessions_waiting.set(self.waiting() as i64);
-    }
-
     /// Waits for the model's tokenizer and its current chat template, unless no source of them is up.
     async fn until_known(&self) {
         let view = &self.node.view;

@@ -8,6 +8,7 @@
 //! Invariants: while nobody looks, no overview is put together, and members are only asked now and then, for the history; however many
 //! look, it is done once. The dashboard decides nothing about the mesh.
 
+mod compat;
 mod history;
 mod parts;
 mod speeds;
@@ -21,6 +22,7 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
 
+pub use self::compat::follow;
 use crate::base::ids;
 use crate::deployment::Deployments;
 use crate::mesh::{MeshView, now_ms};
@@ -170,16 +172,7 @@ impl Page {
     }
 }
 
-/// Looks at the mesh, and shows it to whoever watches, until the node stops.
-pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
-    let (mut page, channel) = (Page::default(), &dashboard.0.overview);
-    loop {
-        show(channel, page.update(&status, &own, is_watched(channel)).await);
-        dashboard.pause().await;
-    }
-}
-
-/// Like [`follow`], for each of the node's models.
+/// Looks at each of the node's models, and shows it to whoever watches, until the node stops.
 pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own: OwnStats, deployments: Deployments) {
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
     loop {

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::base::ids;
 use crate::base::metrics::Metrics;
+pub use crate::compat::tasks::serve_stats as serve;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::reports::OwnTraffic;
@@ -146,12 +147,7 @@ impl OwnStats {
     }
 }
 
-/// Tells members this node's stats, until the swarm stops.
-pub async fn serve(incoming: Incoming, own: OwnStats) {
-    serve_from(incoming, move |_| own.clone()).await;
-}
-
-/// Like [`serve`], about the model that a question names, or else the default one.
+/// Tells members this node's stats about the model that a question names, or else the default one, until the swarm stops.
 pub(crate) async fn serve_models(incoming: Incoming, own: OwnStats, deployments: Deployments) {
     serve_from(incoming, move |model| {
         match model.map_or_else(|| Some(deployments.default()), |id| deployments.get(id)) {
@@ -162,7 +158,7 @@ pub(crate) async fn serve_models(incoming: Incoming, own: OwnStats, deployments:
     .await;
 }
 
-async fn serve_from(
+pub(crate) async fn serve_from(
     incoming: Incoming,
     stats_of: impl Fn(Option<ModelId>) -> OwnStats + Clone + Send + Sync + 'static,
 ) {

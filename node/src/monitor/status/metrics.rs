@@ -33,12 +33,6 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, 
     metrics.note_models(&all.iter().map(figures).collect::<Vec<_>>());
 }
 
-/// Updates the metrics on outside load, mesh settings, stages, moves and experts of a node with one model.
-pub(crate) fn update_metrics(view: &MeshView, loaded: &Loaded, metrics: &Metrics) {
-    update_placement(view, metrics);
-    update_loaded(&[loaded], metrics);
-}
-
 fn figures(deployment: &Deployment) -> ModelFigures {
     let (summary, counts, node) = (deployment.summary(), deployment.counts(), deployment.view.node());
     let mut figures = ModelFigures::default();
@@ -51,7 +45,7 @@ fn figures(deployment: &Deployment) -> ModelFigures {
 }
 
 /// Sums over the models.
-fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
+pub(crate) fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
     let (mut paged_bytes, mut prefix_cache_bytes, mut layers, mut experts) = (0, 0, 0, Vec::new());
     for loaded in models {
         let released = loaded.released();
@@ -70,7 +64,7 @@ fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
 }
 
 /// Outside load, mesh settings, stages and moves.
-fn update_placement(view: &MeshView, metrics: &Metrics) {
+pub(crate) fn update_placement(view: &MeshView, metrics: &Metrics) {
     let details = PlacementDetails::of(view);
     let LoadMetrics {
         memory_headroom, compute_headroom, allowance_bytes, busy, critical, replicas_wanted, frozen, ..

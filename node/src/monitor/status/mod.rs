@@ -32,7 +32,7 @@ pub use details::{NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
 pub use extended::Extended;
-pub(crate) use metrics::{update_metrics, update_node_metrics};
+pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
 pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
 pub use report::StatusView;

@@ -101,12 +101,7 @@ impl StatusView {
         Extended { base: proposal, extra: PlacementDetails::of(&self.view) }
     }
 
-    /// The node's view, now.
-    pub fn now(&self) -> Status {
-        self.released(&self.deployment())
-    }
-
-    fn released(&self, deployment: &DeploymentStatus) -> Status {
+    pub(crate) fn released(&self, deployment: &DeploymentStatus) -> Status {
         let (log, state) = (self.view.log(), self.view.mesh());
         let readiness = self.readiness.now();
         let placement = state.placement();

@@ -47,7 +47,7 @@ pub(super) fn warnings(
     }
     match (voters, members) {
         // It has happened.
-        _ if quorum.missing().is_some() => {}
+        _ if quorum.why_missing(&labels).is_some() => {}
         (1, 2) => warnings.push(format!(
             "only {} votes: if it is lost for good, its last decisions are lost with it, and the other node \
              continues with `coel recover`. With a third node, any one may be lost",

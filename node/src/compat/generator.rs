@@ -1,0 +1,178 @@
+//! The released [`Service`] of a node that is built by hand and serves one model.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coel_api::service::{
+    AdapterInfo, Event, GenerateRequest, ModelInfo, NodeApi, Overview, Prompt, Readiness, Service, ServiceError,
+    SubmitOptions, TracedAnswer,
+};
+use coel_model::nn::rounding::WireMode;
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use tokio::sync::{mpsc, watch};
+
+use crate::base::lifecycle::Lifecycle;
+use crate::base::metrics::Metrics;
+use crate::deployment::Admitter;
+use crate::deployment::generation::{AnswerGate, RequestHandles, Requests, meter};
+use crate::deployment::hosting::Loaded;
+use crate::deployment::readiness::ReadinessView;
+use crate::mesh::reports::OwnTraffic;
+use crate::mesh::{MeshView, api_address};
+use crate::monitor::dashboard::Dashboard;
+use crate::monitor::status::{update_loaded, update_placement};
+
+/// A node's [`Service`].
+pub struct Generator {
+    requests: Arc<Requests>,
+    dashboard: Dashboard,
+    /// The configured memory budget, which is reported until hosting has settled on one.
+    memory_bytes: u64,
+}
+
+/// What a generator needs of the node.
+#[derive(Clone)]
+pub struct GeneratorHandles {
+    /// The mesh.
+    pub view: MeshView,
+    /// What is loaded here.
+    pub loaded: Loaded,
+    /// Whether a request would be served.
+    pub readiness: ReadinessView,
+    /// Lets answers begin.
+    pub answers: AnswerGate,
+    /// What tokens that are written here need.
+    pub traffic: OwnTraffic,
+    /// What this node counts.
+    pub metrics: Arc<Metrics>,
+    /// Where the mesh is seen at a glance.
+    pub dashboard: Dashboard,
+    /// How the node ends.
+    pub lifecycle: Lifecycle,
+    /// Routers prefer experts that this node holds.
+    pub gate_biased: bool,
+    /// How exactly rows travel to other nodes, and their sums back.
+    pub quality: WireMode,
+    /// KV cache that was configured, in tokens.
+    pub kv_tokens: usize,
+    /// Memory for models that was configured, in bytes.
+    pub memory_bytes: u64,
+}
+
+impl Generator {
+    /// A generator for a node that runs all layers of one model itself. Only [`run`](crate::runtime::run) connects a node to the stages and
+    /// the other models of a mesh.
+    pub fn new(node: GeneratorHandles) -> Self {
+        let requests = Requests::new(RequestHandles {
+            view: node.view,
+            loaded: node.loaded,
+            stages: None,
+            admitter: Admitter::new(None, node.readiness.clone(), node.lifecycle.clone()),
+            readiness: node.readiness,
+            answers: node.answers,
+            traffic: node.traffic,
+            metrics: node.metrics,
+            lifecycle: node.lifecycle,
+            gate_biased: node.gate_biased,
+            gate: Default::default(),
+            quality: node.quality,
+            kv_tokens: node.kv_tokens,
+            grows_kv: false,
+        });
+        Self { requests: Arc::new(requests), dashboard: node.dashboard, memory_bytes: node.memory_bytes }
+    }
+}
+
+impl Service for Generator {
+    fn models(&self) -> Vec<ModelInfo> {
+        self.requests.models()
+    }
+
+    fn adapters(&self) -> Vec<AdapterInfo> {
+        self.requests.adapters()
+    }
+
+    fn readiness(&self) -> Readiness {
+        self.requests.node().readiness.now()
+    }
+
+    fn load(&self, _model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
+        self.requests.load().boxed()
+    }
+
+    fn aliases(&self) -> BTreeMap<String, String> {
+        let state = self.requests.node().view.mesh();
+        state.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
+    }
+
+    fn max_model_len(&self, model: &str) -> Option<usize> {
+        self.requests.max_model_len(model)
+    }
+
+    fn source_type(&self, model: &str) -> Option<String> {
+        self.requests.source_type(model)
+    }
+
+    fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
+        self.submit_traced(request).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
+    }
+
+    fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit_with(request, SubmitOptions::default())
+    }
+
+    fn submit_with(
+        &self,
+        request: GenerateRequest,
+        options: SubmitOptions,
+    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        async move { self.requests.submit(request, options).await }.boxed()
+    }
+
+    fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        let model = model.to_owned();
+        async move { self.requests.count(&model, prompt).await }.boxed()
+    }
+
+    fn count_pinned(
+        &self,
+        _model: &str,
+        pinned_id: &str,
+        prompt: Prompt,
+    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        Service::count(self, pinned_id, prompt)
+    }
+
+    fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
+        self.requests.token_bytes(model, token)
+    }
+
+    fn other_nodes(&self) -> Vec<NodeApi> {
+        let known = api_address::of_members(&self.requests.node().view);
+        known.into_iter().map(|(name, address)| NodeApi::new(name, address)).collect()
+    }
+
+    fn metrics(&self) -> String {
+        let RequestHandles { view, loaded, metrics, .. } = self.requests.node();
+        let state = view.mesh();
+        metrics.epoch.set(state.epoch().0 as i64);
+        metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
+        metrics.coverage.set(self.readiness().coverage);
+        metrics.memory_bytes.set(loaded.ledger_bytes() as i64);
+        metrics
+            .memory_budget_bytes
+            .set(loaded.granted().map_or(self.memory_bytes, |limits| limits.memory_bytes) as i64);
+        let engines = loaded.engines();
+        metrics.note_engine(meter::activity(&engines));
+        metrics.note_offload(&meter::offload(&engines));
+        metrics.sessions_waiting.set(self.requests.waiting() as i64);
+        update_placement(view, metrics);
+        update_loaded(&[loaded], metrics);
+        metrics.text()
+    }
+
+    fn overview(&self) -> watch::Receiver<Arc<Overview>> {
+        self.dashboard.watch()
+    }
+}

@@ -1,0 +1,54 @@
+//! Released methods that more general ones have superseded.
+
+use std::path::Path;
+
+use coel_cloud::Repository;
+use coel_store::{BlobEntry, NodeLabels, Precision};
+
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use crate::catalog::registry::ModelMeta;
+use crate::mesh::Quorum;
+use crate::monitor::status::{Status, StatusView};
+
+impl Quorum {
+    /// Why nothing can be agreed at this moment, if so, and what to do.
+    pub fn missing(&self) -> Option<String> {
+        self.why_missing(&NodeLabels::default())
+    }
+
+    /// Why nothing can be agreed until a voter comes back, if so, and what to do. Then no election can help, and there is nothing to
+    /// wait for.
+    pub fn lost(&self) -> Option<String> {
+        self.why_lost(&NodeLabels::default())
+    }
+}
+
+impl ModelMeta {
+    /// The blobs that every node keeps, whatever experts it hosts: files, and the trunk at this precision. The manifest is not among
+    /// them.
+    pub fn fixed_blobs(&self, trunk: Precision) -> impl Iterator<Item = &BlobEntry> {
+        let files = self.manifest.files.iter().map(|file| &file.blob);
+        let trunk = self.manifest.trunk.iter().flat_map(move |part| {
+            let precision = part.slices.nearest(trunk).0;
+            part.slices.at(precision).into_iter().flatten().map(|(_, blob)| blob)
+        });
+        files.chain(trunk)
+    }
+}
+
+impl CloudCheckpoint {
+    /// Reads the headers of `repository` into `folder`, which is made anew.
+    ///
+    /// # Errors
+    /// [`CloudError`].
+    pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
+        Self::open_with(repository, folder, is_model_file).await
+    }
+}
+
+impl StatusView {
+    /// The node's view, now.
+    pub fn now(&self) -> Status {
+        self.released(&self.deployment())
+    }
+}

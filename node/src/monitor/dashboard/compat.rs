@@ -1,0 +1,14 @@
+//! The released task of a dashboard for one model.
+
+use super::stats::OwnStats;
+use super::{Dashboard, Page, is_watched, show};
+use crate::monitor::status::StatusView;
+
+/// Looks at the mesh, and shows it to whoever watches, until the node stops.
+pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
+    let (mut page, channel) = (Page::default(), &dashboard.0.overview);
+    loop {
+        show(channel, page.update(&status, &own, is_watched(channel)).await);
+        dashboard.pause().await;
+    }
+}

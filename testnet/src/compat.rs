@@ -1,0 +1,56 @@
+//! Released functions that more general ones have superseded. Each module re-exports its own.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use crate::bench::memory::measure_with;
+use crate::cluster::mesh::Mesh;
+use crate::laboratory::load::LoadPlan;
+use crate::laboratory::scenario::Scenario;
+use crate::laboratory::{self, run_with_load};
+use crate::main_job::checks::{BlobSizes, Expected, import_failures};
+use crate::main_job::report::Report;
+use crate::system::process::Launcher;
+
+/// Takes the figure with models of so many layers, 1.1 GB each, and prints it.
+///
+/// # Errors
+/// A mesh that does not do what it is asked, or too little room on the disk: a model needs three times its bytes.
+pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
+    measure_with(&Launcher::this_program()?, folder, layers).await
+}
+
+/// Runs a scenario in an empty mesh. Plots are written to the folder `plots`, if there is one.
+///
+/// # Errors
+/// A step that failed. Expectations that do not hold are in the report.
+pub async fn run(scenario: &Scenario, mesh: &mut Mesh, plots: Option<&Path>) -> Result<laboratory::report::Report> {
+    Ok(run_with_load(scenario, &LoadPlan::default(), mesh, plots).await?.0)
+}
+
+/// Every property that does not hold, in words; empty for a run in which every step truly happened. Assumes experts of equal
+/// size, and that no node fetched slices before exact weights.
+pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
+    let sizes = BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0 };
+    import_failures(report, expected, sizes)
+}
+
+impl Scenario {
+    /// Reads and checks a file. Paths in it are relative to its folder.
+    ///
+    /// The name of a built-in scenario stands for that scenario, unless a file has that name.
+    ///
+    /// # Errors
+    /// No file; a file that is no scenario, with the field, its value and what to write instead.
+    /// A scenario with outside load or keys about stages, which this type cannot describe.
+    pub fn read(path: &Path) -> Result<Self> {
+        let (scenario, load) = LoadPlan::read(path)?;
+        ensure!(
+            load == LoadPlan::default(),
+            "{} has outside load or keys about stages; run it with `coel-testnet run`",
+            path.display()
+        );
+        Ok(scenario)
+    }
+}
