@@ -51,15 +51,17 @@ impl DeviceView<'_> {
 
     /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within it.
     fn room_if_over_budget(&self) -> Option<u64> {
-        let EngineState { sizes, held, .. } = self.engine;
+        let EngineState { sizes, held, paged, .. } = self.engine;
         // Both forms of an expert are in memory during an exchange.
         let exchanged = self.assigned.iter().filter_map(|(expert, to)| {
             Some(sizes.expert_bytes(*expert, *held.get(expert).filter(|from| *from != to)?.min(to)))
         });
         let room = self.expert_room().saturating_sub(exchanged.max().unwrap_or(0));
         // A GPU that has run out of memory has none for a cache either.
-        let can_page =
+        let can_begin =
             self.expert_room() >= self.paging_bytes_min() && !self.machine.gpu_bytes_max.contains_key(&self.index);
+        // Experts that were paged under pressure do not fit any better once it has ended.
+        let can_page = can_begin || !paged.is_empty();
         let is_planned = self.pages_all() && !self.machine.is_shrinking();
         (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
     }
@@ -172,10 +174,12 @@ impl DeviceView<'_> {
             .collect()
     }
 
-    /// Frees the cache once no expert is paged, and brings the disk and its inventory up to date.
+    /// Frees the cache once no experts are to be paged, and brings the disk and its inventory up to date.
     pub fn end_paging(&self) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.engine.cache_bytes > 0 && self.engine.paged.is_empty() {
+        // Their download may have failed, and the next pass tries again.
+        let awaits_experts = || self.pages_all() || self.excess().is_some_and(|excess| !excess.is_empty());
+        if self.engine.cache_bytes > 0 && self.engine.paged.is_empty() && !awaits_experts() {
             info!("every expert is in memory again");
             actions.push(Action::SetCache(self.index, 0));
         }

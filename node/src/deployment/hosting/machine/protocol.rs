@@ -103,7 +103,9 @@ impl ExpertBudget {
         // The KV pool may be larger than the limits say.
         let others = ledger.total() - ledger.disk_cache_bytes_reserved - ledger.disk_cache_bytes_promoted;
         let free = self.ledger_bytes_max.saturating_sub(others + more);
-        self.sizes.paging_room(&self.allowed, self.trunk, ledger, more).min(free).max(self.cache_bytes_min)
+        // The minimum gives way to an expert that becomes resident, because both may not fit the budget.
+        let least = if more > 0 { self.cache_bytes_min.min(free) } else { self.cache_bytes_min };
+        self.sizes.paging_room(&self.allowed, self.trunk, ledger, more).min(free).max(least)
     }
 }
 
