@@ -116,16 +116,8 @@ impl Disk {
 
     /// The bytes that only `model` takes of the budget: for good, and besides that while it is loaded.
     pub async fn use_of(&self, model: ModelId) -> (u64, u64) {
-        let usage = self.blobs.usage();
-        let Some(step) = usage.budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
-        // No peer is asked for a sole model.
-        let Occupied { kept_bytes, last_bytes, .. } = match self.has_others(Some(model)) {
-            true => self.occupied(move |other| other == model).await,
-            false if self.runs_here(&self.log(), model) => {
-                Occupied { kept_bytes: usage.used_bytes, ..Occupied::default() }
-            }
-            false => Occupied::default(),
-        };
+        let Some(step) = self.blobs.usage().budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
+        let Occupied { kept_bytes, last_bytes, .. } = self.occupied(move |other| other == model).await;
         // The planner adds up the first number of all models, so it is rounded down.
         let (last_bytes, kept_bytes) = (last_bytes / step * step, kept_bytes.next_multiple_of(step));
         (last_bytes, kept_bytes.saturating_sub(last_bytes))
