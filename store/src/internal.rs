@@ -1,6 +1,7 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::compat::convert::{gather, state_hash, views};
+pub use crate::log::admission::stranded_by_leaving;
 pub use crate::log::folder::recover::Recovery;
 pub use crate::size::Rounded;
 pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};

@@ -160,6 +160,7 @@ async fn a_node_whose_log_is_damaged_joins_anew_with_its_weights() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     // Nobody let it in, so its folder names nobody.
     const CREATOR: usize = 0;
@@ -288,6 +289,7 @@ async fn a_node_that_joined_after_the_backup_is_told_to_join_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_member_is_told_to_join() {
     const LEADER: usize = 0;
     const ORPHAN: usize = 3;
@@ -331,4 +333,47 @@ async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_memb
     mesh.node(ORPHAN).start(&Start::Join(invite)).await.unwrap();
     until(&mut mesh, ORPHAN, "four members again", |status| status.nodes.len() == 4).await;
     coel_at(&mesh.nodes()[ORPHAN].data(), ["invite"]).await.printed();
+}
+
+const LAPTOP: usize = 1;
+
+/// A founder, a laptop that is off, and a successor that has joined since.
+async fn mesh_with_an_outdated_laptop() -> Mesh {
+    let mut mesh = lone_node().await;
+    let invite = mesh.invite(2).await.unwrap();
+    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    until(&mut mesh, LAPTOP, "two members", |status| status.nodes.len() == 2).await;
+    coel_at(&mesh.nodes()[LAPTOP].data(), ["invite"]).await.printed();
+    mesh.node(LAPTOP).stop().await;
+    mesh.join(vec![spec("successor")], &invite).await.unwrap();
+    until(&mut mesh, 2, "three members", |status| status.nodes.len() == 3).await;
+    mesh
+}
+
+#[tokio::test]
+async fn a_member_keeps_its_id_if_another_vouches_for_the_issuer_of_its_invite() {
+    let _turn = turn().await;
+    let mut mesh = mesh_with_an_outdated_laptop().await;
+    let invite = coel_at(&mesh.nodes()[2].data(), ["invite"]).await.printed().trim().to_owned();
+    mesh.node(LAPTOP).start(&Start::Join(invite)).await.unwrap();
+    assert_eq!(until(&mut mesh, LAPTOP, "three members", |status| status.nodes.len() == 3).await.node_id.0, 2);
+}
+
+#[tokio::test]
+async fn a_member_that_was_off_while_the_founder_was_replaced_is_not_shut_out() {
+    let _turn = turn().await;
+    let mut mesh = mesh_with_an_outdated_laptop().await;
+    let (founder, successor) = (mesh.nodes()[0].data(), mesh.nodes()[2].data());
+    coel_at(&successor, ["invite"]).await.printed();
+    coel_at(&founder, ["leave"]).await.refused(1, &["laptop missed a change of members", "coel forget"]);
+
+    // A kick cannot wait for the laptop, which then needs an invite.
+    coel_at(&successor, ["kick", "1"]).await.printed();
+    until(&mut mesh, 2, "a new leader", |status| status.leader == Some(status.node_id)).await;
+    mesh.node(0).kill();
+    let invite = coel_at(&successor, ["invite"]).await.printed().trim().to_owned();
+    mesh.node(LAPTOP).start(&Start::Join(invite)).await.unwrap();
+    let knows = |status: &Status| status.nodes.len() == 2 && status.nodes.iter().any(|node| node.name == "successor");
+    until(&mut mesh, LAPTOP, "the new members", knows).await;
+    coel_at(&mesh.nodes()[LAPTOP].data(), ["invite"]).await.printed();
 }

@@ -112,27 +112,27 @@ fn a_seed_replays_exactly() {
     }
 }
 
-/// The first of so many histories in which a fault breaks the rule that says so.
+/// Finds a history in which a fault breaks the rule that says so. `first` is a seed that is known to, which shortens the search.
 #[track_caller]
-fn caught(faults: Faults, count: u64, says: &str) {
-    let mut reports = (1..=count).map(|seed| history::random(seed, faults));
+fn caught(faults: Faults, first: u64, says: &str) {
+    let mut reports = (first..first + 500).map(|seed| history::random(seed, faults));
     let found = reports.find(|report| report.violation.as_ref().is_some_and(|violation| violation.contains(says)));
-    let report = found.unwrap_or_else(|| panic!("{faults:?}: none of {count} histories shows it"));
+    let report = found.unwrap_or_else(|| panic!("{faults:?}: none of 500 histories shows it"));
     println!("{faults:?}: seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default());
 }
 
 #[test]
 fn a_vote_that_is_not_on_the_disk_is_caught() {
     // Before it can vote again, the others tell the node in which term it did.
-    caught(Faults { unsynced_vote: true, ..Faults::default() }, 500, "every disk has kept its word");
+    caught(Faults { unsynced_vote: true, ..Faults::default() }, 3, "every disk has kept its word");
 }
 
 #[test]
 fn an_author_that_is_not_checked_is_caught() {
-    caught(Faults { forgets_authors: true, ..Faults::default() }, 500, "has never said");
+    caught(Faults { forgets_authors: true, ..Faults::default() }, 192, "has never said");
 }
 
 #[test]
 fn a_reply_that_counts_twice_is_caught() {
-    caught(Faults { counts_twice: true, ..Faults::default() }, 500, "other tokens");
+    caught(Faults { counts_twice: true, ..Faults::default() }, 142, "other tokens");
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use coel_store::internal::stranded_by_leaving;
 use coel_store::simulation::Simulation;
 
 use crate::history::{Report, report};
@@ -408,4 +409,20 @@ fn a_log_that_fails_where_its_disk_is_full_is_caught() {
     let violation =
         caught(Faults { fails_when_full: true, ..Faults::default() }, async |world| leader_full(world, 1).await);
     assert!(violation.contains("cannot write"), "{violation}");
+}
+
+#[test]
+fn leaving_strands_only_a_member_that_knows_none_of_the_others() {
+    hold(3, async |world: &mut World| {
+        settled(world, 3).await;
+        let (absent, known) = (world.node_id(1).unwrap(), world.node_id(2).unwrap());
+        world.kill(1);
+        let later = world.join(0).await.unwrap();
+        // The absent member's vote passes on meanwhile.
+        world.sleep(40_000).await;
+        let (founder, later) = (world.log_of(0).unwrap(), world.node_id(later).unwrap());
+        assert_eq!(stranded_by_leaving(&founder, &[known, later].into()), []);
+        assert_eq!(stranded_by_leaving(&founder, &[later].into()), [absent]);
+        assert_eq!(stranded_by_leaving(&founder, &[absent, later].into()), []);
+    });
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coel_store::internal::stranded_by_leaving;
 use coel_store::{Command, NodeId, Resident};
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -40,6 +41,19 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
         )),
         None => Ok(()),
     }
+}
+
+/// Refuses to leave while an absent member needs this node to vouch for the others.
+fn check_nobody_stranded(view: &MeshView) -> Result<(), String> {
+    let stranded = stranded_by_leaving(view.log(), &view.plan_facts().up());
+    if stranded.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} missed a change of members and may know none of the nodes that stay, so could not return without this one. Run \
+         `coel up` there first, or `coel forget` and join again later",
+        view.mesh().labels().list(stranded)
+    ))
 }
 
 /// Whether requests for the view's model may pass through this node's layers.
@@ -98,6 +112,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     }
     let _departure = handles.departure.lock().await;
     check_quorum(view)?;
+    check_nobody_stranded(view)?;
     let models = handles.of_each_model(deployments);
     for CommandHandles { view, .. } in &models {
         check_not_upgrading(view)?;
@@ -123,6 +138,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     }
     // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.
     view.catch_up().await;
+    check_nobody_stranded(view).inspect_err(|_| handles.answers.open())?;
     hand_over_last_copies(&handles.of_each_model(deployments)).await.inspect_err(|_| handles.answers.open())?;
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {

@@ -32,7 +32,7 @@ pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     if !is_orphan(&replies, has_diverged) {
         return false;
     }
-    if let Some(Err(error)) = data.filter(|data| !is_marked(data)).map(|data| replace_file(&marker(data), &[])) {
+    if let Some(Err(error)) = data.filter(|data| !is_marked(data)).map(mark) {
         warn!(%error, "cannot mark the log as unusable in this mesh");
     }
     if view.exclusion().as_deref() != Some(EXPLANATION) {
@@ -48,6 +48,11 @@ fn is_orphan(replies: &[Option<Membership>], has_diverged: bool) -> bool {
     let unknown = replies.iter().filter(|reply| **reply == Some(Membership::Unknown)).count();
     let counted = if has_diverged { replies.iter().flatten().count() } else { replies.len() };
     unknown > counted / 2
+}
+
+/// Makes the next join in `data` start with an empty log.
+pub(crate) fn mark(data: &Path) -> std::io::Result<()> {
+    replace_file(&marker(data), &[])
 }
 
 /// Whether the log in `data` is an orphan's.

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use coel_gossip::Handle;
 use coel_store::internal::mesh_state;
-use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Timing, replace_file};
+use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing, replace_file};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::base::ids;
 use crate::config::{NodeConfig, stored_formats};
-use crate::mesh::admission::handshake::Newcomer;
+use crate::mesh::admission::handshake::{Greeted, Newcomer};
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::readmission::{Readmitted, remove_note};
 use crate::mesh::{members, orphan, raft_network, welcome};
@@ -84,13 +84,26 @@ pub(super) async fn open_log(
             };
             match (joined, own) {
                 // A restart with the same command line; the mesh may not be there, and the invite may be used up.
-                (Ok(Admitted { node, .. }), Some((same, mesh)))
+                (Ok(Admitted { node, members, .. }), Some((same, mesh)))
                     if (node, invite.mesh) == (same, mesh) && !is_orphan =>
                 {
-                    open_existing(gossip, data, transport, timing).await?
+                    let log = open_existing(gossip, data, transport, timing).await?;
+                    if !can_follow(&log, gossip, &ids::peer_key(invite.peer), &members).await {
+                        info!(
+                            "no member that this node knows can vouch for the invite's issuer; joining with an empty log"
+                        );
+                        log.shutdown().await;
+                        orphan::mark(data).map_err(io("the note of a join"))?;
+                        return Box::pin(open_log(config, Origin::Join(invite), gossip, data)).await;
+                    }
+                    log
                 }
                 (Err(error), Some((_, mesh))) if mesh == invite.mesh => {
-                    info!(%error, "this node has joined before; resuming with its log");
+                    if is_orphan {
+                        warn!(%error, "this node cannot rejoin, and resumes with its outdated log; it needs a new invite");
+                    } else {
+                        info!(%error, "this node has joined before; resuming with its log");
+                    }
                     match open_existing(gossip, data, transport, timing).await {
                         // It had been removed, so it did need the invite.
                         Err(RunError::NoMesh(_)) => return Err(error.into()),
@@ -117,6 +130,17 @@ pub(super) async fn open_log(
     };
     info!(node = %log.node_id(), mesh = %log.mesh_id(), peer = %gossip.local_peer_id(), "in the mesh");
     Ok(log)
+}
+
+/// Whether a log that may be outdated accepts calls from the `issuer` of an invite, if that is among the present `members`.
+async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greeted]) -> bool {
+    let state = mesh_state(log).borrow().clone();
+    let is_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
+    if !is_unknown || members.iter().all(|member| member.peer != *issuer) {
+        return true;
+    }
+    welcome::admit(gossip, members);
+    log.admits(issuer).await
 }
 
 /// The node, and the mesh, that the data folder belongs to; `None` where its log is damaged, so that it says nothing any more.

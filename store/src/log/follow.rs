@@ -15,7 +15,7 @@ use crate::runtime;
 use crate::sync::lock;
 use openraft::ServerState;
 use openraft::error::Fatal;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
@@ -40,6 +40,7 @@ pub(super) struct Followed {
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
+    pub admitted_by: watch::Receiver<BTreeMap<NodeId, u64>>,
     /// Why the log has failed, if it has.
     pub fault: watch::Receiver<Option<String>>,
 }
@@ -49,14 +50,24 @@ pub(super) fn follow(sources: Sources) -> Followed {
     let Sources { mut metrics, mut full, mut standing, timing, links, voters, settled_voters, published } = sources;
     let (leader, voters, fault) = (watch::Sender::new(None), watch::Sender::new(voters), watch::Sender::new(None));
     let (settled, settled_voters) = watch::channel(settled_voters);
-    let followed =
-        Followed { leader: leader.subscribe(), voters: voters.subscribe(), settled_voters, fault: fault.subscribe() };
+    let (admitted, admitted_by) = watch::channel(BTreeMap::new());
+    let followed = Followed {
+        leader: leader.subscribe(),
+        voters: voters.subscribe(),
+        settled_voters,
+        admitted_by,
+        fault: fault.subscribe(),
+    };
     runtime::spawn(async move {
         loop {
             let seen = metrics.borrow_and_update().clone();
             voters.send_if_modified(|known| {
                 let now = voters_now(known, &seen);
                 std::mem::replace(known, now.clone()) != now
+            });
+            admitted.send_modify(|known| {
+                let index = seen.membership_config.log_id().map_or(0, |entry| entry.index);
+                seen.membership_config.nodes().for_each(|(node, _)| _ = known.entry(*node).or_insert(index));
             });
             // The first half of a joint configuration is the old one.
             if let Some(voters) = seen.membership_config.membership().get_joint_config().first()

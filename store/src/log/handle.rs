@@ -264,6 +264,7 @@ impl Log {
             leader: followed.leader,
             voters: followed.voters,
             settled_voters: followed.settled_voters,
+            admitted_by: followed.admitted_by,
             fault: followed.fault,
             presence: Mutex::default(),
             departure: tokio::sync::Mutex::default(),

@@ -39,6 +39,8 @@ pub(super) struct LocalMember {
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
+    /// For each member, the earliest log index at which this process knows it to have been one.
+    pub admitted_by: watch::Receiver<BTreeMap<NodeId, u64>>,
     /// Why the log has failed, if it has.
     pub fault: watch::Receiver<Option<String>>,
     /// Who was there when this node last looked at the voters as their leader.

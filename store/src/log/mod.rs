@@ -36,6 +36,7 @@ mod timing;
 mod voting;
 
 pub use crate::compat::recovery::Recovery;
+pub(crate) use calls::admission;
 pub use calls::propose::ProposeError;
 pub use error::{DamagedLog, LogError};
 pub use folder::recover::LogEnd;

@@ -276,28 +276,42 @@ fn the_lifecycle_of_models_survives_any_fault() {
 }
 
 #[test]
+fn rare_histories_break_no_rule() {
+    for (seed, what) in [
+        (4872, "pressure ends on a node whose budget has shrunk"),
+        (6289, "paged experts become resident under pressure"),
+        (6163, "experts that are to be paged cannot be downloaded"),
+        (6025, "the founder leaves before an absent member knows its successor"),
+    ] {
+        assert_eq!(history(seed, None).0.violation, None, "{what}");
+    }
+}
+
+#[test]
 fn a_seed_of_models_replays_exactly() {
     crate::seeds(4).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
 }
 
 #[test]
 fn planted_bugs_in_the_handling_of_models_are_caught() {
-    for (bug, says) in [
-        (Bug::OverstatesItsBudget, "exceed the budget"),
-        (Bug::ReportsDrainedAtOnce, "cut off"),
-        (Bug::IgnoresPins, "is pinned"),
-        (Bug::HidesWaitingRequests, "is not served"),
-        (Bug::KeepsBlobsAfterARestart, "still on the disk"),
-        (Bug::LeavesWithLastCopies, "last copy"),
-        (Bug::AssumesAnyTrunk, "is not served"),
-        (Bug::UsesPeersOnlyAfterAPin, "on a joiner"),
-        (Bug::StopsUnannounced, "after a clean shutdown"),
-        (Bug::IgnoresPressure, "under pressure"),
-        (Bug::ReportsTheSmallestContext, "context"),
-        (Bug::TrustsALoadedModel, "no reason is shown"),
+    // The search begins at a seed that is known to show the bug, and goes on if the simulator has changed since.
+    for (bug, first, says) in [
+        (Bug::OverstatesItsBudget, 1, "exceed the budget"),
+        (Bug::ReportsDrainedAtOnce, 4, "cut off"),
+        (Bug::IgnoresPins, 24, "is pinned"),
+        (Bug::HidesWaitingRequests, 1, "is not served"),
+        (Bug::KeepsBlobsAfterARestart, 6, "still on the disk"),
+        (Bug::LeavesWithLastCopies, 11, "last copy"),
+        (Bug::AssumesAnyTrunk, 24, "is not served"),
+        (Bug::UsesPeersOnlyAfterAPin, 15, "on a joiner"),
+        (Bug::StopsUnannounced, 86, "after a clean shutdown"),
+        (Bug::IgnoresPressure, 4, "under pressure"),
+        (Bug::ReportsTheSmallestContext, 3, "context"),
+        (Bug::TrustsALoadedModel, 2, "no reason is shown"),
     ] {
         let shows = |seed: &u64| history(*seed, Some(bug)).0.violation.is_some_and(|found| found.contains(says));
-        let seed = (1..=300).find(shows).unwrap_or_else(|| panic!("{bug:?}: none of 300 histories shows it"));
+        let seed =
+            (first..first + 300).find(shows).unwrap_or_else(|| panic!("{bug:?}: none of 300 histories shows it"));
         assert_eq!(history(seed, None).0.violation, None, "{bug:?}: seed {seed} fails without it too");
         println!("{bug:?}: seed {seed}");
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coel_node::internal::{Handover, last_copies};
 use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
 use coel_node::weights::tools::parts::ModelPart;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, stranded_by_leaving};
 use coel_store::{Command, ModelId, NodeId, Outcome, Update, Wish};
 
 use super::Bug;
@@ -182,6 +182,8 @@ impl Driver {
 
     async fn hand_over_and_leave(&self) -> Option<()> {
         let (node, began) = (self.log.node_id(), self.now());
+        let strands_nobody = || stranded_by_leaving(&self.log, &self.members().up()).is_empty().then_some(());
+        strands_nobody()?;
         self.facts().can_spare(node).ok()?;
         self.hand_over_last_copies().await?;
         self.log.propose(Command::Leaving { node, leaving: true }, PROPOSE_DEADLINE).await.ok()?;
@@ -197,6 +199,7 @@ impl Driver {
             (self.now() - began < HANDOVER_DEADLINE).then_some(())?;
             self.sleep(TICK).await;
         }
+        strands_nobody()?;
         self.hand_over_last_copies().await?;
         let left = self.log.propose(Command::Leave { node }, PROPOSE_DEADLINE).await.ok()?;
         matches!(left, Outcome::Done | Outcome::Epoch(_)).then_some(())

@@ -8,11 +8,13 @@
 //! Invariant: the same stranger causes one round of questions at a time.
 
 use crate::ids::{NodeId, Peer};
+use crate::log::Log;
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
 use crate::log::raft::rpc::{RpcReply, RpcRequest};
 use crate::runtime::{self, timeout};
 use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long the members have to answer.
@@ -49,4 +51,16 @@ pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
     let word = timeout(WORD_PATIENCE, vouched).await.unwrap_or(false);
     local.admissions.remember(peer, runtime::now(), word);
     word
+}
+
+/// The members that could not return if this node left, because they may know none of the others that are `up`.
+pub fn stranded_by_leaving(log: &Log, up: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    let (local, state, own) = (&log.0, log.0.state.borrow().clone(), log.node_id());
+    let staying = state.members.iter().filter(|(node, member)| **node != own && !member.leaving).map(|(node, _)| *node);
+    // Ids are in the order of admission, so whoever knows a member also knows those before it.
+    let Some(witness) = staying.clone().find(|node| up.contains(node)).filter(|node| *node > own) else {
+        return Vec::new();
+    };
+    let admitted_by = local.admitted_by.borrow().get(&witness).copied().unwrap_or(u64::MAX);
+    staying.filter(|node| *node < witness && local.recollection.of(local, *node).index < admitted_by).collect()
 }
