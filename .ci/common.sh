@@ -3,6 +3,8 @@
 
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/coel-ci/target}"
 export CARGO_TERM_COLOR=never
+# A cold build gains nothing from the incremental cache, which takes time and 10 GB to write.
+export CARGO_PROFILE_RELEASE_INCREMENTAL="${CARGO_PROFILE_RELEASE_INCREMENTAL:-false}"
 mkdir -p "$CARGO_TARGET_DIR"
 
 log=$CARGO_TARGET_DIR/test.log

@@ -222,6 +222,7 @@ async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_request_through_stages_keeps_its_version_when_it_is_removed_and_a_stage_restarts() {
     const ENTRY: usize = 2;
     let _turn = turn().await;

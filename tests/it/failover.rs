@@ -23,6 +23,7 @@ const LONG_TOKENS: usize = 120;
 const PIECES: usize = 10;
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn an_answer_outlives_a_node_that_never_returns() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(3, 70).await;
@@ -48,6 +49,7 @@ async fn an_answer_outlives_a_node_that_never_returns() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
     let _turn = turn().await;
     let (mut mesh, job, budget) = expert_mesh(3, 70).await;

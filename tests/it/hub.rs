@@ -110,6 +110,7 @@ async fn with_api_pull_a_client_downloads_from_the_hub_only_and_can_chat_at_once
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_testnet_pulls_one_copy_with_one_resolve_per_node() {
     let _turn = turn().await;
     let (hub, home) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());

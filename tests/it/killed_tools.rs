@@ -254,6 +254,7 @@ fn rubbish(data: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn weight_tools_that_are_killed_lose_nothing_and_go_on() {
     let _turn = turn().await;
     let rounds = setting("COEL_KILL_ROUNDS").unwrap_or(ROUNDS);

@@ -49,16 +49,19 @@ async fn loses_no_command(scenario: &str, test: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn power_cuts_cost_no_acknowledged_command() {
     loses_no_command("power-cuts", "laboratory::power_cuts_cost_no_acknowledged_command").await;
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn bad_disks_cost_no_acknowledged_command() {
     loses_no_command("bad-disks", "laboratory::bad_disks_cost_no_acknowledged_command").await;
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_competing_process_makes_a_node_return_memory_and_the_transcript_says_why() {
     let _turn = turn().await;
     let test = "laboratory::a_competing_process_makes_a_node_return_memory_and_the_transcript_says_why";

@@ -120,6 +120,7 @@ async fn models_are_loaded_named_selected_and_removed() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_node_that_leaves_hands_over_loaded_and_unloaded_models() {
     let _turn = turn().await;
     let (_mesh, a, b) = two_nodes().await;

@@ -130,6 +130,7 @@ async fn tcp_to_port_443_is_enough() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn chats_go_on_beside_a_relay_that_drops_half() {
     let _turn = turn().await;
     if !has_nats("nat::chats_go_on_beside_a_relay_that_drops_half").await {

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, expert_mesh, fixture};
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_plan_is_judged_by_the_tokens_of_each_home() {
     let _turn = exclusive_turn().await;
     let (mesh, _, budget) = expert_mesh(3, 70).await;

@@ -20,6 +20,7 @@ fn texts(folder: &tempfile::TempDir, characters: usize) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn policies_are_compared_at_equal_bytes() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();

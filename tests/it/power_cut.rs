@@ -216,6 +216,7 @@ async fn read_log(data: &Path) -> State {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run by .ci/full slow"]
 async fn acknowledged_commands_survive_power_cuts_and_kills() {
     let _turn = turn().await;
     let rounds = setting("COEL_POWER_CUT_ROUNDS").unwrap_or(ROUNDS);

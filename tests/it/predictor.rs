@@ -113,6 +113,7 @@ fn it_prefetches_within_the_budget_and_changes_no_bit() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn it_promotes_experts_to_a_gpu_before_they_are_needed() {
     let device = Device::Vulkan(0);
     if device::memory(device).is_none() {

@@ -83,6 +83,7 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_node_without_memory_for_the_trunk_gives_up_its_spare_copy_and_serves_through_its_peer() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(2, 120).await;

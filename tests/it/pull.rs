@@ -168,6 +168,7 @@ async fn a_model_that_the_mesh_has_is_not_pulled_and_one_that_does_not_fit_is_re
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_further_model_is_pulled_together_although_it_looks_like_the_first() {
     let _turn = turn().await;
     let copy = Copy::new();
@@ -200,6 +201,7 @@ async fn a_folder_is_the_one_that_a_person_means() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_pull_from_a_web_server_goes_on_too_and_notices_a_file_that_changed() {
     let _turn = turn().await;
     let served = Copy::new();

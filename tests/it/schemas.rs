@@ -15,6 +15,7 @@ use crate::support::{Copy, QUESTION, launcher, post, turn};
 const END: &str = "2";
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn structured_output_holds_through_stages() {
     let _turn = turn().await;
     let copy = Copy::new();

@@ -33,6 +33,7 @@ async fn complete(environment: &[(String, String)], flags: &[&str]) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn two_gpus_run_a_stage_each_and_answer_as_one() {
     let folder = tempfile::tempdir().unwrap();
     let Some(environment) = lavapipe::twice(folder.path()) else { return report_skip("no software Vulkan driver") };

@@ -397,6 +397,7 @@ fn features(selection: &[&str], edges: &str) -> BTreeMap<String, BTreeSet<String
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn a_dependency_has_the_same_features_whichever_packages_are_built() {
     // First the dependencies that run on this machine's target; then everything that is built, including what runs
     // inside the build.

@@ -250,6 +250,7 @@ async fn under_an_expert_split_a_willing_node_fetches_the_experts_that_it_lacks(
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn staged_models_take_turns_and_training_loads_the_one_that_it_names() {
     let _turn = turn().await;
     let (work, model, other) = (Work::new(), fixture(), Copy::new());

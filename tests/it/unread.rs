@@ -39,6 +39,7 @@ async fn ask(api: &str) -> TcpStream {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn an_answer_that_nobody_reads_is_not_computed_on() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(1, 100).await;

@@ -89,6 +89,7 @@ fn headers_are_below_a_hundredth_of_a_frame_of_one_row() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn every_precision_has_about_the_divergence_that_auto_counts_on() {
     let _turn = turn().await;
     let (model, file) = (fixture(), tempfile::NamedTempFile::new().unwrap());

@@ -103,6 +103,7 @@ fn a_third_on_the_gpu_answers_as_the_reference() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn without_capacity_the_cpu_computes_all_experts_and_with_enough_none() {
     if gpu().is_none() {
         return;
@@ -132,6 +133,7 @@ fn without_capacity_the_cpu_computes_all_experts_and_with_enough_none() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn experts_on_the_gpu_are_replaced_and_dropped() {
     if gpu().is_none() {
         return;
@@ -183,6 +185,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn disk_and_cpu_offload_together() {
     if gpu().is_none() {
         return;
@@ -224,6 +227,7 @@ fn disk_and_cpu_offload_together() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn a_local_model_keeps_to_both_budgets() {
     if gpu().is_none() {
         return;

@@ -155,6 +155,7 @@ fn check_classes_agree(changes: Value, dtype: DType) {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn kernel_classes_agree_on_every_shape_of_model() {
     check_classes_agree(json!({}), DType::BF16);
     check_classes_agree(json!({"torch_dtype": "float16"}), DType::F16);

@@ -74,6 +74,7 @@ fn windows_yarn_and_multipliers_are_those_of_the_reference() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn the_newer_families_match_transformers() {
     if gpu().is_none() {
         return;
@@ -101,6 +102,7 @@ fn the_newer_families_match_transformers() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn slices_mean_what_they_mean_to_the_cpu() {
     if gpu().is_none() {
         return;
