@@ -53,6 +53,7 @@ pub use system::process;
 pub fn main() -> ExitCode {
     laboratory::load::programs::run_if_requested();
     laboratory::load::machine::install();
+    system::slowdown::install();
     cli::main()
 }
 

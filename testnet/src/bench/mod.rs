@@ -4,6 +4,7 @@ pub mod agreement;
 pub mod calls;
 pub mod crossover;
 mod eplb;
+pub(crate) mod household;
 pub(crate) mod kills;
 pub mod links;
 pub mod memory;

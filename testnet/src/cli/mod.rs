@@ -24,7 +24,7 @@ use crate::bench::paper::Paper;
 use crate::bench::pipeline::Pipeline;
 use crate::bench::shift::Shift;
 use crate::bench::soak::Soak;
-use crate::bench::{agreement, calls, crossover, links, memory, placement, pull, weights};
+use crate::bench::{agreement, calls, crossover, household, links, memory, placement, pull, weights};
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote::{self, Remote};
 use crate::cluster::flags::ExecutorArg;
@@ -268,7 +268,8 @@ pub fn main() -> ExitCode {
     };
     let needs_namespaces = matches!(&args.command, Some(Command::Run(_)))
         || matches!(&args.command, Some(Command::Bench(bench)) if bench.needs_namespaces());
-    let needs_exact_links = matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Paper(_))));
+    let needs_exact_links = matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Paper(_))))
+        || matches!(&args.command, Some(Command::Run(run)) if run.is_household());
     let entered = if needs_namespaces { namespaces::enter(needs_exact_links) } else { Ok(()) };
     exit_code(entered.and_then(|()| run(&args)))
 }
@@ -322,6 +323,7 @@ async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
 /// Up to the printed answer.
 async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     match &args.command {
+        Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
         Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(mesh.launcher()).await,

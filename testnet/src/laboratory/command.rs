@@ -10,26 +10,27 @@ use coel_model::weights::input::target;
 use coel_store::Split;
 
 use super::load::LoadPlan;
+use super::scenario::HOUSEHOLD;
 use crate::cluster::flags::ExecutorArg;
 use crate::cluster::mesh::Mesh;
 
 #[derive(Debug, clap::Args)]
 pub struct Run {
-    /// A scenario file, or the name of a built-in scenario such as `slow-wifi`.
+    /// A scenario file, or the name of a built-in scenario such as `slow-wifi` or `household`.
     #[arg(value_name = "SCENARIO.toml")]
     scenario: PathBuf,
     /// A checkpoint folder to use instead of the scenario's model.
     #[arg(long, value_name = "DIR")]
-    model: Option<PathBuf>,
+    pub(crate) model: Option<PathBuf>,
     /// How the nodes divide the model: `experts`, `layers` or `auto` [default: the scenario's `split`, or experts].
     #[arg(long, value_name = "SPLIT")]
-    split: Option<Split>,
+    pub(crate) split: Option<Split>,
     /// Print one JSON document on stdout.
     #[arg(long)]
-    json: bool,
-    /// Write links.svg and answers.svg to this folder, and load.svg if the scenario has outside load.
+    pub(crate) json: bool,
+    /// Write links.svg and answers.svg to this folder, and load.svg if the scenario has outside load. `household` writes household.svg.
     #[arg(long, value_name = "DIR")]
-    plots: Option<PathBuf>,
+    pub(crate) plots: Option<PathBuf>,
     /// Keep the temporary folder with the nodes' logs and print its path.
     #[arg(long)]
     pub keep: bool,
@@ -38,6 +39,10 @@ pub struct Run {
 }
 
 impl Run {
+    pub(crate) fn is_household(&self) -> bool {
+        self.scenario.as_os_str() == HOUSEHOLD && !self.scenario.is_file()
+    }
+
     /// Runs the scenario in an empty mesh and prints its report.
     pub async fn run(&self, mesh: &mut Mesh) -> Result<()> {
         let (mut scenario, load) = LoadPlan::read(&self.scenario)?;

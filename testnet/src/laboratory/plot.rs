@@ -59,7 +59,7 @@ pub struct Plot {
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// Plots above one another, on one x axis. The first one's marks are labelled above them all.
-pub(super) fn stack(plots: &[Plot]) -> String {
+pub(crate) fn stack(plots: &[Plot]) -> String {
     let mut svg = String::new();
     draw(plots, &mut svg).expect("drawing into a string does no I/O");
     svg

@@ -280,12 +280,15 @@ pub(super) fn timed_action<A: DeserializeOwned>(mut table: Table) -> Result<(Tim
     Ok((at, action))
 }
 
+/// The built-in scenario that has no file.
+pub(super) const HOUSEHOLD: &str = "household";
+
 /// The text of a scenario file, or of the built-in scenario of that name if there is no such file.
 pub(super) fn text_of(path: &Path) -> Result<String> {
     match SCENARIOS.iter().find(|(name, _)| path == Path::new(name) && !path.is_file()) {
         Some((_, text)) => Ok((*text).to_owned()),
         None => text::read_at_most(path, toml_file::BYTES_MAX).with_context(|| {
-            let names: Vec<_> = SCENARIOS.iter().map(|(name, _)| *name).collect();
+            let names: Vec<_> = SCENARIOS.iter().map(|(name, _)| *name).chain([HOUSEHOLD]).collect();
             format!("cannot read {} (built-in scenarios: {})", path.display(), names.join(", "))
         }),
     }

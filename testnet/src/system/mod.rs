@@ -2,3 +2,4 @@
 
 pub(crate) mod namespaces;
 pub mod process;
+pub(crate) mod slowdown;

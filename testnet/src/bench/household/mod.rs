@@ -1,0 +1,212 @@
+//! The `household` scenario: a desktop and two laptops on default settings over a compressed day, beside the desktop alone.
+//!
+//! It is code and not a scenario file because it has two models and a second mesh. Nothing waits for the mesh to settle
+//! after an event: a machine gets requests as soon as it is on.
+
+mod day;
+mod report;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use coel_model::serve::setup::ExecutorKind;
+use coel_model::weights::input::target;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use self::day::{Action, DESKTOP, EVENTS, HOURS, MACHINES, SLOWDOWN};
+use self::report::{ALONE, Report, Sample};
+use super::rig::{Link, Rig, two_cores};
+use crate::checkpoint::prompts::Prompts;
+use crate::checkpoint::remote;
+use crate::cluster::client::Client;
+use crate::cluster::node::{NodeSpec, Start, clone_data};
+use crate::cluster::steps::import;
+use crate::laboratory::command::Run;
+use crate::progress::{Progress, print_report};
+use crate::system::process::Launcher;
+use crate::system::slowdown;
+
+const MODELS: [(&str, &str); 2] =
+    [("granite", "ibm-granite/granite-3.1-1b-a400m-instruct"), ("smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct")];
+const WIFI: Link = Link { rtt_ms: 2.0, mbit_s: 600.0 };
+/// An hour lasts this long, or until its requests have ended.
+const HOUR: Duration = Duration::from_secs(12);
+const PROMPT_TOKENS: usize = 32;
+const OUTPUT_TOKENS: usize = 24;
+
+struct Model {
+    name: String,
+    dir: PathBuf,
+    prompts: Prompts,
+}
+
+impl Model {
+    /// A request that misses the prefix cache.
+    fn request(&mut self) -> Value {
+        let prompt = self.prompts.take(PROMPT_TOKENS);
+        json!({"model": self.name, "prompt": prompt, "max_tokens": OUTPUT_TOKENS, "temperature": 0, "ignore_eos": true})
+    }
+}
+
+/// Runs the day and prints its report. Fails if any request did.
+pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
+    ensure!(
+        args.split.is_none() && launcher.executor() == ExecutorKind::default(),
+        "the household runs on default settings, so it takes neither --split nor --executor"
+    );
+    args.plots.iter().try_for_each(|folder| target::create_folder(folder))?;
+    let mut progress = Progress::new();
+    let report = async { Household::start(args, launcher, &mut progress).await?.spend_day(&mut progress).await }.await;
+    progress.clear();
+    let report = report?;
+    print_report(&if args.json { serde_json::to_string(&report)? } else { report.to_string() }, args.json)?;
+    if let Some(path) = args.plots.as_ref().map(|folder| folder.join("household.svg")) {
+        std::fs::write(&path, report.svg()).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    ensure!(report.failures.is_empty(), "requests failed:\n{}", report.failures.join("\n"));
+    Ok(())
+}
+
+struct Household {
+    home: Rig,
+    alone: Rig,
+    cores: [usize; 2],
+    models: Vec<Model>,
+    samples: Vec<Sample>,
+}
+
+impl Household {
+    /// Imports the models, and starts the desktop and its copy on the first core. The laptops and the links share the second.
+    async fn start(args: &Run, launcher: &Launcher, progress: &mut Progress) -> Result<Self> {
+        let cores = two_cores()?;
+        let sources = match &args.model {
+            Some(dir) => vec![("model", dir.clone())],
+            None => MODELS.map(|(name, source)| (name, PathBuf::from(source))).into(),
+        };
+        let mut models = Vec::new();
+        for (name, source) in sources {
+            let dir = std::path::absolute(remote::folder(Some(&source), progress).await?)?;
+            models.push(Model { name: name.into(), prompts: Prompts::of(&dir)?, dir });
+        }
+        let launcher = launcher.clone().with_node_defaults();
+        let mut home = Rig::new(launcher.clone(), MACHINES.len() as u8).await?;
+        let mut alone = Rig::new(launcher, 1).await?;
+        if args.keep {
+            home.mesh.keep();
+        }
+        home.connect(WIFI);
+        for (machine, (name, memory_bytes)) in MACHINES.into_iter().enumerate() {
+            let spec = NodeSpec { name: name.into(), memory_bytes, ..NodeSpec::default() };
+            if machine == DESKTOP {
+                alone.add(spec.clone())?;
+                home.add(spec)?;
+            } else {
+                home.add(NodeSpec { cores: vec![cores[1]], env: vec![slowdown::variable(SLOWDOWN)], ..spec })?;
+            }
+        }
+        home.mesh.node(DESKTOP).start(&Start::New).await?;
+        for model in &models {
+            import(&home.mesh, model.dir.clone(), &model.name, progress).await?;
+        }
+        home.mesh.node(DESKTOP).stop().await;
+        clone_data(&home.mesh.nodes()[DESKTOP].data(), &alone.mesh.nodes()[DESKTOP].data())?;
+        progress.step("starting the desktop, and a copy that stays alone");
+        pin(std::process::id(), cores[1])?;
+        for rig in [&mut alone, &mut home] {
+            rig.mesh.node(DESKTOP).pin(vec![cores[0]]);
+            rig.mesh.node(DESKTOP).start(&Start::Again).await?;
+            for model in &mut models {
+                rig.client()?.complete(model.request()).await?;
+            }
+        }
+        progress.done("the desktop serves every model");
+        Ok(Self { home, alone, cores, models, samples: Vec::new() })
+    }
+
+    async fn spend_day(mut self, progress: &mut Progress) -> Result<Report> {
+        for hour in HOURS {
+            let (end, mut line) = (Instant::now() + HOUR, format!("{hour}:00"));
+            progress.step(line.as_str());
+            if let Some((_, machine, action)) = EVENTS.into_iter().find(|(at, ..)| *at == hour) {
+                line = format!("{line} {} {}", MACHINES[machine].0, action.verb());
+                self.act_during_a_reply(hour, machine, action).await.context(line.clone())?;
+            }
+            self.ask_every_machine(hour).await?;
+            tokio::time::sleep_until(end).await;
+            progress.done(&line);
+        }
+        Ok(Report::new(self.models.into_iter().map(|model| model.name).collect(), self.samples))
+    }
+
+    async fn act_during_a_reply(&mut self, hour: u8, machine: usize, action: Action) -> Result<()> {
+        let witness = day::awake(hour).find(|other| *other != machine).context("no other machine is on")?;
+        let mut reply = Client::of(&self.home.mesh.nodes()[witness])?.start(self.models[0].request());
+        reply.receives(1).await;
+        self.act(machine, action).await?;
+        let sample = Sample::new(hour, MACHINES[witness].0, &self.models[0].name, &reply.finish().await?);
+        self.samples.push(Sample { spans_event: true, ..sample });
+        Ok(())
+    }
+
+    async fn act(&mut self, machine: usize, action: Action) -> Result<()> {
+        let Rig { mesh, links, .. } = &mut self.home;
+        match action {
+            Action::Join => {
+                let invite = mesh.invite(1).await?;
+                mesh.node(machine).start(&Start::Join(invite)).await?;
+            }
+            Action::Start => mesh.node(machine).start(&Start::Again).await?,
+            Action::Stop => ensure!(mesh.node(machine).stop().await, "it had to be killed"),
+            Action::Crash => mesh.node(machine).kill(),
+            // A sleeping machine's kernel acknowledges no packets either.
+            Action::Sleep => {
+                links.lock().cut_off(&[machine]);
+                mesh.node(machine).suspend();
+            }
+            Action::Wake => {
+                mesh.node(machine).resume();
+                links.lock().cut_off(&[]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends one request at a time. The order alternates by the hour, so that drift favors no machine.
+    async fn ask_every_machine(&mut self, hour: u8) -> Result<()> {
+        let mut clients = vec![(ALONE, self.alone.client()?)];
+        for machine in day::awake(hour) {
+            clients.push((MACHINES[machine].0, Client::of(&self.home.mesh.nodes()[machine])?));
+        }
+        if hour % 2 == 1 {
+            clients.reverse();
+        }
+        for model in &mut self.models {
+            for (name, client) in &clients {
+                // The baseline uses the desktop's core, and must not be slowed by the desktop's uploads.
+                let desktop = self.home.mesh.node(DESKTOP);
+                let moved = desktop.pid().filter(|_| *name == ALONE && desktop.is_running());
+                moved.iter().try_for_each(|&pid| pin(pid, self.cores[1]))?;
+                let reply = client.start(model.request()).finish().await?;
+                moved.iter().try_for_each(|&pid| pin(pid, self.cores[0]))?;
+                self.samples.push(Sample::new(hour, name, &model.name, &reply));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Moves every thread of a running process to one core.
+fn pin(pid: u32, core: usize) -> Result<()> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    for id in threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok()) {
+        // SAFETY: all zeros are an empty set, which outlives the call. The call fails only if the thread has ended.
+        unsafe {
+            let mut set: libc::cpu_set_t = std::mem::zeroed();
+            libc::CPU_SET(core, &mut set);
+            libc::sched_setaffinity(id, size_of_val(&set), &raw const set);
+        }
+    }
+    Ok(())
+}

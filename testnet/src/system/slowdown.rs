@@ -1,0 +1,77 @@
+//! Emulates a slower CPU for a node that really computes.
+//!
+//! Suspending the whole process would also delay its network replies, and a competing process would count as outside load.
+//! Instead, each compute thread is interrupted often, and sleeps in proportion to the CPU time that it has used.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+const VARIABLE: &str = "TESTNET_SLOWDOWN";
+const COMPUTE_THREAD: &str = "coel-cpu";
+/// Shorter than one pass of the benchmark with which a node measures its speed.
+const PERIOD: Duration = Duration::from_micros(500);
+const PERIODS_PER_SCAN: usize = 20;
+
+static TIMES: AtomicU32 = AtomicU32::new(1);
+
+thread_local! {
+    /// The thread's CPU time at its last pause.
+    static CHARGED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// The variable that makes a node on one core compute `times` as slowly.
+pub(crate) fn variable(times: u32) -> (OsString, OsString) {
+    (VARIABLE.into(), times.to_string().into())
+}
+
+/// In a node's process: starts slowing its compute threads, if the variable asks for that.
+pub(crate) fn install() {
+    let Some(times) = std::env::var(VARIABLE).ok().and_then(|times| times.parse().ok()) else { return };
+    TIMES.store(times, Ordering::Relaxed);
+    // SAFETY: the handler only reads a clock and sleeps. glibc and musl restart the calls that it interrupts.
+    unsafe { libc::signal(libc::SIGURG, pause as *const () as libc::sighandler_t) };
+    std::thread::spawn(interrupt_busy_threads);
+}
+
+extern "C" fn pause(_: libc::c_int) {
+    let used = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
+    let unpaid = used.saturating_sub(CHARGED.replace(used));
+    std::thread::sleep(unpaid * TIMES.load(Ordering::Relaxed).saturating_sub(1));
+}
+
+fn interrupt_busy_threads() {
+    let mut threads = BTreeMap::<libc::pid_t, Duration>::new();
+    loop {
+        threads = compute_threads().map(|id| (id, threads.get(&id).copied().unwrap_or_default())).collect();
+        for _ in 0..PERIODS_PER_SCAN {
+            std::thread::sleep(PERIOD);
+            for (&id, seen) in &mut threads {
+                // Linux's encoding of another thread's CPU clock.
+                let used = cpu_time((!id << 3) | 6);
+                if used > *seen + PERIOD / 4 {
+                    *seen = used;
+                    // SAFETY: the call takes only numbers, and reaches only threads of this process.
+                    unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), id, libc::SIGURG) };
+                }
+            }
+        }
+    }
+}
+
+fn compute_threads() -> impl Iterator<Item = libc::pid_t> {
+    std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|task| {
+        let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
+        task.file_name().to_str()?.parse().ok().filter(|_| name.trim_end() == COMPUTE_THREAD)
+    })
+}
+
+/// Zero for a thread that has ended.
+fn cpu_time(clock: libc::clockid_t) -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` outlives the call.
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
