@@ -19,6 +19,7 @@ use coel_gossip::{Access, Handle, Identity, PeerId, StartError};
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
+use coel_store::internal::hand_over_vote;
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
 use futures::FutureExt;
 use tokio::net::TcpListener;
@@ -497,6 +498,15 @@ async fn serve(
         }
     }
     info!("stopping");
+    // During a rolling upgrade the votes stay, so that the upgraded majority takes over.
+    let is_upgrading = !parts.view.other_releases().is_empty();
+    if !(is_upgrading || lifecycle.is_restarting() || lifecycle.has_left()) {
+        tokio::select! {
+            biased;
+            () = gossip.stopped() => {}
+            () = hand_over_vote(&log) => {}
+        }
+    }
     let served = (&mut web).await;
     tasks.shutdown().await;
     served.map_err(|error| RunError::Fatal(error.to_string()))

@@ -76,5 +76,6 @@ mod training_stages;
 mod unread;
 mod upgrade;
 mod values;
+mod votes;
 mod weights;
 mod wire;

@@ -1,5 +1,7 @@
 //! Has gossip look for a leader that the log misses, and tells the log when gossip takes it for dead: so another one is elected without
-//! waiting for a long silence.
+//! waiting for a long silence. The log also learns from here which members are off.
+
+use coel_store::internal::set_down;
 
 use super::MeshView;
 use crate::base::ids;
@@ -10,7 +12,9 @@ pub async fn follow(view: MeshView) {
     loop {
         peers.borrow_and_update();
         let known = *leader.borrow_and_update();
-        if let Some(gone) = known.filter(|leader| view.down().contains(leader)) {
+        let down = view.down();
+        set_down(view.log(), &down);
+        if let Some(gone) = known.filter(|leader| down.contains(leader)) {
             view.log().suspect(gone);
         }
         let changed = tokio::select! {

@@ -5,7 +5,7 @@
 
 use super::calls::admission;
 use super::calls::admission_cache::AdmissionCache;
-use super::calls::probe::answering;
+use super::calls::probe::roll_call;
 use super::calls::propose::{self, ProposeError};
 use super::calls::serve;
 use super::error::LogError;
@@ -24,19 +24,20 @@ use super::raft::types::{Metrics, Operation, RaftNode};
 use super::rollback::recall::{self, Recollection};
 use super::rollback::standing::{Progress, Standing};
 use super::timing::Timing;
+use super::voting::attendance::{self, Attendance};
 use super::voting::elections::{self, Elections};
-use super::voting::voters::{Change, Group, Presence, majority};
+use super::voting::voters::Presence;
+use super::voting::{changes, handover};
 use crate::disk::{Disk, FullDisk, WhenFull};
 use crate::ids::{MeshId, ModelId, NodeId, Peer};
 use crate::runtime;
 use crate::state::MemberInfo;
 use crate::state::command::{Command, Outcome};
 use crate::state::extensions::{Update, UpdateRefusal};
-use crate::state::mesh::MeshState;
 use crate::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use openraft::{ChangeMembers, Raft};
+use openraft::Raft;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -44,10 +45,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long one change of the consensus group may take before the next attempt takes over.
-const CHANGE_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a member that is to vote may take to answer before it counts as silent.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 /// How long the creator of a mesh waits until it leads. It is alone, so only a stalled disk takes this long.
 const CREATE_PATIENCE: Duration = Duration::from_secs(60);
 /// How long a shutdown waits for the last reader of the database.
@@ -253,6 +250,8 @@ impl Log {
         let elections = Arc::new(Elections::new(timing));
         let local = Arc::new(LocalMember {
             raft,
+            attendance: Attendance::load(&disk),
+            changes: tokio::sync::Mutex::default(),
             disk: Mutex::new(Some(disk)),
             transport,
             links,
@@ -277,6 +276,7 @@ impl Log {
         runtime::spawn(note_applied(local.raft.metrics(), Arc::clone(&local.timeline)));
         runtime::spawn(recall::remember(Arc::downgrade(&local)));
         runtime::spawn(recall::remember_loss(Arc::downgrade(&local)));
+        runtime::spawn(attendance::count(Arc::downgrade(&local)));
         if !creates {
             runtime::spawn(recall::drive(Arc::downgrade(&local)));
         }
@@ -485,86 +485,24 @@ impl Log {
     /// # Errors
     /// [`LogError::Fatal`] if the log has stopped.
     pub fn reconcile(&self, presence: Presence) -> BoxFuture<'_, Result<(), LogError>> {
-        self.reconcile_group(presence).boxed()
+        changes::reconcile(&self.0, presence).boxed()
     }
 
-    async fn reconcile_group(&self, mut presence: Presence) -> Result<(), LogError> {
-        lock(&self.0.presence).clone_from(&presence);
-        presence.up.insert(self.node_id());
-        presence.steady.insert(self.node_id());
-        // Newcomers, voters, leavers: after one change of each kind another look at the world is due.
-        for _ in 0..3 {
-            if *self.0.leader.borrow() != Some(self.node_id()) {
-                return Ok(());
-            }
-            let metrics = self.0.raft.metrics().borrow().clone();
-            let state = Arc::clone(&self.0.state.borrow());
-            if state.members.is_empty() {
-                return Ok(());
-            }
-            let members = state.members.keys().copied().collect();
-            let Some(change) = Group::of(&metrics).next(&members, &presence) else {
-                return Ok(());
-            };
-            if let Change::SetVoters(target) = &change
-                && let Some(silent) = self.silent(target).await
-            {
-                tracing::info!(node = %silent, "a prospective voter is not responding; the voters are unchanged for now");
-                return Ok(());
-            }
-            tracing::info!(?change, "changing the consensus group");
-            match runtime::timeout(CHANGE_PATIENCE, self.change(change, &state)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => return Err(error),
-                Err(_) => {
-                    tracing::warn!("the Raft membership change is slow; retrying later");
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
+    pub(crate) fn hand_over(&self) -> BoxFuture<'_, ()> {
+        handover::hand_over(&self.0).boxed()
+    }
+
+    pub(crate) fn set_down(&self, down: &BTreeSet<NodeId>) {
+        self.0.attendance.down.send_if_modified(|known| std::mem::replace(known, down.clone()) != *down);
     }
 
     /// The voters that answer within this time, this node among them if it is one. Up to 4 s are added if a link turns out to be slower.
     pub fn answering_voters(&self, patience: Duration) -> BoxFuture<'_, BTreeSet<NodeId>> {
         async move {
             let voters = self.0.voters.borrow().clone();
-            answering(&self.0, &voters, patience).await
+            roll_call(&self.0, &voters, patience).await.into_keys().collect()
         }
         .boxed()
-    }
-
-    /// Why these voters must not be chosen at this very moment: one of them that would be promoted does not answer, or no majority
-    /// of them does. A change of voters counts on them from its first moment on, so the group would be stuck if they had died
-    /// since they were last seen.
-    async fn silent(&self, target: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let voting = self.0.voters.borrow().clone();
-        let answering = answering(&self.0, target, ANSWER_PATIENCE).await;
-        let silent: Vec<NodeId> = target.difference(&answering).copied().collect();
-        let is_minority = target.len() - silent.len() < majority(target.len());
-        silent.into_iter().find(|node| is_minority || !voting.contains(node))
-    }
-
-    async fn change(&self, change: Change, state: &MeshState) -> Result<(), LogError> {
-        let changes = match change {
-            Change::AddLearners(nodes) => ChangeMembers::AddNodes(
-                nodes
-                    .into_iter()
-                    .filter_map(|node| Some((node, RaftNode { peer: state.members.get(&node)?.peer.clone() })))
-                    .collect(),
-            ),
-            Change::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
-            Change::Remove(nodes) => ChangeMembers::RemoveNodes(nodes),
-        };
-        match self.0.raft.change_membership(changes, true).await {
-            Ok(_) => Ok(()),
-            Err(openraft::error::RaftError::Fatal(error)) => Err(LogError::Fatal(error.to_string())),
-            // Another change is under way, or this node leads no more; the next call starts over.
-            Err(openraft::error::RaftError::APIError(error)) => {
-                tracing::debug!(%error, "the consensus group was not changed");
-                Ok(())
-            }
-        }
     }
 
     /// Stops the log and closes its files; returns when they are free for another process. Other handles on this log are

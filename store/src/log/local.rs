@@ -10,6 +10,8 @@ use super::raft::types::{LogId, TypeConfig, Vote};
 use super::rollback::recall::Recollection;
 use super::rollback::standing::{Contradiction, Electors, votes_alone};
 use super::timing::Timing;
+use super::voting::attendance::Attendance;
+use super::voting::changes::Changes;
 use super::voting::elections::Elections;
 use super::voting::voters::Presence;
 use crate::disk::{Disk, FullDisk};
@@ -47,6 +49,9 @@ pub(super) struct LocalMember {
     pub presence: Mutex<Presence>,
     /// Held while a member leaves under this leader.
     pub departure: tokio::sync::Mutex<()>,
+    /// Held while this leader decides on or makes a change of voters.
+    pub changes: tokio::sync::Mutex<Changes>,
+    pub attendance: Attendance,
     pub admissions: AdmissionCache,
     pub elections: Arc<Elections>,
     pub recollection: Recollection,

@@ -6,29 +6,32 @@
 use crate::ids::NodeId;
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
-use crate::log::raft::rpc::RpcRequest;
+use crate::log::raft::rpc::{RollReply, RpcReply, RpcRequest};
+use crate::log::voting::attendance;
 use crate::runtime::{self, timeout_at};
 use crate::sync::lock;
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// By then gossip has judged a silent member.
 const EXTENSION_MAX: Duration = Duration::from_secs(4);
 
-/// Those of `nodes` that respond. This node always does.
-pub(in crate::log) async fn answering(
+/// The replies of those of `nodes` that respond. This node always does.
+pub(in crate::log) async fn roll_call(
     local: &LocalMember,
     nodes: &BTreeSet<NodeId>,
     timeout: Duration,
-) -> BTreeSet<NodeId> {
-    let (mut answered, mut pending): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
-        nodes.iter().partition(|node| **node == local.identity.node);
+) -> BTreeMap<NodeId, RollReply> {
+    let (mut answered, mut pending) = (BTreeMap::new(), nodes.clone());
+    if pending.remove(&local.identity.node) {
+        answered.insert(local.identity.node, attendance::reply(local, None));
+    }
     let probe = |&node: &NodeId| {
         let peer = local.peer_of(node)?;
-        let request = RpcRequest::Knows(peer.clone());
-        // Any reply will do.
-        Some(async move { (node, call(&*local.transport, local.identity.mesh, node, peer, request).await.is_ok()) })
+        Some(
+            async move { (node, call(&*local.transport, local.identity.mesh, node, peer, RpcRequest::RollCall).await) },
+        )
     };
     let mut replies: FuturesUnordered<_> = pending.iter().filter_map(probe).collect();
     // On a slow link, heartbeats can be a little over two periods apart.
@@ -37,10 +40,12 @@ pub(in crate::log) async fn answering(
     let (mut until, limit) = (started + timeout, started + timeout + EXTENSION_MAX);
     loop {
         match timeout_at(until.min(limit), replies.next()).await {
-            Ok(Some((node, has_replied))) => {
+            Ok(Some((node, reply))) => {
                 pending.remove(&node);
-                if has_replied {
-                    answered.insert(node);
+                if let Ok(reply) = reply {
+                    // A refusal shows only that the node runs.
+                    answered
+                        .insert(node, if let RpcReply::Present(reply) = reply { reply } else { RollReply::default() });
                     // The others may be as far away, and need a new stream.
                     until = until.max(started + 2 * (runtime::now() - started));
                 }

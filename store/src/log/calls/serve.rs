@@ -13,6 +13,8 @@ use crate::log::raft::rpc::{Chunk, Envelope, RpcRefusal, RpcReply, RpcRequest, c
 use crate::log::raft::state_machine::SNAPSHOT_BYTES_MAX;
 use crate::log::raft::types::{Operation, TypeConfig};
 use crate::log::rollback::standing::Memory;
+use crate::log::voting::elections::credited;
+use crate::log::voting::{attendance, handover};
 use crate::runtime::{self, timeout};
 use crate::state::Applied;
 use crate::sync::lock;
@@ -45,6 +47,7 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
     // Whether a witness is a member must not be asked of others in turn: the questions would go round in circles.
     let admitted = match request {
         RpcRequest::Knows(_) => local.knows(from),
+        RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
         RpcRequest::Propose { .. } | RpcRequest::Update { .. } => admits(local, from).await,
         // One that has left asks whether its vote still counts.
         RpcRequest::Recall(node) if local.has_let_go(node) => true,
@@ -89,7 +92,8 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         RpcRequest::Vote(_) if !local.recollection.may_vote() => not_yet(),
         RpcRequest::Append(request) if !local.recollection.may_follow(local, request.vote.leader_id.term) => not_yet(),
         RpcRequest::Append(request) if is_contradicted(local, &request) => parted(),
-        RpcRequest::Vote(request) => {
+        RpcRequest::Vote(mut request) => {
+            request.last_log_id = credited(local, request.last_log_id).await;
             let started = runtime::now();
             match local.raft.vote(request).await {
                 Ok(response) => {
@@ -119,6 +123,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             }
         }
         RpcRequest::PreVote { last } => {
+            let last = credited(local, last).await;
             RpcReply::PreVote(full.is_none() && local.recollection.may_vote() && local.elections.grants(local, last))
         }
         RpcRequest::Recall(node) => {
@@ -138,6 +143,11 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         RpcRequest::Propose { command, wait_ms } => accept(local, from, Operation::Command(command), wait_ms).await,
         RpcRequest::Update { update, wait_ms } => accept(local, from, Operation::Update(update), wait_ms).await,
         RpcRequest::Knows(peer) => RpcReply::Knows(local.knows(&peer)),
+        RpcRequest::RollCall => {
+            let asker = local.state.borrow().node_of(from);
+            RpcReply::Present(attendance::reply(local, asker))
+        }
+        RpcRequest::Release => RpcReply::Released(handover::release(local).await),
     }
 }
 

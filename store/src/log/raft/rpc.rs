@@ -69,6 +69,29 @@ pub(crate) enum RpcRequest {
     Compare(Applied),
     /// Is this peer a member? Asked by a node that was away while members joined.
     Knows(Peer),
+    /// Are you there, and will you stay?
+    RollCall,
+    /// To the leader: the sender is shutting down. Move the votes if the quorum depends on it.
+    Release,
+}
+
+/// What a member says of itself in a roll call.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RollReply {
+    /// Its log accepts writes and has not been rolled back.
+    pub is_sound: bool,
+    pub may_vote: bool,
+    pub is_stopping: bool,
+    /// Its term, if it leads.
+    pub led_term: Option<u64>,
+    /// For how long it has seen the caller off.
+    pub missed_s: u32,
+}
+
+impl RollReply {
+    pub fn stays(&self) -> bool {
+        self.is_sound && !self.is_stopping
+    }
 }
 
 /// Appends: openraft's request as it is, or without entries as a [`Heartbeat`](append::Heartbeat), which is most of what an idle mesh says.
@@ -209,6 +232,9 @@ pub(crate) enum RpcReply {
     /// Ask the leader instead, if one is known.
     NotLeader(Option<(NodeId, Peer)>),
     Knows(bool),
+    Present(RollReply),
+    /// Whether the caller may stop now.
+    Released(bool),
     Refused(RpcRefusal),
     /// The leader has put it into its log, but no majority agreed in time.
     NotAgreed,

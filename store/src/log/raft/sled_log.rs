@@ -12,7 +12,6 @@ use crate::disk::{Disk, DiskError, WriteBatch};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::rollback::standing::{Durable, Known, Standing};
 use crate::sync::lock;
-use openraft::entry::RaftPayload;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;
@@ -39,6 +38,8 @@ const SHARED: &[u8] = b"Mg";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
 const WELCOMED_BY: &[u8] = b"Mw";
+/// For how long the other members were off.
+pub(in crate::log) const ABSENCES: &[u8] = b"Ma";
 /// As many members as there can be, less than a kilobyte each.
 const OTHERS_BYTES_MAX: usize = 2 << 20;
 
@@ -157,28 +158,8 @@ impl SledLog {
         let Some(mut vote) = self.meta::<Vote>(VOTE)?.filter(|vote| vote.committed) else { return Ok(()) };
         let node = vote.leader_id.node_id;
         if self.identity()?.is_some_and(|own| own.node == node) {
-            self.take_back_removal(node).await?;
             vote.committed = false;
             self.put_vote(&vote).await?;
-        }
-        Ok(())
-    }
-
-    /// Drops a change of voters by which `node`, which led, votes no more, and what follows it, unless that is known to be agreed on. Nobody
-    /// counts this node's copy of it; but with it, the node would neither stand for election nor vote for those that lack it, and the others
-    /// may need its vote to agree on the change.
-    async fn take_back_removal(&self, node: NodeId) -> Result<(), StoreError> {
-        let committed: Option<LogId> = self.meta(COMMITTED)?;
-        let open = self.entries(committed.next_index(), u64::MAX, usize::MAX)?;
-        let change = open.iter().rev().find_map(|entry| Some((entry.log_id.index, entry.get_membership()?)));
-        if let Some((index, membership)) = change
-            && !membership.voter_ids().any(|voter| voter == node)
-        {
-            let mut batch = WriteBatch::default();
-            batch.remove_range(&entry_key(index), ENTRIES_END);
-            self.disk.write(batch).await?;
-            let mut durable = lock(&self.durable);
-            durable.index = durable.index.min(index.saturating_sub(1));
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use crate::ids::NodeId;
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
 use crate::log::raft::rpc::{RpcReply, RpcRequest};
+use crate::log::raft::sled_log::SledLog;
 use crate::log::raft::types::{LogId, Vote};
 use crate::log::timing::Timing;
 use crate::runtime::{self, sleep_until, timeout};
@@ -103,6 +104,28 @@ fn electorate(local: &LocalMember) -> Electorate {
         may_stand: local.recollection.may_vote() && local.full_disk().is_none(),
         voters: metrics.membership_config.membership().get_joint_config().clone(),
     }
+}
+
+/// The log position by which this node judges a candidate whose log ends at `last`.
+///
+/// A change of voters is a joint entry and a final one. A demoted node that has the final entry cannot stand, yet a candidate that
+/// lacks it still needs this node's vote. So such a candidate counts as up to date if its log is a prefix of this node's and has the
+/// joint entry. That is safe: it also needs a majority of the new voters, and no later entry was committed without one.
+pub(in crate::log) async fn credited(local: &LocalMember, last: Option<LogId>) -> Option<LogId> {
+    let (node, own) = (local.identity.node, local.last_log_id().flatten());
+    let is_here = |last: LogId| {
+        let disk = lock(&local.disk).clone();
+        disk.and_then(|disk| SledLog::log_id_in(disk, last.index)) == Some(last)
+    };
+    if last >= own || !last.is_some_and(is_here) {
+        return last;
+    }
+    let is_being_demoted = local.raft.with_raft_state(move |state| {
+        let (joint, next) = (state.membership_state.committed(), state.membership_state.effective());
+        let [voted, votes] = [joint, next].map(|group| group.voter_ids().any(|voter| voter == node));
+        voted && !votes && *joint.log_id() <= last
+    });
+    if is_being_demoted.await.unwrap_or(false) { own } else { last }
 }
 
 type Answers = FuturesUnordered<BoxFuture<'static, Input>>;

@@ -5,8 +5,8 @@
 //! five members on there are five. Where two of five are lost and nobody can take over, the other three vote: they can
 //! lose one more.
 //!
-//! Invariants: a vote is given only to a member that has been up for a while and has caught up; and no change is begun unless
-//! a majority of the voters that it leads to is up.
+//! Invariants: a vote is given only to a member that has caught up and, except in a [`Handover`], has been up for a while; and no
+//! change is begun unless a majority of the voters that it leads to is up.
 
 use crate::ids::NodeId;
 use crate::log::raft::types::Metrics;
@@ -102,7 +102,7 @@ impl Group {
     }
 
     /// The members that may vote: those that do, and those that have been up for a while and have the log.
-    fn eligible(&self, members: &BTreeSet<NodeId>, presence: &Presence) -> BTreeSet<NodeId> {
+    pub fn eligible(&self, members: &BTreeSet<NodeId>, presence: &Presence) -> BTreeSet<NodeId> {
         let able = |node: &&NodeId| {
             self.voters.contains(node) || (self.caught_up.contains(node) && presence.steady.contains(node))
         };
@@ -123,6 +123,52 @@ impl Group {
         let gone: BTreeSet<NodeId> =
             self.nodes.iter().filter(|node| !members.contains(node) && !self.voters.contains(node)).copied().collect();
         (!gone.is_empty()).then_some(Change::Remove(gone))
+    }
+}
+
+/// Who is there while some members shut down.
+#[derive(Debug)]
+pub(crate) struct Turnout {
+    /// The voters: two sets during a change.
+    pub electorates: Vec<BTreeSet<NodeId>>,
+    /// Whether the entry that names them is committed.
+    pub is_committed: bool,
+    /// The members that respond and have a working log.
+    pub present: BTreeSet<NodeId>,
+    /// Those of them that are neither stopping nor leaving.
+    pub staying: BTreeSet<NodeId>,
+    /// The members that could be given a vote now.
+    pub ready: BTreeSet<NodeId>,
+}
+
+/// What has to happen before members shut down.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Handover {
+    /// The quorum is safe or lost already, or nobody stays.
+    Skip,
+    /// A change has to commit, or a successor to catch up.
+    Wait,
+    /// These become the voters.
+    To(BTreeSet<NodeId>),
+}
+
+impl Turnout {
+    fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        self.electorates.iter().all(|voters| voters.intersection(nodes).count() >= majority(voters.len()))
+    }
+
+    /// Whether there is a quorum that may depend on the stopping members.
+    pub fn is_at_stake(&self) -> bool {
+        self.is_quorum(&self.present) && !(self.is_committed && self.is_quorum(&self.staying))
+    }
+
+    pub fn handover(&self) -> Handover {
+        if !self.is_at_stake() || self.staying.is_empty() {
+            return Handover::Skip;
+        }
+        let current = self.electorates.iter().flatten().copied().collect();
+        let target = voters(&(&self.staying & &self.ready), &current, &Presence::default());
+        if target.is_empty() || !self.is_committed { Handover::Wait } else { Handover::To(target) }
     }
 }
 
@@ -235,6 +281,31 @@ mod tests {
         let joint = Group { joint: true, ..group(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]) };
         let everyone = without(&[1, 2, 3], &[]);
         assert_eq!(joint.next(&set(&[1, 2, 3]), &everyone), Some(Change::SetVoters(set(&[1, 2, 3]))));
+    }
+
+    fn turnout(voters: &[u64], staying: &[u64], stopping: &[u64]) -> Turnout {
+        let (staying, present) = (set(staying), &set(staying) | &set(stopping));
+        Turnout { electorates: vec![set(voters)], is_committed: true, ready: present.clone(), present, staying }
+    }
+
+    #[test]
+    fn votes_are_handed_over_only_to_save_a_quorum() {
+        let to = |voters: &[u64]| Handover::To(set(voters));
+        for (turnout, expected) in [
+            (turnout(&[1], &[2], &[1]), to(&[2])),
+            (turnout(&[1, 2, 3], &[3], &[1, 2]), to(&[3])),
+            (turnout(&[2, 3, 4], &[1, 4], &[2]), to(&[4])),
+            (turnout(&[1, 2, 3, 4, 5], &[4, 5, 6], &[3]), to(&[4, 5, 6])),
+            (turnout(&[1], &[1], &[2]), Handover::Skip),
+            (turnout(&[1, 2, 3], &[2, 3], &[1]), Handover::Skip),
+            (turnout(&[1, 2, 3], &[], &[1, 2, 3]), Handover::Skip),
+            (turnout(&[1, 2, 3], &[4], &[1]), Handover::Skip),
+            (Turnout { ready: set(&[1]), ..turnout(&[1], &[2], &[1]) }, Handover::Wait),
+            (Turnout { is_committed: false, ..turnout(&[2], &[2], &[1]) }, Handover::Wait),
+            (Turnout { electorates: vec![set(&[1]), set(&[2])], ..turnout(&[], &[1], &[2]) }, to(&[1])),
+        ] {
+            assert_eq!(turnout.handover(), expected, "{turnout:?}");
+        }
     }
 
     fn any_set() -> impl Strategy<Value = BTreeSet<NodeId>> {

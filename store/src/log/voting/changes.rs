@@ -1,0 +1,120 @@
+//! The leader's changes to the consensus group. [`super::voters`] decides them.
+//!
+//! Invariant: a roll call and the change that rests on it happen under one lock, which also guards the release of a stopping node.
+//! So no vote goes to a node that has been told that it may stop.
+
+use super::voters::{Change, Group, Presence, majority};
+use crate::ids::NodeId;
+use crate::log::calls::probe::roll_call;
+use crate::log::error::LogError;
+use crate::log::local::LocalMember;
+use crate::log::raft::types::RaftNode;
+use crate::runtime;
+use crate::sync::lock;
+use openraft::ChangeMembers;
+use openraft::error::RaftError;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long one change may take before the next attempt takes over.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member may take to reply to a roll call.
+pub(super) const ROLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a sole voter compares absences with the others. No event can replace this: a node may not notice that it slept.
+const COMPARE_PERIOD: Duration = Duration::from_secs(5);
+
+/// What the leader remembers between changes.
+#[derive(Default)]
+pub(in crate::log) struct Changes {
+    compared: Option<Instant>,
+}
+
+/// See [`Log::reconcile`](crate::Log::reconcile).
+pub(in crate::log) async fn reconcile(local: &LocalMember, mut presence: Presence) -> Result<(), LogError> {
+    let own = local.identity.node;
+    lock(&local.presence).clone_from(&presence);
+    presence.up.insert(own);
+    presence.steady.insert(own);
+    let mut changes = local.changes.lock().await;
+    // Newcomers, voters, leavers: after one change of each kind another look at the world is due.
+    for _ in 0..3 {
+        let members: BTreeSet<NodeId> = local.state.borrow().members.keys().copied().collect();
+        if *local.leader.borrow() != Some(own) || members.is_empty() {
+            break;
+        }
+        let group = Group::of(&local.raft.metrics().borrow());
+        let change = match group.next(&members, &presence) {
+            None if group.voters.iter().eq([&own]) => changes.pass_vote(local, &group, &presence).await,
+            change => change,
+        };
+        let Some(change) = change else { break };
+        if let Change::SetVoters(target) = &change
+            && let Some(node) = unavailable(local, target).await
+        {
+            tracing::info!(%node, "a prospective voter is stopping or not responding; the voters are unchanged for now");
+            break;
+        }
+        if !apply(local, change).await? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+impl Changes {
+    /// The change that passes this node's sole vote to a member that is on more, if there is one.
+    async fn pass_vote(&mut self, local: &LocalMember, group: &Group, presence: &Presence) -> Option<Change> {
+        let others = &group.eligible(&lasting_members(local), presence) - &group.voters;
+        if others.is_empty() || self.compared.is_some_and(|at| runtime::now() < at + COMPARE_PERIOD) {
+            return None;
+        }
+        self.compared = Some(runtime::now());
+        let roll = roll_call(local, &others, ROLL_TIMEOUT).await;
+        let able = roll.into_iter().filter(|(_, reply)| reply.stays() && reply.may_vote);
+        let steadier = lock(&local.attendance.absences).steadier(able.map(|(node, reply)| (node, reply.missed_s)))?;
+        Some(Change::SetVoters([steadier].into()))
+    }
+}
+
+/// The members that are not leaving, and whose logs have not diverged from this node's.
+pub(super) fn lasting_members(local: &LocalMember) -> BTreeSet<NodeId> {
+    let diverged = local.recollection.parted().borrow().clone();
+    let state = local.state.borrow();
+    let lasting = state.members.iter().filter(|(node, member)| !member.leaving && !diverged.contains_key(node));
+    lasting.map(|(node, _)| *node).collect()
+}
+
+/// A node that keeps `target` from being chosen now: it is silent or stopping, and would be promoted or is needed for a majority.
+/// A change counts on the new voters from its first entry on.
+async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let voting = local.voters.borrow().clone();
+    let mut roll = roll_call(local, target, ROLL_TIMEOUT).await;
+    roll.retain(|_, reply| !reply.is_stopping);
+    let is_minority = roll.len() < majority(target.len());
+    target.iter().copied().find(|node| !roll.contains_key(node) && (is_minority || !voting.contains(node)))
+}
+
+/// Makes a change, and returns whether it is committed.
+pub(super) async fn apply(local: &LocalMember, change: Change) -> Result<bool, LogError> {
+    tracing::info!(?change, "changing the consensus group");
+    let state = Arc::clone(&local.state.borrow());
+    let changes = match change {
+        Change::AddLearners(nodes) => ChangeMembers::AddNodes(
+            nodes
+                .into_iter()
+                .filter_map(|node| Some((node, RaftNode { peer: state.members.get(&node)?.peer.clone() })))
+                .collect(),
+        ),
+        Change::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
+        Change::Remove(nodes) => ChangeMembers::RemoveNodes(nodes),
+    };
+    match runtime::timeout(CHANGE_TIMEOUT, local.raft.change_membership(changes, true)).await {
+        Ok(Ok(_)) => return Ok(true),
+        Ok(Err(RaftError::Fatal(error))) => return Err(LogError::Fatal(error.to_string())),
+        // Another change is under way, or this node no longer leads.
+        Ok(Err(RaftError::APIError(error))) => tracing::debug!(%error, "the consensus group was not changed"),
+        Err(_) => tracing::warn!("the Raft membership change is slow; retrying later"),
+    }
+    Ok(false)
+}
