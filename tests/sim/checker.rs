@@ -26,6 +26,7 @@ use coel_store::{Applied, Epoch, ExpertId, MeshId, NodeId, Peer, Precision, Stat
 /// What happens to a mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Disturbance {
+    ShutDown,
     Killed,
     PowerCut,
     Paused,
@@ -50,7 +51,8 @@ pub enum Disturbance {
 }
 
 impl Disturbance {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
+        Self::ShutDown,
         Self::Killed,
         Self::PowerCut,
         Self::Paused,
@@ -80,7 +82,7 @@ pub struct Checker(Arc<Mutex<Seen>>);
 
 #[derive(Default)]
 struct Seen {
-    violation: Option<String>,
+    violations: Vec<String>,
     digests: BTreeMap<(MeshId, u64), [u8; 16]>,
     leaders: BTreeMap<(MeshId, u64), NodeId>,
     epochs: BTreeMap<(MeshId, Process), Epoch>,
@@ -110,7 +112,12 @@ impl Checker {
 
     /// The first thing that went wrong.
     pub fn violation(&self) -> Option<String> {
-        self.with(|seen| seen.violation.clone())
+        self.with(|seen| seen.violations.first().cloned())
+    }
+
+    /// Whether anything that went wrong contains these words.
+    pub fn has_found(&self, words: &str) -> bool {
+        self.with(|seen| seen.violations.iter().any(|violation| violation.contains(words)))
     }
 
     /// A hash of all that was seen, and when: equal for equal histories.
@@ -123,7 +130,7 @@ impl Checker {
     }
 
     pub fn violated(&self, what: String) {
-        self.with(|seen| _ = seen.violation.get_or_insert(what));
+        self.with(|seen| seen.violations.push(what));
     }
 
     /// A node has applied this state.

@@ -129,7 +129,8 @@ async fn disturb_once(world: &mut World) {
     let machines = world.hosts.len();
     let any = world.rng.random_range(0..machines);
     match world.rng.random_range(0..100) {
-        0..18 => world.kill(any),
+        0..12 => world.kill(any),
+        12..18 => world.shut_down(any),
         18..33 => world.cut_power(any),
         33..52 => {
             let dead: Vec<usize> = (0..machines).filter(|&machine| world.hosts[machine].node.is_none()).collect();

@@ -10,6 +10,7 @@
 //! | [`checker`] | what must hold after every step |
 //! | [`history`] | what a seed makes of a mesh |
 //! | [`scenarios`] | faults that were once seen, each as a history |
+//! | [`switching`] | every order of shutdown, sleep, crash and return |
 //! | [`load`] | other programs that use a machine's CPU and memory |
 //! | [`slow`] | slow links, slow disks and large entries |
 //! | [`model`], [`answers`] | a model without tensors, and answers made with it |
@@ -31,6 +32,7 @@ mod node;
 mod scenarios;
 mod slow;
 mod stages;
+mod switching;
 mod world;
 
 use std::collections::BTreeMap;

@@ -342,6 +342,22 @@ pub struct LogTransport {
     pub asks_nobody: bool,
     /// A fault that tests put in: whoever is asked about another's log is said to have the same.
     pub vouches_for_all: bool,
+    /// A fault that tests put in: whoever cannot be reached is said to agree.
+    pub counts_the_absent: bool,
+}
+
+/// The reply that grants a pre-vote or a vote, or accepts an append.
+fn consent(rpc: &[u8]) -> Option<Vec<u8>> {
+    let find = |what: &[u8]| rpc.windows(what.len()).position(|bytes| bytes == what);
+    let reply = if find(b"PreVote").is_some() {
+        b"\xa1\x67PreVote\xf5".to_vec()
+    } else if find(b"\xa1\x64Vote").is_some() {
+        let vote = &rpc[find(b"\x64vote")?..];
+        [b"\xa1\x64Vote\xa3\x6cvote_granted\xf5".as_slice(), vote].concat()
+    } else {
+        find(b"\xa1\x61A").map(|_| b"\xa1\x66Append\x67Success".to_vec())?
+    };
+    Some([&rpc[..1], &reply].concat())
 }
 
 impl Transport for LogTransport {
@@ -350,8 +366,9 @@ impl Transport for LogTransport {
             return async { Err(Unreachable("no peer".into())) }.boxed();
         };
         let names = |what: &[u8]| rpc.windows(what.len()).any(|bytes| bytes == what);
-        if self.asks_nobody && names(b"PreVote") {
-            let granted = [&rpc[..1], b"\xa1\x67PreVote\xf5"].concat();
+        let is_forged = (self.asks_nobody && names(b"PreVote"))
+            || (self.counts_the_absent && self.network.of_peer(peer).is_empty());
+        if is_forged && let Some(granted) = consent(&rpc) {
             return async { Ok(granted) }.boxed();
         }
         if self.vouches_for_all && names(b"Compare") {

@@ -16,6 +16,7 @@ use coel_node::hosting::steps;
 use coel_node::ids::{peer_id, peer_key};
 use coel_node::mesh::admission::handshake::{self, Greeted, Handshake, Newcomer, check_hello};
 use coel_node::placement::{Allowance, Effect, HomeReport, Leader, MemberFacts, MeshContext, MeshFacts};
+use coel_store::internal::set_down;
 use coel_store::simulation::{self, Process, SimulatedDisk, Simulation};
 use coel_store::{
     Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, State, Timing, TokenHash,
@@ -64,6 +65,10 @@ pub struct Faults {
     pub fails_when_full: bool,
     /// A node that leaves stops before its vote has passed on.
     pub leaves_at_once: bool,
+    /// A node that shuts down keeps its vote.
+    pub keeps_its_vote: bool,
+    /// A member that cannot be reached is taken to have granted a vote or stored an entry.
+    pub counts_the_absent: bool,
 }
 
 /// What a process is started with.
@@ -97,6 +102,8 @@ pub type Endings = Arc<Mutex<Vec<(Machine, Process, Ended)>>>;
 pub enum Ended {
     /// To be started anew.
     Restart,
+    /// It was shut down.
+    Stopped,
     /// Others have removed the node.
     Removed,
     /// The node has left, and its folder belongs to no mesh.
@@ -227,6 +234,7 @@ async fn open(setup: &Setup, node: &Node, origin: Origin, members: &Members) -> 
         answers_for_the_dead: setup.faults.promotes_the_dead,
         forgets_authors: setup.faults.forgets_authors,
         asks_nobody: setup.faults.asks_nobody,
+        counts_the_absent: setup.faults.counts_the_absent,
         vouches_for_all: setup.faults.vouches_for_all,
     });
     let failed = |error: coel_store::LogError| error.to_string();
@@ -578,7 +586,9 @@ async fn suspect(node: Node, log: Log) {
     loop {
         changes.borrow_and_update();
         let known = *leader.borrow_and_update();
-        if let Some(gone) = known.filter(|leader| facts(&node, &log, 0).down().contains(leader)) {
+        let down = facts(&node, &log, 0).down();
+        set_down(&log, &down);
+        if let Some(gone) = known.filter(|leader| down.contains(leader)) {
             log.suspect(gone);
         }
         tokio::select! {

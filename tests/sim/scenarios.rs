@@ -11,7 +11,7 @@ use crate::node::Faults;
 use crate::world::World;
 
 /// Runs a history in a fresh world.
-fn run<F: AsyncFnOnce(&mut World)>(seed: u64, faults: Faults, history: F) -> Report {
+pub fn run<F: AsyncFnOnce(&mut World)>(seed: u64, faults: Faults, history: F) -> Report {
     let simulation = Simulation::new(seed);
     simulation.run(async {
         let mut world = World::new(&simulation, faults);
@@ -29,7 +29,7 @@ pub fn hold(seeds: u64, history: impl AsyncFn(&mut World)) {
 }
 
 /// The first rule that a fault breaks in the scenario.
-fn caught(faults: Faults, history: impl AsyncFn(&mut World)) -> String {
+pub fn caught(faults: Faults, history: impl AsyncFn(&mut World)) -> String {
     let reports = (1..=200).map(|seed| run(seed, faults, async |world: &mut World| history(world).await));
     let found = reports.into_iter().find_map(|report| Some((report.seed, report.violation?)));
     let (seed, violation) = found.unwrap_or_else(|| panic!("{faults:?}: no history shows it"));

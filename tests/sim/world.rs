@@ -153,6 +153,7 @@ impl World {
         self.end(machine, usize::MAX);
         match how {
             Ended::Restart => self.start(machine),
+            Ended::Stopped => {}
             // `coel up` is refused from now on.
             Ended::Removed => self.hosts[machine].origin = None,
             Ended::Left => {
@@ -342,6 +343,18 @@ impl World {
                 checker.acknowledged(log.mesh_id(), token);
             }
         });
+    }
+
+    /// Writes through a machine, and returns whether that was acknowledged in time.
+    pub async fn can_write(&mut self, machine: usize, deadline: Duration) -> bool {
+        let Some(log) = self.log_of(machine) else { return false };
+        let token = self.token();
+        let invite = Command::Invite { token, uses: 1, expires_at_ms: u64::MAX };
+        let is_done = log.propose(invite, deadline).await == Ok(Outcome::Done);
+        if is_done {
+            self.checker.acknowledged(log.mesh_id(), token);
+        }
+        is_done
     }
 
     /// Registers the model through a machine.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coel_gossip::membership::liveness::Liveness;
 use coel_node::ids::peer_key;
+use coel_store::internal::hand_over_vote;
 use coel_store::{Command, NodeId, Outcome, Precision, Standing, majority, simulation};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -12,7 +13,7 @@ use rand::seq::IndexedRandom;
 use super::{Image, WRITE_DEADLINE, World};
 use crate::checker::{Disturbance, trace};
 use crate::network::Machine;
-use crate::node::{self, INVITE_TTL_MS, Node, Origin};
+use crate::node::{self, Ended, INVITE_TTL_MS, Node, Origin};
 
 /// A member that has been up for less is not given a vote.
 const STEADY: Duration = Duration::from_secs(2);
@@ -64,6 +65,23 @@ impl World {
             let _ = log.propose(command, WRITE_DEADLINE).await;
         });
         self.checker.happened(Disturbance::Slandered);
+    }
+
+    /// `coel stop`. The process ends by itself, the moment that it has handed over its vote.
+    pub fn shut_down(&self, machine: usize) {
+        let Some(node) = &self.hosts[machine].node else { return };
+        self.checker.happened(Disturbance::ShutDown);
+        trace(&format!("{:?} shut down {machine}", self.simulation.elapsed()));
+        let (process, log) = (node.port.process, node.log().filter(|_| !self.faults.keeps_its_vote));
+        let (network, ended) = (self.network.clone(), self.ended.clone());
+        self.simulation.spawn_in(process, async move {
+            if let Some(log) = log {
+                hand_over_vote(&log).await;
+            }
+            ended.lock().unwrap().push((Machine(machine), process, Ended::Stopped));
+            network.detach(process);
+            network.simulation.kill(process);
+        });
     }
 
     /// kill -9: what was on its way to the disk gets there.

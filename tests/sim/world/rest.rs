@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::{Command, NodeId, Outcome, State, majority};
+use coel_store::{NodeId, State, majority};
 use rand::seq::IndexedRandom;
 
 use super::World;
@@ -104,16 +104,11 @@ impl World {
             return Some(outside);
         }
         let next = machines.iter().copied().find(|machine| !written.contains(machine))?;
-        if let Some(log) = self.log_of(next) {
-            let token = self.token();
-            let invite = Command::Invite { token, uses: 1, expires_at_ms: u64::MAX };
-            if let Ok(Outcome::Done) = log.propose(invite, Duration::from_secs(5)).await {
-                self.checker.acknowledged(log.mesh_id(), token);
-                written.insert(next);
-            } else {
-                // What is refused is an entry too.
-                self.sleep(PERSON_PAUSE).await;
-            }
+        if self.can_write(next, Duration::from_secs(5)).await {
+            written.insert(next);
+        } else if self.log_of(next).is_some() {
+            // What is refused is an entry too.
+            self.sleep(PERSON_PAUSE).await;
         }
         Some(next)
     }
