@@ -31,6 +31,11 @@ def identity(status: Json) -> Json:
     return {"mesh": status["mesh"], "model": status["model"], "members": members}
 
 
+def is_whole(status: Json) -> bool:
+    """Nodes that were stopped in turn have handed their votes to the last one, and get them back after a few seconds."""
+    return bool(status["leader"]) and is_settled(status, 3) and all(member["voter"] for member in status["nodes"])
+
+
 def copy(source: Path, target: Path) -> None:
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(source, target, ignore=shutil.ignore_patterns("node.sock", "ballast"))
@@ -51,7 +56,7 @@ def check_upgraded(nodes: Sequence[Node], old_folders: Path, before: Json, text:
     nodes[0].run("invite")
     for node in nodes:
         status = node.until(
-            "the same state", lambda s: is_settled(s, 3) and s["state_hash"] == nodes[0].status()["state_hash"]
+            "the same state", lambda s: is_whole(s) and s["state_hash"] == nodes[0].status()["state_hash"]
         )
         require(identity(status) == before, f"{node.name} has {identity(status)}, not {before}")
         for blob in (old_folders / node.name).glob("blobs/*/*"):
@@ -101,7 +106,7 @@ def one_by_one(
     for node in order:
         node.start()
     for node in order:
-        node.until("the old mesh", lambda status: status["leader"] and is_settled(status, 3))
+        node.until("the old mesh", is_whole)
     for count, node in enumerate(order, 1):
         node.stop()
         node.binary = binaries[1]

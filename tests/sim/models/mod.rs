@@ -127,6 +127,13 @@ impl Run {
         self.note(format!("machine {machine} shuts down"));
         self.driver(machine).iter().for_each(Driver::begin_stopping);
         self.world.sleep(600).await;
+        self.world.shut_down(machine);
+        // A paused process never ends by itself.
+        for _ in 0..220 {
+            if self.world.is_running(machine) {
+                self.world.sleep(50).await;
+            }
+        }
         self.world.kill(machine);
     }
 

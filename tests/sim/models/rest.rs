@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_store::{Command, ModelId, Outcome, Precision, Split, Update, Wish, majority};
+use coel_store::{Command, ModelId, Outcome, Precision, Split, Update, Wish};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -191,14 +191,11 @@ impl Run {
         }
     }
 
-    /// A node that the quorum can do without shuts down and stays off.
+    /// A node shuts down and stays off.
     async fn switch_off(&mut self, model: ModelId) -> Result<(), String> {
         let (mut others, going) = (self.members(), self.members().pop().expect("there are members"));
         others.pop();
-        let voters = going.log.voters().borrow().clone();
-        if others.iter().filter(|it| voters.contains(&it.log.node_id())).count() < majority(voters.len())
-            || !self.can_serve(model, &others)
-        {
+        if others.is_empty() || !self.can_serve(model, &others) {
             return Ok(());
         }
         let loaded = going.whole().residency();
