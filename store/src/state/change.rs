@@ -46,6 +46,7 @@ pub(super) enum ModelChange<'a> {
     Precisions(Bounds, Preference),
     Prefer(&'a [ExpertId], Precision),
     Freeze(bool),
+    Context(u32),
     Routing(&'a [Vec<u32>]),
     RoutingCheckpoint(&'a [Vec<u32>]),
     Moves(&'a [Move]),
@@ -108,6 +109,7 @@ impl<'a> Change<'a> {
             Update::Fetched { model, node, revision } => Self::Model(*model, Fetched(*node, *revision)),
             Update::Deploy { expect, model, layout } => Self::Model(*model, Deploy(*expect, layout)),
             Update::Considered { model, offers } => Self::Model(*model, Considered(offers)),
+            Update::Context { model, tokens } => Self::Model(*model, ModelChange::Context(*tokens)),
             Update::Running { model, node, stages } => Self::Model(*model, Running(*node, stages)),
             Update::Adapter { model, name, expect, versions } => {
                 Self::Model(*model, Adapter { name, expect, versions })

@@ -187,6 +187,13 @@ pub enum Update {
         /// The bytes of memory that each node offered. Nodes that are not members are ignored.
         offers: BTreeMap<NodeId, u64>,
     },
+    /// Sets [`Deployment::context_floor`].
+    Context {
+        /// A registered model.
+        model: ModelId,
+        /// 0 removes the floor.
+        tokens: u32,
+    },
 }
 
 impl Update {
@@ -213,6 +220,7 @@ impl Update {
             Self::Drained { .. } => "drained",
             Self::Freed { .. } => "freed",
             Self::Considered { .. } => "considered",
+            Self::Context { .. } => "context",
             Self::Sync => "sync",
             Self::Command { command, .. } => command.name(),
         }

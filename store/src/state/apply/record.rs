@@ -55,6 +55,7 @@ pub(super) fn step(
         ModelChange::Prefer(experts, precision) => prefer(record, experts, precision)?,
         ModelChange::Freeze(true) => freeze(record)?,
         ModelChange::Freeze(false) => record.precision.frozen = None,
+        ModelChange::Context(tokens) => record.deployment.context_floor = tokens,
         ModelChange::Routing(counts) => {
             (record.routing, record.routing_checkpoint) = (Some(checked_counts(record, id, counts)?), None);
         }

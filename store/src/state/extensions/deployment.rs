@@ -83,12 +83,15 @@ pub struct Stage {
     pub layers: Range<u16>,
     /// The precision of their trunk.
     pub trunk: Precision,
+    /// The KV pool that the plan leaves room for; 0 if that is the node's own minimum.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub reserved_tokens: u32,
 }
 
 impl Stage {
     /// These layers, with their trunk at this precision.
     pub const fn new(layers: Range<u16>, trunk: Precision) -> Self {
-        Self { layers, trunk }
+        Self { layers, trunk, reserved_tokens: 0 }
     }
 }
 
@@ -183,6 +186,13 @@ pub struct Deployment {
     pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
     /// The members whose offers the deployed plan was made with, and the bytes of memory that each offered.
     pub considered: BTreeMap<NodeId, u64>,
+    /// The context length in tokens that plans reserve before any precision or replica; 0 if none was set.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub context_floor: u32,
+}
+
+fn is_zero(tokens: &u32) -> bool {
+    *tokens == 0
 }
 
 impl Deployment {
