@@ -429,6 +429,7 @@ async fn serve(
     let uploads = Uploads::new(config.upload_limit.map(|rate| rate.0));
     served::start(&deployments, &calls, parts.metrics.clone(), uploads.clone(), config.announce.clone(), &mut task);
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
+    task("census", Box::pin(mesh::census::follow(parts.view.clone(), data.clone())));
     task("purge", Box::pin(purge::follow(parts.purge)));
     let trained = training.clone();
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));

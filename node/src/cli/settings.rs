@@ -77,7 +77,7 @@ impl Precision {
 /// The arguments of `coel model replicas`.
 #[derive(Debug, clap::Args)]
 pub struct Replicas {
-    /// Copies of each expert and stage of every model, from 1 to 16. A new mesh has 2.
+    /// Copies of each expert and stage of every model, in memory and on disk, from 1 to 16. A new mesh has 2.
     #[arg(value_name = "N", value_parser = replica_count, allow_negative_numbers = true)]
     count: Option<u8>,
     #[command(flatten)]

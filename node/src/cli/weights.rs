@@ -142,7 +142,15 @@ impl Weights {
                 let each = which.is_any();
                 let task = Task::Ls { which: select(&which, Selection::All, &client).await?, missing, node };
                 let listing: FullListing = see_to(client.scope(), task, &mut Screen::new(false)).await?;
-                return if client.output.json { print::json(&listing) } else { list(&listing.labelled(), each) };
+                if client.output.json {
+                    return print::json(&listing);
+                }
+                let single_copies = listing.single_copies.clone();
+                list(&listing.labelled(), each)?;
+                for single in single_copies {
+                    writeln!(std::io::stdout(), "{}", super::console::single_line(&single.message))?;
+                }
+                return Ok(());
             }
             Self::Fetch { which, all, precision, from, cloud, no_cloud, client } => {
                 let from = match (from, cloud) {

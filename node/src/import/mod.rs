@@ -264,7 +264,9 @@ fn cut_within_budget(
 ) -> Result<Vec<Slices>, CutError> {
     let stopped = || importer.stopping.is_cancelled();
     let outcome = cut.run(reused, progress, &stopped);
-    let Err(CutError::OverBudget { needed_bytes, .. }) = outcome else { return outcome };
+    let Err(CutError::OverBudget { needed_bytes, .. } | CutError::Full { needed_bytes, .. }) = outcome else {
+        return outcome;
+    };
     let (disk, runtime) = (importer.disk(), tokio::runtime::Handle::current());
     if runtime.block_on(disk.space_bytes()) < needed_bytes {
         return outcome;

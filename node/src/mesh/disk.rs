@@ -2,6 +2,7 @@
 //!
 //! The quota is node-wide. A model is offered what the others must keep here does not take, and gets it by evicting their
 //! [spare blobs](crate::catalog::inventory::eviction). Before one goes, its holder reads its own copy and promises to keep it.
+//! Copies that `coel model replicas` asks for go last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +25,8 @@ use crate::config::Size;
 
 /// Offers change, and evictions free, in steps of this fraction of the budget. Each change costs a plan or a round of questions.
 const STEPS: u64 = 64;
+/// The step of evictions from a full file system.
+const STEP_BYTES: u64 = 256 << 20;
 
 /// This node's disk, as all models share it. Cloning is cheap.
 #[derive(Clone)]
@@ -50,12 +53,17 @@ impl Disk {
         Self { view: view.unscoped(), registry, blobs, fetcher }
     }
 
+    /// The same with the registry of `view`.
+    pub fn of(view: &MeshView, blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
+        Self::new(view.clone(), view.registry().clone(), blobs, fetcher)
+    }
+
     fn log(&self) -> Arc<MeshState> {
         self.view.mesh()
     }
 
     /// Whether any model other than `own` is registered.
-    pub fn has_others(&self, own: Option<ModelId>) -> bool {
+    fn has_others(&self, own: Option<ModelId>) -> bool {
         self.view.mesh().models.keys().any(|model| Some(*model) != own)
     }
 
@@ -125,20 +133,43 @@ impl Disk {
 
     /// Bytes that a new model could take here, after evictions.
     pub async fn space_bytes(&self) -> u64 {
-        let spare = self.occupied_by_others(None).await.spare;
+        self.space_for(None).await
+    }
+
+    /// Bytes that `own` could take here, after evictions from the other models.
+    pub async fn space_for(&self, own: Option<ModelId>) -> u64 {
+        let spare = self.occupied_by_others(own).await.spare;
         self.blobs.space_bytes(spare.iter().map(|blob| blob.bytes).sum())
     }
 
-    /// Evicts spare blobs of models other than `own` until the budget has room for `bytes`, or none is left.
-    pub async fn make_room(&self, own: Option<ModelId>, bytes: u64) {
+    /// Whether the budget or the file system has no room for `bytes`.
+    pub fn lacks(&self, bytes: u64) -> bool {
         let usage = self.blobs.usage();
-        let Some(budget) = usage.budget_bytes.filter(|budget| usage.used_bytes.saturating_add(bytes) > *budget) else {
+        self.blobs.space_bytes(0) < bytes || usage.budget_bytes.is_some_and(|budget| usage.used_bytes > budget)
+    }
+
+    /// Evicts spare blobs of models other than `own` until there is room for `bytes`, or none is left.
+    pub async fn make_room(&self, own: Option<ModelId>, bytes: u64) {
+        self.evict(move |model| Some(model) != own, bytes, |_| true).await;
+    }
+
+    /// The same for those spare blobs of the `chosen` models that `may_go`.
+    pub async fn evict(
+        &self,
+        chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static,
+        bytes: u64,
+        may_go: impl Fn(BlobId) -> bool,
+    ) {
+        if !self.lacks(bytes) || !self.log().models.keys().any(|model| chosen(*model)) {
             return;
-        };
-        let wanted = bytes.saturating_add(budget / STEPS);
+        }
+        let step = self.blobs.usage().budget_bytes.map_or(STEP_BYTES, |budget| budget / STEPS);
+        let (mut spare, census) = (self.occupied(chosen).await.spare, self.view.census());
+        spare.retain(|blob| may_go(blob.id));
+        spare.sort_by_key(|blob| census.is_replica(&blob.id));
         let (state, mut freed) = (self.view.mesh(), 0);
-        for blob in self.occupied_by_others(own).await.spare {
-            if self.blobs.usage().used_bytes.saturating_add(wanted) <= budget {
+        for blob in spare {
+            if !self.lacks(bytes.saturating_add(step)) {
                 break;
             }
             for (node, copy) in &blob.copies {
@@ -157,7 +188,7 @@ impl Disk {
             }
         }
         if freed > 0 {
-            info!(freed = %Size(freed), "evicted weights of other models that peers have, to keep within --disk");
+            info!(freed = %Size(freed), "evicted weights that peers have, to make room on the disk");
         }
     }
 
@@ -176,7 +207,7 @@ impl Disk {
     }
 
     async fn occupied_by_others(&self, own: Option<ModelId>) -> Occupied {
-        match self.blobs.usage().budget_bytes.is_some() && self.has_others(own) {
+        match self.has_others(own) {
             true => self.occupied(move |model| Some(model) != own).await,
             false => Occupied::default(),
         }
@@ -250,7 +281,9 @@ impl Disk {
         let mut assigned = Share::files(manifest);
         // The log does not say at which precision a node holds the whole trunk.
         if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
-            Precision::ALL.into_iter().for_each(|precision| assigned.add_trunk(manifest, precision));
+            let offered = self.view.offer().for_model(model).trunk();
+            let held = Precision::ALL.into_iter().filter(|precision| offered.is_none_or(|at| *precision <= at));
+            held.for_each(|precision| assigned.add_trunk(manifest, precision));
         }
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
         let stages =

@@ -9,6 +9,7 @@
 //! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
 //! - `models`: views of single models, and what the members say of each.
+//! - `census`: what every member's disk has, including those that are switched off.
 //! - `sources`: which members have which weights, and where this node may get a blob.
 //! - [`updates`]: proposes updates through the view.
 //! - `releases`: members that run another release.
@@ -31,6 +32,7 @@ pub mod admission;
 pub mod advert;
 pub(crate) mod api_address;
 pub(crate) mod calls;
+pub(crate) mod census;
 pub(crate) mod disk;
 pub mod exclusion;
 pub mod flips;

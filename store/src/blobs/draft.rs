@@ -269,7 +269,7 @@ impl Blobs {
             kept.push(slices);
         }
         self.sync(renames)?;
-        self.0.index.write_blocking(batch)?;
+        self.add_records(batch)?;
         for id in replaced {
             // A damaged file, or an incomplete one: neither is read any more, and both take room.
             self.delete(&self.path(&id))?;
@@ -316,7 +316,7 @@ impl Blobs {
         let (mut batch, mut renames) = (WriteBatch::default(), Renames::default());
         self.name(draft, entry, &mut batch, &mut renames)?;
         self.sync(renames)?;
-        self.0.index.write_blocking(batch)?;
+        self.add_records(batch)?;
         self.delete_partial(&entry.id)
     }
 

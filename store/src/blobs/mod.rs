@@ -22,6 +22,7 @@
 //! [`quota`] counts them, [`verified`] notes when they were checked, [`error`] names the faults.
 //! `references` handles blobs that several checkpoints contain, and `purge` deletes those of a removed model.
 
+pub(crate) mod background;
 mod draft;
 mod error;
 mod partial;

@@ -18,6 +18,7 @@ impl Blobs {
     pub fn pin(&self, ids: Vec<BlobId>) -> Pinned {
         let mut pinned = lock(&self.0.pinned);
         ids.iter().for_each(|id| *pinned.entry(*id).or_default() += 1);
+        self.0.changes.send_replace(());
         Pinned { blobs: self.clone(), ids }
     }
 
@@ -37,6 +38,7 @@ impl Drop for Pinned {
                 Entry::Vacant(_) => {}
             }
         }
+        self.blobs.0.changes.send_replace(());
     }
 }
 

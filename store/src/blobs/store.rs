@@ -47,6 +47,7 @@ pub(super) struct Inner {
     pub marks: Mutex<Marks>,
     /// Counts deleted files.
     deletions: AtomicU64,
+    pub changes: tokio::sync::watch::Sender<()>,
     pub quota: Quota,
     pub room: Room,
 }
@@ -155,8 +156,9 @@ impl Blobs {
         sweep(&partial)?;
         let receiving = Mutex::default();
         let room = Room::of(dir, WEIGHTS_RESERVE_BYTES);
-        let (promised, pinned, marks, deletions, quota) = Default::default();
-        let mut blobs = Inner { index, files, partial, receiving, promised, pinned, marks, deletions, quota, room };
+        let (promised, pinned, marks, deletions, changes, quota) = Default::default();
+        let mut blobs =
+            Inner { index, files, partial, receiving, promised, pinned, marks, deletions, changes, quota, room };
         let used_bytes = blobs.all_files()?.iter().map(|(_, bytes)| bytes).sum();
         blobs.quota = Quota::new(Usage { used_bytes, budget_bytes });
         let blobs = Self(Arc::new(blobs));
@@ -272,7 +274,14 @@ impl Blobs {
             put_record(&mut batch, &index_key(&id), &record, RECORD_BYTES_MAX)?;
             verified::note(&mut batch, &id);
         }
-        Ok(self.0.index.write_blocking(batch)?)
+        self.add_records(batch)
+    }
+
+    /// Writes a batch that adds blobs to the index, and announces them.
+    pub(super) fn add_records(&self, batch: WriteBatch) -> Result<(), BlobError> {
+        self.0.index.write_blocking(batch)?;
+        self.0.changes.send_replace(());
+        Ok(())
     }
 
     /// Whether the blob is held as a file of this store's own that is as long as it should be.
@@ -330,6 +339,7 @@ impl Blobs {
         promised.retain(|_, (since, _)| since.elapsed() < Self::PROMISE);
         let promise = promised.entry(*id).or_insert((Instant::now(), is_firm));
         *promise = (Instant::now(), promise.1 || is_firm);
+        self.0.changes.send_replace(());
     }
 
     /// Whether the blob is promised to another node.
@@ -373,6 +383,7 @@ impl Blobs {
             Ok(()) => {
                 self.0.quota.give_back(bytes);
                 self.0.deletions.fetch_add(1, Ordering::Relaxed);
+                self.0.changes.send_replace(());
                 Ok(true)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),

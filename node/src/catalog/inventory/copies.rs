@@ -40,13 +40,7 @@ impl Copies<'_> {
         let offer = self.others.get(&node).and_then(Option::as_ref);
         let listed = |offer: &Arc<Offer>| {
             let holds = offer.holds.as_ref().filter(|holds| holds.model() == self.model);
-            holds.is_some_and(|holds| match part.name {
-                PartName::Expert(_) => holds.has(part.index, slice),
-                // Such a node keeps a copy of the model. It lists the experts only, and has the rest first.
-                PartName::Trunk(_) | PartName::File(_) => {
-                    offer.store_only && slice == Slice::Exact && holds.has(0, Slice::Exact)
-                }
-            })
+            holds.is_some_and(|holds| part.is_in(holds, slice))
         };
         offer.is_some_and(|offer| offer.has_all_of(self.model) || listed(offer))
     }

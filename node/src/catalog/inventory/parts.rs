@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use coel_store::{BlobEntry, ExpertId, Manifest, Precision, Slice, Slices};
+use coel_store::{BlobEntry, ExpertId, Holdings, Manifest, Precision, Slice, Slices};
 use serde::{Deserialize, Serialize};
 
 use super::share::Share;
@@ -35,7 +35,7 @@ impl fmt::Display for PartName {
 pub struct ModelPart<'a> {
     /// What it is called.
     pub name: PartName,
-    /// Its place among the experts, if it is one.
+    /// Its place among the experts, or among the parts of the trunk.
     pub index: usize,
     /// Its blobs, the exact one first. That is all a file has.
     pub blobs: Vec<(Slice, &'a BlobEntry)>,
@@ -55,10 +55,20 @@ impl<'a> ModelPart<'a> {
             Self { name, index: 0, blobs: vec![(Slice::Exact, &file.blob)] }
         };
         let files = manifest.files.iter().map(file);
-        let trunk = manifest.trunk.iter().map(|part| sliced(PartName::Trunk(part.name.clone()), 0, &part.slices));
+        let trunk = manifest.trunk.iter().enumerate();
+        let trunk = trunk.map(|(index, part)| sliced(PartName::Trunk(part.name.clone()), index, &part.slices));
         let experts = manifest.experts.iter().enumerate();
         let experts = experts.map(|(index, (expert, slices))| sliced(PartName::Expert(*expert), index, slices));
         files.chain(trunk).chain(experts).collect()
+    }
+
+    /// Whether a node's list has this slice. A node that makes such a list has the model's files.
+    pub(crate) fn is_in(&self, holds: &Holdings, slice: Slice) -> bool {
+        match self.name {
+            PartName::File(_) => true,
+            PartName::Trunk(_) => holds.has_trunk(self.index, slice),
+            PartName::Expert(_) => holds.has(self.index, slice),
+        }
     }
 
     /// Its exact blob.

@@ -179,6 +179,11 @@ pub fn mesh(status: &Status) -> Vec<Finding> {
     status.warnings.iter().map(|warning| fine(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
 }
 
+/// Something that could go wrong next.
+pub fn warning(text: &str) -> Finding {
+    fine(WARNING, text)
+}
+
 /// Looks at one of several models. One that is unloaded is no problem, unless it cannot be loaded.
 pub fn model(model: &ModelSummary) -> Finding {
     let check = format!("model {}", model.name);

@@ -163,6 +163,7 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let offsets = ask::<BTreeMap<NodeId, i64>>(&config.data, &Request::Clocks, |_, _, _| ()).await;
     let clocks = checks::clocks(&status.nodes, &offsets.unwrap_or_default());
     let peers = peers.iter().zip(&replies).map(|(peer, replies)| checks::peer(peer, replies, &idle));
-    let models = models.iter().map(checks::model);
+    let single = status.extra.single_copies.iter().filter(|single| !single.stalled);
+    let models = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));
     checks::mesh(status).into_iter().chain(models).chain(clocks).chain(peers).collect()
 }

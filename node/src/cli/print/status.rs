@@ -127,6 +127,9 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         let why = if own.adapter_bytes > 0 { "to make room for adapters" } else { "after memory pressure" };
         writeln!(out, "disk      {} expert(s) are served from disk {why}", status.own.paged)?;
     }
+    for single in status.extra.single_copies.iter().filter(|single| !single.stalled) {
+        writeln!(out, "disk      {}", line(&single.message))?;
+    }
     super::load(out, &status.extra.placement)?;
     models::removals(out, &status.extra.removals)
 }

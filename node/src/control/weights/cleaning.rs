@@ -1,5 +1,5 @@
 //! Drops weights that the placement does not need here. Which, [`spare`] decides for each model, and a blob that several share
-//! gets the verdict that is most in its favor.
+//! gets the verdict that is most in its favor. A copy goes only if as many other nodes as `coel model replicas` says have verified theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,10 @@ use super::{Did, Report, Shares, Step, Stocks, Talk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::inventory::replicas::Worth;
 use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for, spare};
 use crate::config::Size;
+use crate::mesh::census::Census;
 
 /// Drops until no more than `keep_bytes` are left; with `dry_run`, only says what would go.
 ///
@@ -23,12 +25,23 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     let (stock, judging) = (stocks.any(), stocks.clone());
     // An import that begins meanwhile may reuse blobs that are of no model now.
     let _tracker = stock.blobs.track();
-    let judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
+    let mut judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
+    offer_inventories(stocks).await;
+    let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
+    let needed_bytes = |judged: &[(WeightFile, Verdict)]| -> u64 {
+        judged.iter().filter(|(_, verdict)| *verdict == Verdict::Needed).map(|(file, _)| file.bytes).sum()
+    };
+    let placed_bytes = needed_bytes(&judged);
+    for (file, verdict) in &mut judged {
+        if *verdict == Verdict::Elsewhere && census.is_replica(&file.id) {
+            *verdict = Verdict::Needed;
+        }
+    }
     let (judged, going, confirmed) = if dry_run {
         let going = spare(&judged, keep_bytes);
         (judged, going, BTreeMap::new())
     } else {
-        confirm(stocks, judged, keep_bytes).await
+        confirm(stocks, &census, judged, keep_bytes).await
     };
     let kept = judged.iter().filter(|(_, verdict)| *verdict == Verdict::LastCopy).map(|(file, _)| *file);
     let mut names = BTreeMap::new();
@@ -76,24 +89,35 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     for file in kept {
         talk.did(step(Did::Kept, file)).await;
     }
-    for running in stocks.models.iter().filter_map(|(stock, _)| stock.running.as_ref()).filter(|_| !dry_run) {
-        running.offer_inventory().await;
-    }
+    offer_inventories(stocks).await;
     let used = stock.blobs.usage().used_bytes;
     let limit = (keep_bytes > 0 && used > keep_bytes && !dry_run).then(|| {
         format!(
-            "{} are left, more than the {} that were asked for: the node needs them, or no other node has them",
+            "{} are left, more than the {} that were asked for: the node needs them, or too few other nodes have them",
             Size(used),
             Size(keep_bytes)
         )
     });
-    Ok(talk.report(limit))
+    let outcome = Some(needed_bytes(&judged) - placed_bytes).filter(|bytes| *bytes > 0).map(|bytes| {
+        let (size, replicas) = (Size(bytes), census.facts.replicas);
+        format!("{size} kept so that the weights stay on {replicas} disks; `coel model replicas` changes that")
+    });
+    Ok(Report { outcome, ..talk.report(limit) })
+}
+
+async fn offer_inventories(stocks: &Stocks) {
+    for (stock, _) in &stocks.models {
+        if let Some(running) = &stock.running {
+            running.offer_inventory().await;
+        }
+    }
 }
 
 /// The files that go, once other copies of them were read through: one may be damaged, and nobody knows it yet. What has no good copy is judged
 /// anew. Says since when each is known to have one.
 async fn confirm(
     stocks: &Stocks,
+    census: &Census,
     mut judged: Vec<(WeightFile, Verdict)>,
     keep_bytes: u64,
 ) -> (Vec<(WeightFile, Verdict)>, Vec<WeightFile>, BTreeMap<BlobId, Instant>) {
@@ -109,13 +133,16 @@ async fn confirm(
             return (judged, going, safe);
         }
         let (asked, mut found) = (Instant::now(), BTreeSet::new());
+        let mut holders = BTreeMap::new();
         for (stock, shares) in &stocks.models {
-            found.extend(made_here(stock, &(&open - &found)).await);
-            found.extend(verified_elsewhere(stock, shares, &(&open - &found)).await);
+            let mut derived = &open - &found;
+            derived.retain(|id| census.plan.worth.get(id) != Some(&Worth::Surplus));
+            found.extend(made_here(stock, &derived).await);
+            found.extend(verified_elsewhere(stock, shares, census, &(&open - &found), &mut holders).await);
         }
         for (file, verdict) in &mut judged {
             if open.contains(&file.id) && !found.contains(&file.id) {
-                *verdict = Verdict::LastCopy;
+                *verdict = if holders.contains_key(&file.id) { Verdict::Needed } else { Verdict::LastCopy };
             }
         }
         safe.extend(found.into_iter().map(|id| (id, asked)));
@@ -140,8 +167,14 @@ async fn made_here(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> 
     .await
 }
 
-/// Those of the blobs of which some other member has a good copy now.
-async fn verified_elsewhere(stock: &Stock, shares: &Shares, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+/// Those of the blobs of which enough other members have a good copy now. Adds those members to `holders`.
+async fn verified_elsewhere(
+    stock: &Stock,
+    shares: &Shares,
+    census: &Census,
+    blobs: &BTreeSet<BlobId>,
+    holders: &mut BTreeMap<BlobId, BTreeSet<NodeId>>,
+) -> BTreeSet<BlobId> {
     let Some(running) = &stock.running else { return BTreeSet::new() };
     // Who has each blob, or exact weights of which it can be made: they come last, and are asked last.
     let mut keepers: BTreeMap<BlobId, Vec<(NodeId, BlobId)>> = BTreeMap::new();
@@ -155,7 +188,7 @@ async fn verified_elsewhere(stock: &Stock, shares: &Shares, blobs: &BTreeSet<Blo
         }
     }
     let mut found = BTreeSet::new();
-    // One of the keepers reads a blob; the next one only where that had no good copy.
+    // One of the keepers reads a blob; the next one only while too few have a good copy.
     while !keepers.is_empty() {
         let mut asked: BTreeMap<NodeId, BTreeMap<BlobId, Vec<BlobId>>> = BTreeMap::new();
         keepers.retain(|blob, kept| match kept.pop() {
@@ -170,10 +203,16 @@ async fn verified_elsewhere(stock: &Stock, shares: &Shares, blobs: &BTreeSet<Blo
             let blobs: Vec<BlobId> = read.keys().copied().collect();
             Some(async move {
                 let verified = running.fetcher.verified_by(peer, &blobs).await;
-                verified.into_iter().flat_map(|blob| read[&blob].clone()).collect::<Vec<_>>()
+                verified.into_iter().flat_map(|blob| read[&blob].clone()).map(|blob| (blob, *node)).collect::<Vec<_>>()
             })
         });
-        found.extend(join_all(answers).await.into_iter().flatten());
+        for (blob, node) in join_all(answers).await.into_iter().flatten() {
+            let nodes = holders.entry(blob).or_default();
+            nodes.insert(node);
+            if nodes.len() >= census.facts.replicas || census.plan.worth.get(&blob) == Some(&Worth::Extra) {
+                found.insert(blob);
+            }
+        }
     }
     found
 }

@@ -18,6 +18,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::config::Size;
+use crate::mesh::disk::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// How often progress is said.
@@ -38,6 +39,10 @@ pub(super) async fn fetch(
     let unasked = stock.source().filter(|_| matches!(from, FetchFrom::Peers));
     let from = running.sources(stock, from)?;
     let needed = needed_bytes(stock, chosen).await?;
+    let disk = Disk::of(&running.view, stock.blobs.clone(), running.fetcher.clone());
+    if disk.lacks(needed) && disk.space_for(Some(stock.model)).await >= needed {
+        disk.make_room(Some(stock.model), needed).await;
+    }
     let free = free_disk_bytes(&stock.data).unwrap_or(u64::MAX).saturating_sub(Blobs::RESERVE_BYTES);
     check_room(needed, stock.blobs.usage().room_bytes(), free)?;
 

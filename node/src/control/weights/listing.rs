@@ -1,6 +1,6 @@
 //! Who has which slice, and what it would take to get it here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{BlobId, NodeId, Precision, Slice};
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name};
 use crate::catalog::inventory::share::Share;
+use crate::monitor::status::SingleCopy;
 
 /// What `coel weights ls` prints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +60,9 @@ pub(crate) struct FullListing {
     #[serde(default)]
     labels: BTreeMap<NodeId, String>,
     slices: Vec<FullRow>,
+    /// Of all models. A stopped node cannot tell.
+    #[serde(default)]
+    pub single_copies: Vec<SingleCopy>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,6 +75,9 @@ struct FullRow {
     /// In the order of `from`; empty for the cloud.
     #[serde(default)]
     from_ids: Vec<NodeId>,
+    /// Whether only one disk has its part at the needed precision.
+    #[serde(default)]
+    single_copy: bool,
 }
 
 impl FullListing {
@@ -80,7 +87,7 @@ impl FullListing {
             self.labels.get(node).into_iter().for_each(|label| name.clone_from(label));
         };
         self.node_id.iter().zip([&mut self.node]).for_each(relabel);
-        for FullRow { row, other_ids, from_ids } in &mut self.slices {
+        for FullRow { row, other_ids, from_ids, .. } in &mut self.slices {
             other_ids.iter().zip(&mut row.others).chain(from_ids.iter().zip(&mut row.from)).for_each(relabel);
         }
         Listing { model: self.model, node: self.node, slices: self.slices.into_iter().map(|full| full.row).collect() }
@@ -116,7 +123,8 @@ pub(super) async fn list(
         let slices = shown.map(|(part, slice)| rows.row(part, slice)).collect();
         let node = stock.node.map_or_else(|| stock.data.display().to_string(), |node| name(&stock, node));
         let labels = stock.state.labels().into_map();
-        Ok(FullListing { model: stock.model.to_string(), node, node_id: stock.node, labels, slices })
+        let single_copies = stock.running.as_ref().map(|running| SingleCopy::all(&running.view)).unwrap_or_default();
+        Ok(FullListing { model: stock.model.to_string(), node, node_id: stock.node, labels, slices, single_copies })
     })
     .await
 }
@@ -125,6 +133,7 @@ struct Rows<'a> {
     stock: &'a Stock,
     holders: Holders<'a>,
     own: Share,
+    single: BTreeSet<PartName>,
     /// Another node than this one, if the question is about it, and what it is to hold.
     other: Option<(NodeId, Share)>,
 }
@@ -137,7 +146,9 @@ impl<'a> Rows<'a> {
             let trunk = offer.and_then(|offer| offer.trunk).unwrap_or(Precision::Exact);
             (node, shares.assigned(stock, node, trunk))
         });
-        Self { stock, holders, own, other }
+        let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
+        let single = census.plan.models.get(&stock.model).into_iter().flat_map(|plan| &plan.single);
+        Self { stock, holders, own, other, single: single.map(|(part, _)| part.clone()).collect() }
     }
 
     fn subject_wants(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
@@ -174,7 +185,7 @@ impl<'a> Rows<'a> {
                 _ => names(&from_ids),
             },
         };
-        FullRow { row, other_ids, from_ids }
+        FullRow { row, other_ids, from_ids, single_copy: self.single.contains(&part.name) }
     }
 }
 

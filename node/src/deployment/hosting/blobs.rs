@@ -179,7 +179,7 @@ impl HostingHandles {
         if missing.is_empty() {
             return Ok(());
         }
-        if self.disk_is_tight(bytes) {
+        if self.disk_is_tight(bytes) || self.blobs.space_bytes(0) < bytes {
             self.make_disk_room(meta, bytes).await;
         }
         let sources = |slice| self.view.part_sources(state, meta, &wanted.kind, slice);
@@ -207,7 +207,7 @@ pub struct PartStore {
     fetcher: Fetcher,
     /// Held while a part is sliced: requests are computed on the same cores.
     slicing: Arc<Mutex<()>>,
-    /// Held while a store-only node copies a model within its disk budget.
+    /// Held while a model is copied into the room that the disk has left.
     storing: Arc<Mutex<()>>,
     /// By exact blobs: read-locked while somebody gets one to keep it, write-locked while one is here for a moment only.
     claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,

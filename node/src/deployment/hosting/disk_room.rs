@@ -1,6 +1,7 @@
 //! Keeps the disk within its budget: discards blobs that this node was not assigned, where it is to keep others.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use coel_store::{BlobError, Precision};
 use tracing::{info, warn};
@@ -12,6 +13,7 @@ use super::machine::short_members;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
+use crate::mesh::census::Census;
 use crate::mesh::disk::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
 
@@ -51,15 +53,28 @@ impl HostingHandles {
     /// node has. Other models never lose theirs.
     pub(super) async fn discard_weights(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
         let disk = self.disk();
-        if disk.has_others(Some(meta.id)) {
-            self.discard_own(meta, bytes, true).await;
-            disk.make_room(Some(meta.id), bytes).await;
+        if !disk.lacks(bytes) {
+            return;
         }
-        self.discard_own(meta, bytes, spares_last_copies).await;
+        let (model, census) = (meta.id, self.view.census());
+        self.discard_own(meta, bytes, true, census.clone()).await;
+        disk.evict(move |other| other != model, bytes, |id| !census.is_replica(&id)).await;
+        // What a load needs comes before replicas, and last copies do too.
+        self.discard_own(meta, bytes, true, Arc::default()).await;
+        disk.make_room(Some(model), bytes).await;
+        let mut served = BTreeSet::new();
+        for (expert, precision) in self.loaded.held().iter() {
+            let blobs = meta.manifest.experts.get(expert).and_then(|slices| slices.at(*precision));
+            served.extend(blobs.into_iter().flatten().map(|(_, blob)| blob.id));
+        }
+        disk.evict(move |other| other == model, bytes, |id| census.is_replica(&id) && !served.contains(&id)).await;
+        if !spares_last_copies {
+            self.discard_own(meta, bytes, false, Arc::default()).await;
+        }
     }
 
-    /// Discards blobs of this model, and of none.
-    async fn discard_own(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
+    /// Discards blobs of this model, and of none, except for the replicas of `census`.
+    async fn discard_own(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool, census: Arc<Census>) {
         let usage = self.blobs.usage();
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
             return;
@@ -96,6 +111,7 @@ impl HostingHandles {
             let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).filter(|_| disk.under_pressure).collect();
             files.retain(|(id, _)| !others.has(id) || (own.contains(id) && !running.has(id)));
             files.retain(|(id, _)| !blobs.is_promised(id) && !blobs.is_pinned(id) && !adapters.names.contains_key(id));
+            files.retain(|(id, _)| !census.is_replica(id));
             let going = to_discard(&disk, &files, usage.used_bytes + bytes - budget);
             let mut gone = 0;
             for id in going.iter().filter(|id| !blobs.is_marked(id)) {

@@ -1,20 +1,22 @@
 //! What a node does for a registered model whether or not it is loaded: it knows the model's files and origin, and tells the
 //! mesh what it has of the weights and how much disk the model may use.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::ModelId;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, blob_changes, spare_room_bytes};
+use coel_store::{BlobId, Blobs, Holdings, ModelId};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::{HostingError, HostingHandles};
+use crate::base::system::run_blocking;
 use crate::catalog::registry::{ModelMeta, RegistryError};
 
-/// How often the disk is checked for changes.
+/// The least time between two looks at a disk that keeps changing.
 const PERIOD: Duration = Duration::from_secs(2);
-/// How often it is examined anyway: checkpoints and peers' copies come and go unnoticed.
+/// How often it is examined anyway: checkpoints and free space come and go unnoticed.
 const RECHECK: Duration = Duration::from_secs(30);
 /// The first pause after the model's files could not be fetched.
 const RETRY: Duration = Duration::from_millis(100);
@@ -23,7 +25,12 @@ impl HostingHandles {
     /// Runs for as long as the view's model is registered.
     pub(crate) async fn keep(self) {
         if let Some(model) = self.view.model() {
-            tokio::join!(self.keep_files(model), self.keep_inventory(model), self.keep_disk_offer(model));
+            tokio::join!(
+                self.keep_files(model),
+                self.keep_inventory(model),
+                self.keep_disk_offer(model),
+                self.keep_copies(model)
+            );
         }
         std::future::pending().await
     }
@@ -61,39 +68,71 @@ impl HostingHandles {
         self.registry.subscribe().wait_for(|known| known.contains_key(&model)).await.ok()?.get(&model).cloned()
     }
 
+    /// Advertises which of the model's blobs are on the disk, and the room for further copies.
+    pub(super) async fn take_inventory(&self, meta: &Arc<ModelMeta>) {
+        let (fetcher, blobs, seen) = (self.fetcher.clone(), self.blobs.clone(), meta.clone());
+        let (complete, holds, lost, room_bytes) = run_blocking(move || {
+            let (complete, holds) = fetcher.inventory(seen.id, &seen.manifest);
+            let is_lost = |id: &BlobId| !complete && fetcher.is_expected(id) && !blobs.has(id);
+            let lost: BTreeSet<_> = seen.manifest.blobs().map(|blob| blob.id).filter(is_lost).collect();
+            let lost = Holdings::of(seen.id, &seen.manifest, |id| lost.contains(id)).filter(|_| !lost.is_empty());
+            (complete, holds, lost, spare_room_bytes(&blobs))
+        })
+        .await;
+        // A client lends its disk only if it was given a quota.
+        let is_client = self.limits.memory_bytes == 0 && !self.offer.get().store_only;
+        self.offer.set_inventory(meta.id, complete, holds);
+        self.offer.set_disk_state(if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes }, lost);
+    }
+
     /// Hosting takes the inventory after each pass. Downloads, handovers and evictions change it in between.
     async fn keep_inventory(&self, model: ModelId) {
-        let mut taken = None;
-        while let Some(meta) = self.known(model).await {
+        let mut changes = blob_changes(&self.blobs);
+        let is_loading = || {
             let progress = self.loaded.progress();
-            let is_loading = progress.bytes_held < progress.bytes_assigned && progress.problem.is_none();
-            let seen = (self.blobs.deletions(), (!is_loading).then(|| self.blobs.usage().used_bytes));
-            if taken.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK) {
-                self.take_inventory(&meta).await;
-                taken = Some((seen, Instant::now()));
+            progress.bytes_held < progress.bytes_assigned && progress.problem.is_none()
+        };
+        while let Some(meta) = self.known(model).await {
+            changes.mark_unchanged();
+            let (deletions, taken) = (self.blobs.deletions(), Instant::now());
+            self.take_inventory(&meta).await;
+            let _ = timeout(RECHECK, changes.changed()).await;
+            sleep(PERIOD.saturating_sub(taken.elapsed())).await;
+            while is_loading() && self.blobs.deletions() == deletions && taken.elapsed() < RECHECK {
+                sleep(PERIOD).await;
             }
-            sleep(PERIOD).await;
         }
     }
 
+    /// What may be evicted depends on the peers' disks. They are asked only after something has changed.
     async fn keep_disk_offer(&self, model: ModelId) {
         if self.limits.disk_bytes.is_none() {
             return;
         }
-        let (disk, mut state, mut offered) = (self.disk(), self.view.unscoped().watch_mesh(), None);
+        let (disk, mut state) = (self.disk(), self.view.unscoped().watch_mesh());
+        let (mut census, mut blobs) = (self.view.watch_census(), blob_changes(&self.blobs));
         loop {
-            let revision = state.borrow().revision;
-            let known = self.registry.subscribe().borrow().len();
-            let seen = (revision, known, self.blobs.usage().used_bytes, self.view.members_there().len());
-            if offered.is_none_or(|(before, at): (_, Instant)| before != seen || at.elapsed() > RECHECK) {
-                self.offer.set_disk(disk.offered_bytes(model).await);
-                let (kept_bytes, used_bytes) = disk.use_of(model).await;
-                self.offer.set_disk_use(kept_bytes, used_bytes);
-                offered = Some((seen, Instant::now()));
-            }
-            let changed = async { state.wait_for(|now| now.revision != revision).await.is_ok() };
-            if timeout(PERIOD, changed).await == Ok(false) {
-                return;
+            let (revision, offered) = (state.borrow_and_update().revision, Instant::now());
+            census.mark_unchanged();
+            blobs.mark_unchanged();
+            let mut entries = state.clone();
+            self.offer.set_disk(disk.offered_bytes(model).await);
+            let (kept_bytes, used_bytes) = disk.use_of(model).await;
+            self.offer.set_disk_use(kept_bytes, used_bytes);
+            let changed = async {
+                tokio::select! {
+                    Ok(()) = census.changed() => {}
+                    Ok(()) = blobs.changed() => {}
+                    Ok(()) = entries.changed() => {}
+                    // Promises expire unannounced.
+                    () = sleep(Blobs::PROMISE) => {}
+                }
+                sleep(PERIOD.saturating_sub(offered.elapsed())).await;
+            };
+            let replanned = async { state.wait_for(|now| now.revision != revision).await.is_ok() };
+            tokio::select! {
+                () = changed => {}
+                is_running = replanned => if !is_running { return },
             }
         }
     }

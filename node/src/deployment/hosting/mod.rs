@@ -12,6 +12,7 @@ mod blobs;
 pub(crate) mod broker;
 pub(crate) mod budget;
 pub mod claims;
+mod copying;
 mod discard;
 mod disk_room;
 mod driver;
@@ -52,7 +53,6 @@ use self::loaded::Hosted;
 use self::machine::{Fault, RETRY, roles};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
-use crate::base::system::run_blocking;
 #[doc(hidden)]
 pub use crate::base::system::trim_heap;
 use crate::catalog::cloud::CloudModels;
@@ -180,13 +180,6 @@ impl HostingHandles {
             self.cloud.serve_from(location, &meta.manifest);
         }
         Ok(Some(meta))
-    }
-
-    /// Advertises which of the model's blobs are on the disk.
-    async fn take_inventory(&self, meta: &Arc<ModelMeta>) {
-        let (fetcher, seen) = (self.fetcher.clone(), meta.clone());
-        let (complete, holds) = run_blocking(move || fetcher.inventory(seen.id, &seen.manifest)).await;
-        self.offer.set_inventory(meta.id, complete, holds);
     }
 
     /// The verified bytes that have arrived of a blob.

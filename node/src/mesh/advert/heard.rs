@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::models::{ModelAdvert, ModelAdverts};
 use super::{Facts, decode};
+use crate::mesh::census::Census;
 use crate::placement::models::NodeBudget;
 
 /// What the other members have said. Cloning is cheap.
@@ -23,6 +24,7 @@ struct Inner {
     /// Notified of every direct advert, and of those that change an offer.
     any: watch::Sender<()>,
     offers: watch::Sender<()>,
+    census: watch::Sender<Arc<Census>>,
 }
 
 #[derive(Default)]
@@ -87,6 +89,11 @@ impl Heard {
         *direct = Some((adverts, Instant::now()));
         self.0.offers.send_if_modified(|()| changes_offers);
         self.0.any.send_replace(());
+    }
+
+    /// What the members have said of their disks, as last gathered.
+    pub fn census(&self) -> &watch::Sender<Arc<Census>> {
+        &self.0.census
     }
 
     /// Forgets former members.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::{Bounds, ModelId};
+use coel_store::{Bounds, Holdings, ModelId};
 use serde::{Deserialize, Serialize};
 
 use super::StageLoad;
@@ -19,6 +19,17 @@ pub(crate) struct Basis {
     pub load: u64,
     /// `None` is the whole budget.
     pub share_bytes: Option<u64>,
+}
+
+/// What a member says of its disk, once it has taken a model's inventory.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DiskAdvert {
+    /// What further copies of any models may take.
+    pub room_bytes: u64,
+    /// The blobs that its offer lists although their files are gone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost: Option<Holdings>,
 }
 
 /// What a member offers one model, and what it does with it.
@@ -40,6 +51,8 @@ pub(crate) struct ModelAdvert {
     pub vram_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub speed_age_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskAdvert>,
     pub progress: Progress,
     pub demand: Demand,
 }
@@ -100,7 +113,10 @@ impl ModelAdverts {
     pub(super) fn shrink(&mut self) -> bool {
         let listed = self.each.iter_mut().filter(|(_, advert)| advert.offer.holds.is_some());
         let least = listed.min_by_key(|(id, advert)| (!advert.offer.has_all_of(**id), advert.basis.is_some()));
-        least.map(|(_, advert)| Arc::make_mut(&mut advert.offer).holds = None).is_some()
+        let Some((_, advert)) = least else { return false };
+        Arc::make_mut(&mut advert.offer).holds = None;
+        advert.disk.iter_mut().for_each(|disk| disk.lost = None);
+        true
     }
 }
 

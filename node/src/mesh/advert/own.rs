@@ -10,7 +10,7 @@ use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
 use super::activity::{Activity, Progress};
-use super::models::{Basis, ModelAdvert, ModelAdverts};
+use super::models::{Basis, DiskAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
 use crate::budget::{Holdings, Offer, StageOffer};
 use crate::config::Limits;
@@ -76,6 +76,7 @@ struct Rest {
     stage_offer: Option<Arc<StageOffer>>,
     stage_loads: Vec<StageLoad>,
     basis: Option<Basis>,
+    disk: Option<DiskAdvert>,
     activity: Activity,
 }
 
@@ -294,8 +295,10 @@ impl OwnOffer {
     pub(super) fn advert_with(&self, activity: Activity) -> ModelAdvert {
         // In the reverse of the order in which hosting sets them, so that none is older than the basis or the stage offer says.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
+        let disk = self.rest().disk.clone();
         ModelAdvert {
             offer,
+            disk,
             basis,
             allowance: *self.part.allowance.borrow(),
             trunk_accepts: self.trunk_accepts(),
@@ -359,6 +362,16 @@ impl OwnOffer {
     /// Sets the bytes of the disk quota that the model may use.
     pub(crate) fn set_disk(&self, disk_bytes: Option<u64>) {
         self.change(|offer| offer.disk_bytes = disk_bytes);
+    }
+
+    /// Sets the room for further copies, and which of the model's listed blobs have lost their files.
+    pub(crate) fn set_disk_state(&self, room_bytes: u64, lost: Option<Holdings>) {
+        // Rounded down by less than 1 %, so that other programs' writes are rarely news.
+        let shift = room_bytes.max(1).ilog2().saturating_sub(7);
+        let disk = Some(DiskAdvert { room_bytes: room_bytes >> shift << shift, lost });
+        if std::mem::replace(&mut self.rest().disk, disk.clone()) != disk {
+            self.whole().change_and_notify(|_| ());
+        }
     }
 
     /// Sets the budgets that the node has settled on for its device. `memory_bytes` is what the ledger may reach.

@@ -14,6 +14,7 @@ mod models;
 mod moves;
 mod paging;
 mod report;
+mod single_copies;
 mod warnings;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
 pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
 pub use report::StatusView;
+pub(crate) use single_copies::SingleCopy;
 
 use crate::base::system::Allowance;
 use crate::catalog::imports::ImportProgress;
@@ -71,6 +73,9 @@ pub struct StatusDetails {
     /// Removed models whose weights some members have not yet deleted.
     #[serde(default)]
     pub removals: Vec<RemovalStatus>,
+    /// The models with weights that exist on one disk only.
+    #[serde(default)]
+    pub(crate) single_copies: Vec<SingleCopy>,
     /// The longest request of each model, by id. For text output only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) context_tokens: BTreeMap<String, usize>,

@@ -86,6 +86,7 @@ impl StatusView {
                 selected_model: None,
                 model_details: Vec::new(),
                 removals: Vec::new(),
+                single_copies: super::SingleCopy::all(&self.view),
                 context_tokens: BTreeMap::new(),
             },
         }
@@ -187,6 +188,7 @@ impl StatusView {
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))
             .chain(distrusted)
+            .chain(super::SingleCopy::all(&self.view).into_iter().filter(|it| it.stalled).map(|it| it.message))
             .chain(unmet.map(|unmet| format!("ignoring {unmet}")))
             .collect()
     }

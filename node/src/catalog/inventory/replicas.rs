@@ -1,0 +1,337 @@
+//! Which disks keep which weights, so that every part of a model is on several of them. Pure.
+//!
+//! Every node makes this plan from the same adverts and fetches its own share. A disk that is switched off counts with what it
+//! has and is given nothing. Progress only raises a disk's rank, so a plan stays the same while it is carried out.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coel_store::{BlobEntry, BlobId, Bounds, Holdings, Manifest, ModelId, NodeId, Precision, Slice};
+use serde::{Deserialize, Serialize};
+
+use super::parts::{ModelPart, PartName};
+
+/// What a member has said that its disk has of one model.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Contents {
+    Everything,
+    /// The blobs in its index, and those of them whose files are gone.
+    Listed {
+        holds: Holdings,
+        lost: Option<Holdings>,
+    },
+    /// The list is too long to gossip.
+    Unlisted,
+}
+
+impl Contents {
+    fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
+        match self {
+            Self::Everything => true,
+            Self::Listed { holds, lost } => {
+                part.is_in(holds, slice) && !lost.as_ref().is_some_and(|lost| part.is_in(lost, slice))
+            }
+            Self::Unlisted => false,
+        }
+    }
+}
+
+/// One member's disk.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct MemberDisk {
+    pub is_up: bool,
+    /// What further copies may take.
+    pub room_bytes: u64,
+    pub memory_bytes: u64,
+    pub is_store_only: bool,
+    pub models: BTreeMap<ModelId, Contents>,
+}
+
+/// A registered model.
+#[derive(Clone)]
+pub(crate) struct Stored {
+    pub id: ModelId,
+    pub manifest: Arc<Manifest>,
+    /// The precisions at which its experts may be served.
+    pub bounds: Bounds,
+}
+
+impl PartialEq for Stored {
+    fn eq(&self, other: &Self) -> bool {
+        (self.id, self.bounds) == (other.id, other.bounds)
+    }
+}
+
+/// All that the plan follows from.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct DiskFacts {
+    pub replicas: usize,
+    /// Earlier ones get space first.
+    pub models: Vec<Stored>,
+    pub disks: BTreeMap<NodeId, MemberDisk>,
+}
+
+/// What a blob on a node's disk means for the number of copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Worth {
+    /// Nothing: other blobs are the node's copy of the part.
+    Extra,
+    /// It belongs to a copy, and enough live members have another.
+    Surplus,
+    /// It belongs to one of the wanted copies.
+    Replica,
+}
+
+/// One node's view of the plan for a model.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ModelPlan {
+    /// What the node should fetch and live members can supply: an index into [`ModelPart::all`], and a slice.
+    pub fetch: Vec<(usize, Slice)>,
+    /// The members that have yet to complete their share.
+    pub receivers: BTreeSet<NodeId>,
+    /// The parts that only one disk has at the needed precision, with their sizes.
+    pub single: Vec<(PartName, u64)>,
+    /// Those disks.
+    pub sole_holders: BTreeSet<NodeId>,
+    /// The best precision at which every part is on two disks.
+    pub survives_at: Option<Precision>,
+}
+
+/// One node's view of the plan.
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    /// Without the models whose copies cannot be counted.
+    pub models: BTreeMap<ModelId, ModelPlan>,
+    /// Of the node's own blobs.
+    pub worth: BTreeMap<BlobId, Worth>,
+}
+
+/// Plans as seen from `own`. Complete copies of all models get space before any copy that is spread over several disks.
+pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> Plan {
+    let is_listed =
+        |model: &&Stored| facts.disks.values().all(|it| it.models.get(&model.id) != Some(&Contents::Unlisted));
+    let mut tables: Vec<_> = facts.models.iter().filter(is_listed).map(|model| Table::new(facts, model)).collect();
+    let mut rooms: Vec<_> = facts.disks.values().map(|disk| if disk.is_up { disk.room_bytes } else { 0 }).collect();
+    let own = facts.disks.keys().position(|node| *node == own);
+    let best_first = || Precision::ALL.into_iter().rev();
+    if facts.replicas > 1 {
+        for table in &mut tables {
+            best_first().for_each(|ceiling| table.choose_keepers(ceiling, own, &mut rooms));
+        }
+    }
+    for copies in 2..=facts.replicas.min(rooms.len()) {
+        for table in &mut tables {
+            best_first().for_each(|ceiling| table.spread(copies, ceiling, &mut rooms));
+        }
+    }
+    let mut plan = Plan::default();
+    for table in &tables {
+        plan.models.insert(table.model, table.summary(own));
+        for (id, worth) in own.map(|own| table.worths(own)).unwrap_or_default() {
+            let known = plan.worth.entry(id).or_insert(worth);
+            *known = worth.max(*known);
+        }
+    }
+    plan
+}
+
+/// The slices of one part on one disk, a bit for each.
+type Held = u8;
+
+fn bit(slice: Slice) -> Held {
+    match slice {
+        Slice::Exact => 1,
+        Slice::Base => 2,
+        Slice::Refine => 4,
+    }
+}
+
+/// The blobs that `held` lacks for a copy of `part` at a precision. Exact weights stand for every precision.
+fn lacking<'a>(part: &ModelPart<'a>, held: Held, at: Precision) -> impl Iterator<Item = (Slice, &'a BlobEntry)> {
+    part.at(at).filter(move |(slice, _)| held & (bit(*slice) | bit(Slice::Exact)) == 0)
+}
+
+fn best(part: &ModelPart<'_>, held: Held) -> Option<Precision> {
+    Precision::ALL.into_iter().rfind(|at| lacking(part, held, *at).next().is_none())
+}
+
+/// A part that some disk has.
+struct Row<'a> {
+    index: usize,
+    part: ModelPart<'a>,
+    /// The best precision that exists and may be served, and the lowest one that may.
+    needed: Precision,
+    lowest: Precision,
+    /// By disk: now, and once the plan has been carried out.
+    held: Vec<Held>,
+    planned: Vec<Held>,
+}
+
+impl Row<'_> {
+    fn level(&self, ceiling: Precision) -> Precision {
+        self.needed.min(ceiling.max(self.lowest))
+    }
+
+    fn lacking_bytes(&self, held: Held, ceiling: Precision) -> u64 {
+        lacking(&self.part, held, self.level(ceiling)).map(|(_, blob)| blob.bytes).sum()
+    }
+
+    fn copies(&self, disks: &[Held], ceiling: Precision) -> usize {
+        disks.iter().filter(|held| self.lacking_bytes(**held, ceiling) == 0).count()
+    }
+
+    fn assign(&mut self, disk: usize, ceiling: Precision) {
+        let held = self.planned[disk];
+        self.planned[disk] = lacking(&self.part, held, self.level(ceiling)).fold(held, |all, (it, _)| all | bit(it));
+    }
+}
+
+/// One model on all disks, which are numbered in the order of their nodes.
+struct Table<'a> {
+    model: ModelId,
+    replicas: usize,
+    nodes: Vec<NodeId>,
+    disks: Vec<&'a MemberDisk>,
+    rows: Vec<Row<'a>>,
+    /// The disks that have or get a complete copy.
+    keepers: Vec<usize>,
+}
+
+impl<'a> Table<'a> {
+    fn new(facts: &'a DiskFacts, model: &'a Stored) -> Self {
+        let contents: Vec<_> = facts.disks.values().map(|disk| disk.models.get(&model.id)).collect();
+        let mut rows = Vec::new();
+        for (index, part) in ModelPart::all(&model.manifest).into_iter().enumerate() {
+            let bounds = match part.name {
+                // Every member keeps these.
+                PartName::File(_) => continue,
+                PartName::Trunk(_) => Bounds::AUTO,
+                PartName::Expert(_) => model.bounds,
+            };
+            let slices = || part.blobs.iter().map(|(slice, _)| *slice);
+            let of = |contents: &Contents| slices().filter(|slice| contents.has(&part, *slice)).map(bit).sum::<Held>();
+            let held: Vec<Held> = contents.iter().map(|contents| contents.map_or(0, of)).collect();
+            if let Some(existing) = best(&part, held.iter().fold(0, |all, one| all | one)) {
+                let (needed, lowest) = (existing.min(bounds.highest()), bounds.lowest());
+                rows.push(Row { index, part, needed, lowest, planned: held.clone(), held });
+            }
+        }
+        let (nodes, disks) = (facts.disks.keys().copied().collect(), facts.disks.values().collect());
+        Self { model: model.id, replicas: facts.replicas, nodes, disks, rows, keepers: Vec::new() }
+    }
+
+    /// Adds keepers of a complete copy at `ceiling`, until there are enough.
+    fn choose_keepers(&mut self, ceiling: Precision, own: Option<usize>, rooms: &mut [u64]) {
+        let total: u64 = self.rows.iter().map(|row| row.lacking_bytes(0, ceiling)).sum();
+        let lacks =
+            |disk: usize| self.rows.iter().map(|row| row.lacking_bytes(row.planned[disk], ceiling)).sum::<u64>();
+        let others = (0..rooms.len()).filter(|disk| !self.keepers.contains(disk));
+        let mut ranked: Vec<_> = others.map(|disk| (disk, lacks(disk))).collect();
+        ranked.sort_by_key(|&(disk, lacks)| {
+            let member = self.disks[disk];
+            // The node's own copy is the surplus one, so that `gc` frees space where it runs.
+            let is_surplus = lacks == 0 && own == Some(disk);
+            (lacks > 0, is_surplus, !member.is_store_only, lacks > total / 2, Reverse(member.memory_bytes), lacks)
+        });
+        // Where the parts have enough copies as it is, a complete one only helps a node that can serve it alone.
+        let is_short = self.rows.iter().any(|row| row.copies(&row.held, ceiling) < self.replicas);
+        for (disk, lacks) in ranked {
+            if self.keepers.len() >= self.replicas {
+                break;
+            }
+            let memory_bytes = self.disks[disk].memory_bytes;
+            let fits_memory = memory_bytes >= total + total / 4;
+            let is_useful = is_short || (fits_memory && ceiling == Precision::Exact);
+            let slices = if fits_memory { 0 } else { self.slice_bytes(disk, ceiling).min(memory_bytes) };
+            if lacks == 0 || (is_useful && lacks + slices <= rooms[disk]) {
+                rooms[disk] = rooms[disk].saturating_sub(lacks + slices);
+                self.rows.iter_mut().for_each(|row| row.assign(disk, ceiling));
+                self.keepers.push(disk);
+            }
+        }
+    }
+
+    /// The slices that a keeper has to store beside its copy in order to serve it with fewer bits.
+    fn slice_bytes(&self, disk: usize, ceiling: Precision) -> u64 {
+        let exact = self.rows.iter().filter(|row| row.level(ceiling) == Precision::Exact);
+        let lacking =
+            exact.flat_map(|row| row.part.blobs[1..].iter().filter(move |(it, _)| row.held[disk] & bit(*it) == 0));
+        lacking.map(|(_, blob)| blob.bytes).sum()
+    }
+
+    /// Brings every part to `copies` on whichever disks have room, or else none: a fraction of a model protects nothing.
+    fn spread(&mut self, copies: usize, ceiling: Precision, rooms: &mut [u64]) {
+        let (mut left, mut chosen) = (rooms.to_vec(), Vec::new());
+        for (at, row) in self.rows.iter().enumerate() {
+            let mut open = copies.saturating_sub(row.copies(&row.planned, ceiling));
+            for (disk, room) in left.iter_mut().enumerate() {
+                let bytes = row.lacking_bytes(row.planned[disk], ceiling);
+                if open > 0 && (1..=*room).contains(&bytes) {
+                    (*room, open) = (*room - bytes, open - 1);
+                    chosen.push((at, disk));
+                }
+            }
+            if open > 0 {
+                return;
+            }
+        }
+        rooms.copy_from_slice(&left);
+        chosen.into_iter().for_each(|(at, disk)| self.rows[at].assign(disk, ceiling));
+    }
+
+    /// What the live disks other than `own` have of a part.
+    fn live(&self, row: &Row<'_>, own: usize) -> Vec<Held> {
+        (0..self.disks.len())
+            .filter(|disk| *disk != own && self.disks[*disk].is_up)
+            .map(|disk| row.held[disk])
+            .collect()
+    }
+
+    fn summary(&self, own: Option<usize>) -> ModelPlan {
+        let survives = |at: &Precision| self.rows.iter().all(|row| row.copies(&row.held, *at) > 1);
+        let mut plan = ModelPlan { survives_at: Precision::ALL.into_iter().rfind(survives), ..ModelPlan::default() };
+        for row in &self.rows {
+            let disks = || 0..self.disks.len();
+            plan.receivers
+                .extend(disks().filter(|disk| row.planned[*disk] != row.held[*disk]).map(|it| self.nodes[it]));
+            let mut single_bytes = 0;
+            for (slice, blob) in row.part.at(row.needed) {
+                let mut holders = disks().filter(|disk| row.held[*disk] & (bit(slice) | bit(Slice::Exact)) != 0);
+                if let (Some(only), None) = (holders.next(), holders.next()) {
+                    single_bytes += blob.bytes;
+                    plan.sole_holders.insert(self.nodes[only]);
+                }
+            }
+            plan.single.extend((single_bytes > 0).then(|| (row.part.name.clone(), single_bytes)));
+            let Some(own) = own else { continue };
+            let live = self.live(row, own).into_iter().fold(0, |all, one| all | one);
+            let supplied = if live & bit(Slice::Exact) == 0 { live } else { Held::MAX };
+            let wanted = row.planned[own] & !row.held[own] & supplied;
+            plan.fetch
+                .extend(row.part.blobs.iter().filter(|(it, _)| wanted & bit(*it) != 0).map(|(it, _)| (row.index, *it)));
+        }
+        plan
+    }
+
+    fn worths(&self, own: usize) -> Vec<(BlobId, Worth)> {
+        let mut worths = Vec::new();
+        for row in &self.rows {
+            let held = row.held[own];
+            let level = best(&row.part, held).map(|best| best.min(row.needed)).filter(|_| self.replicas > 1);
+            let slices = level.map_or(0, |level| row.part.at(level).map(|(slice, _)| bit(slice)).sum::<Held>());
+            let copy = if held & slices == slices { slices } else { bit(Slice::Exact) };
+            let others = self.live(row, own).into_iter().filter(|theirs| best(&row.part, *theirs) >= level).count();
+            let worth =
+                if self.keepers.contains(&own) || others < self.replicas { Worth::Replica } else { Worth::Surplus };
+            let here = row.part.blobs.iter().filter(|(slice, _)| held & bit(*slice) != 0);
+            worths.extend(
+                here.map(|(slice, blob)| (blob.id, if copy & bit(*slice) == 0 { Worth::Extra } else { worth })),
+            );
+        }
+        worths
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,133 @@
+//! Fetches this node's share of a model's copies on disk, as the [census](crate::mesh::census) plans it.
+//!
+//! A copy comes from peers only, evicts nothing, and gives way to loads, imports and requests.
+
+use std::time::Duration;
+
+use coel_store::internal::spare_room_bytes;
+use coel_store::{BlobEntry, ModelId, Slice};
+use coel_transfer::sources::Priority;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use super::HostingHandles;
+use crate::base::system::run_blocking;
+use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::catalog::registry::ModelMeta;
+use crate::config::Size;
+use crate::mesh::census::Census;
+
+/// How long no member must have loaded anything. A load may make the copy unnecessary, and adverts take time to arrive.
+const SETTLE: Duration = Duration::from_secs(10);
+/// The longest pause after a failure.
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// What is fetched between two looks at the mesh, unless one blob is larger.
+const BATCH_BYTES: u64 = 32 << 20;
+const BATCH_BLOBS: usize = 32;
+/// While requests run, a copy rests this many times as long as it has worked.
+const REST_FACTOR: u32 = 19;
+const REST_STEP: Duration = Duration::from_secs(1);
+
+fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
+    census.plan.models.get(&model).map(|plan| plan.fetch.as_slice()).unwrap_or_default()
+}
+
+impl HostingHandles {
+    /// Runs for as long as the model is registered. A store-only node fetches everything anyway.
+    pub(super) async fn keep_copies(&self, model: ModelId) {
+        if self.offer.get().store_only {
+            return;
+        }
+        let (mut census, mut pause) = (self.view.watch_census(), SETTLE);
+        while census.wait_for(|census| !share(census, model).is_empty()).await.is_ok() {
+            let loads = self.loads();
+            sleep(pause).await;
+            let Some(meta) = self.registry.get(model) else { continue };
+            let _turn = self.parts.storing_turn().await;
+            let copied = self.copy_share(&meta, loads).await;
+            match &copied {
+                // One failure is usual when a source is switched off.
+                Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
+                Err(why) => debug!(%model, why, "cannot copy a model to this disk"),
+                Ok(()) => {}
+            }
+            pause = if copied.is_ok() { SETTLE } else { RETRY_MAX.min(2 * pause) };
+            self.take_inventory(&meta).await;
+        }
+    }
+
+    /// A number that changes while any member loads any model.
+    fn loads(&self) -> u64 {
+        let state = self.view.unscoped().mesh();
+        let members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
+        members.flat_map(|member| [member.bytes_assigned, member.bytes_held]).fold(state.loads, u64::wrapping_add)
+    }
+
+    fn has_requests(&self) -> bool {
+        let state = self.view.unscoped().mesh();
+        let mut members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
+        members.any(|member| member.requests_running > 0)
+    }
+
+    /// Fetches the share until it is complete or the [loads](Self::loads) change. A blob that fails holds up no other.
+    async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), String> {
+        let (census, parts) = (self.view.census(), ModelPart::all(&meta.manifest));
+        let mut open = Vec::new();
+        for &(index, slice) in share(&census, meta.id).iter().rev() {
+            let part = &parts[index];
+            open.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
+        }
+        let (mut outcome, mut copied_bytes) = (Ok(()), 0);
+        while !open.is_empty() {
+            let now = self.view.census();
+            let is_wanted = now.facts.replicas == census.facts.replicas
+                && now.facts.models == census.facts.models
+                && now.facts.disks.contains_key(&self.view.node());
+            if !is_wanted || self.loads() != loads || self.imports.is_running() {
+                return Ok(());
+            }
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while bytes < BATCH_BYTES
+                && batch.len() < BATCH_BLOBS
+                && let Some(next) = open.pop()
+            {
+                bytes += next.2.bytes;
+                batch.push(self.copy_blob(meta.id, next.0, next.1, next.2));
+            }
+            let blobs = self.blobs.clone();
+            if run_blocking(move || spare_room_bytes(&blobs)).await < bytes {
+                return Err("the disk has no room to spare".into());
+            }
+            let began = Instant::now();
+            outcome = join_all(batch).await.into_iter().fold(outcome, Result::and);
+            copied_bytes += bytes;
+            let rested = Instant::now() + began.elapsed() * REST_FACTOR;
+            while !open.is_empty() && Instant::now() < rested && self.has_requests() {
+                sleep(REST_STEP).await;
+            }
+        }
+        if outcome.is_ok() && copied_bytes > 0 {
+            let model = self.view.mesh().record(meta.id).registration.name.clone();
+            info!(model, size = %Size(copied_bytes), "copied weights to this disk, as a replica");
+        }
+        outcome
+    }
+
+    async fn copy_blob(
+        &self,
+        model: ModelId,
+        part: &ModelPart<'_>,
+        slice: Slice,
+        blob: &BlobEntry,
+    ) -> Result<(), String> {
+        let _claim = self.parts.claim(&part.exact().id).await;
+        if self.parts.has(blob).await {
+            return Ok(());
+        }
+        let expert = if let PartName::Expert(expert) = part.name { Some((expert, slice)) } else { None };
+        let peers = self.view.blob_peers(&self.view.mesh(), model, expert);
+        let fetched = self.fetcher.replace(&part.name.to_string(), blob, &peers, Priority::Finer).await;
+        fetched.map_err(|error| error.to_string())
+    }
+}

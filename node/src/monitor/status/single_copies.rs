@@ -1,0 +1,78 @@
+//! The weights that exist on one disk only, for `status`, `doctor` and `weights ls`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::inventory::replicas::MemberDisk;
+use crate::config::Size;
+use crate::mesh::MeshView;
+
+/// How many parts a message names.
+const NAMED_MAX: usize = 3;
+
+/// A model that would lose weights with one disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SingleCopy {
+    /// Its id, in hex.
+    pub id: String,
+    pub name: String,
+    /// How many parts exist once, and their size.
+    pub parts: usize,
+    pub bytes: u64,
+    /// The labels of the members that have them, and of those that are to get a copy.
+    pub held_by: Vec<String>,
+    pub copying_to: Vec<String>,
+    /// Whether the mesh wants another copy and cannot make it. The message is then among the warnings.
+    pub stalled: bool,
+    pub message: String,
+}
+
+impl SingleCopy {
+    /// Those of all models. Members that are switched off count.
+    pub fn all(view: &MeshView) -> Vec<Self> {
+        let (census, state) = (view.census(), view.unscoped().mesh());
+        let (facts, labels, mut all) = (&census.facts, state.labels(), Vec::new());
+        for model in &facts.models {
+            let Some(plan) = census.plan.models.get(&model.id).filter(|plan| !plan.single.is_empty()) else { continue };
+            let name = state.record(model.id).registration.name.clone();
+            let (parts, bytes) = (plan.single.len(), plan.single.iter().map(|(_, bytes)| bytes).sum::<u64>());
+            let [held_by, copying_to]: [Vec<String>; 2] =
+                [&plan.sole_holders, &plan.receivers].map(|nodes| nodes.iter().map(|node| labels.of(*node)).collect());
+            let total = model.manifest.trunk.len() + model.manifest.experts.len();
+            let what = if parts == total {
+                format!("model '{name}' ({})", Size(bytes))
+            } else {
+                let named: Vec<_> = plan.single.iter().take(NAMED_MAX).map(|(part, _)| part.to_string()).collect();
+                let more = if parts > NAMED_MAX { ", ..." } else { "" };
+                format!(
+                    "some of model '{name}' ({parts} of {total} parts, {}: {}{more})",
+                    Size(bytes),
+                    named.join(", ")
+                )
+            };
+            let down: Vec<_> = facts.disks.iter().filter(|(_, disk)| !disk.is_up).map(|(node, _)| *node).collect();
+            let absent: Vec<_> = down.iter().copied().filter(|node| plan.sole_holders.contains(node)).collect();
+            let is_counting = |disk: &MemberDisk| disk.is_up && !disk.models.contains_key(&model.id);
+            let (stalled, next) = if state.members.len() == 1 {
+                (false, "The mesh has no other node".to_owned())
+            } else if facts.replicas == 1 {
+                (false, "`coel model replicas 2` keeps a second copy".to_owned())
+            } else if !absent.is_empty() {
+                (true, format!("Start {} so that it can be copied", labels.list(absent)))
+            } else if !copying_to.is_empty() {
+                (false, format!("A copy to {} is pending", copying_to.join(", ")))
+            } else if facts.disks.values().any(is_counting) {
+                (false, "Not every node has listed its weights yet".to_owned())
+            } else if !down.is_empty() {
+                (true, format!("No running node can take a copy; start {}", labels.list(down)))
+            } else {
+                let limits =
+                    "copies stay within --disk and leave 20 % of a disk free, and a client takes none without --disk";
+                (true, format!("No other node has room: {limits}"))
+            };
+            let lower = plan.survives_at.map(|at| format!(", apart from a copy at {at}")).unwrap_or_default();
+            let message = format!("{what} exists only once, on {}{lower}. {next}", held_by.join(" or "));
+            all.push(Self { id: model.id.to_string(), name, parts, bytes, held_by, copying_to, stalled, message });
+        }
+        all
+    }
+}

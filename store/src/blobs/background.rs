@@ -1,0 +1,56 @@
+//! What background work needs of the store: the space that it may take, and notice of changes.
+
+use tokio::sync::watch;
+
+use super::{Blobs, Usage};
+
+/// Spare copies leave one part in this many of the file system free.
+const FREE_PARTS: u64 = 5;
+/// The same for the quota, so that exchanging an expert or storing an adapter evicts no copy.
+const QUOTA_PARTS: u64 = 16;
+
+/// Notified when a blob is added, deleted, promised, pinned or unpinned. Other programs' changes go unnoticed.
+pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
+    blobs.0.changes.subscribe()
+}
+
+/// The bytes that spare copies may still take. It is zero on a file system that does not report its size.
+pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
+    let Ok(found) = rustix::fs::statvfs(&blobs.0.partial) else { return 0 };
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    room(bytes(found.f_blocks.saturating_sub(found.f_bfree)), bytes(found.f_bavail), blobs.usage())
+}
+
+/// As for `df`, a file system's size is what is used plus what is available. Reserved blocks are neither.
+fn room(used_bytes: u64, available_bytes: u64, quota: Usage) -> u64 {
+    let free_bytes = used_bytes.saturating_add(available_bytes).div_ceil(FREE_PARTS).max(Blobs::RESERVE_BYTES);
+    let allowed = quota.budget_bytes.map_or(u64::MAX, |budget| budget - budget / QUOTA_PARTS);
+    available_bytes.saturating_sub(free_bytes).min(allowed.saturating_sub(quota.used_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spare_copies_leave_a_fifth_of_the_file_system_and_stay_within_the_quota() {
+        let gib = |used: u64, available: u64, budget: Option<u64>| {
+            room(used << 30, available << 30, Usage { used_bytes: 10 << 30, budget_bytes: budget.map(|it| it << 30) })
+                >> 30
+        };
+        assert_eq!([gib(50, 40, None), gib(79, 21, None), gib(80, 20, None), gib(95, 5, None)], [22, 1, 0, 0]);
+        assert_eq!([16, 8, 160].map(|budget| gib(50, 40, Some(budget))), [5, 0, 22]);
+        assert_eq!(gib(0, 0, None), 0);
+    }
+
+    #[test]
+    fn added_and_deleted_blobs_are_announced() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let mut changes = blob_changes(&blobs);
+        blobs.put(b"weights").unwrap();
+        assert!(changes.borrow_and_update().has_changed());
+        blobs.discard(&crate::BlobId::of(b"weights")).unwrap();
+        assert!(changes.borrow_and_update().has_changed());
+    }
+}
