@@ -10,7 +10,7 @@
 //! | `driver` | the one task that owns the libp2p swarm, and the tasks that carry gossip | transport, membership |
 //! | `transport` | swarm, frames, links, streams and their pool | membership (values only) |
 //! | `membership` | the pure half: adverts, processes, liveness, addresses, status, messages, measures | identity |
-//! | `config`, `identity`, `error`, `sync` | what a node is started with; faults; locks | membership |
+//! | `config`, `identity`, `error`, `sync`, `beat` | what a node is started with; faults; locks; the shared timer | membership |
 //!
 //! **The pure half decides.** It takes the time and a random generator as arguments, returns what is to be done as values,
 //! and is tested without a network or a clock. **The driver acts**: it feeds the pure half with what happens, and carries
@@ -27,6 +27,7 @@
 //!
 //! Deliberately absent: models, weights, the log, and any idea of what a payload says.
 
+mod beat;
 mod compat;
 mod config;
 mod driver;
@@ -35,6 +36,8 @@ mod error;
 pub mod fuzzing;
 mod handle;
 mod identity;
+#[doc(hidden)]
+pub mod internal;
 pub mod membership;
 mod sync;
 mod transport;

@@ -27,9 +27,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::{open_files_max, raise_open_files, run_blocking};
+use crate::base::workers::spawn_for_clients;
+use crate::base::{beat, ids};
 pub use crate::compat::in_runtime::*;
 use crate::config::{Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
@@ -359,7 +360,7 @@ async fn keep_ballast(data: PathBuf) {
     loop {
         let folder = data.clone();
         run_blocking(move || take_ballast(&folder)).await;
-        tokio::time::sleep(BALLAST_PERIOD).await;
+        beat::sleep(BALLAST_PERIOD).await;
     }
 }
 
@@ -478,7 +479,8 @@ async fn serve(
     // Only now: whoever sees /healthz answer may run a command, which needs that file.
     let generator = Arc::new(parts.generator);
     let stopping = lifecycle.stopping().clone();
-    let mut web = tokio::spawn(http::serve(api, generator, config.http.clone(), stopping.clone().cancelled_owned()));
+    let mut web =
+        spawn_for_clients(http::serve(api, generator, config.http.clone(), stopping.clone().cancelled_owned()));
     info!(api = api_url, "listening");
     started(&file);
 
@@ -490,7 +492,7 @@ async fn serve(
             () = signals.received() => lifecycle.stop(),
             conversation = control.next() => {
                 let (node, models) = (parts.commands.clone(), Some(deployments.clone()));
-                tokio::spawn(commands::converse_with(conversation, node, models, Some(training.clone())));
+                spawn_for_clients(commands::converse_with(conversation, node, models, Some(training.clone())));
             }
             Some(ended) = tasks.join_next() => {
                 let why = ended.map_or_else(|error| error.to_string(), |name| format!("the task '{name}' ended"));

@@ -4,6 +4,7 @@ pub use crate::blobs::background::{blob_changes, spare_room_bytes};
 pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::log::admission::stranded_by_leaving;
 pub use crate::log::folder::recover::Recovery;
+pub use crate::runtime::share_timer;
 pub use crate::size::Rounded;
 pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
 

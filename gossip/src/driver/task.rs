@@ -27,6 +27,7 @@ use super::connections::Connections;
 use super::dials::Dials;
 use super::neighbours::{self, NeighbourWriter};
 use super::paths::Paths;
+use crate::beat;
 use crate::config::Config;
 use crate::error::DialError;
 use crate::membership::addresses::{AddressBook, is_tcp, split_peer};
@@ -45,7 +46,9 @@ use crate::transport::probe::Answered;
 use crate::transport::swarm::{Behaviour, BehaviourEvent, Listening, connection_limits};
 use crate::transport::traversal::is_relayed;
 
-/// How often timers are looked at; the resolution of everything the pure half decides by time.
+/// How long ticks stay frequent after a connection or an address has changed.
+const UNSETTLED_FOR: Duration = Duration::from_secs(2);
+/// The resolution of everything the pure half decides by time. While nothing is due, ticks follow the [`beat`] instead.
 const TICK: Duration = Duration::from_millis(100);
 /// Frames of one member in a tick that make it busy: pulses and the log's heartbeats are fewer.
 const BUSY_FRAMES: u32 = 3;
@@ -124,6 +127,11 @@ pub(crate) struct Driver {
     /// The view is out of date; published at the next tick, or at once if `urgent`.
     dirty: bool,
     urgent: bool,
+    ticked: Instant,
+    /// There is a tick every [`TICK`] until then.
+    unsettled_until: Instant,
+    /// When a member's news may next be published without waiting for a tick.
+    news_at: Instant,
 }
 
 impl Driver {
@@ -179,6 +187,9 @@ impl Driver {
             strangers_max: config.strangers_max,
             dirty: false,
             urgent: false,
+            ticked: now,
+            unsettled_until: now,
+            news_at: now,
             swarm,
             endpoint,
             pool,
@@ -198,14 +209,16 @@ impl Driver {
     ) {
         // Also when this future is dropped with its runtime: nothing may wait on a driver that is gone.
         let _stopped = self.endpoint.stopped.clone().drop_guard();
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut beats = beat::subscribe();
         listening.early.into_iter().for_each(|event| self.on_swarm(event));
         let done = loop {
+            let due = if *beats.borrow() { self.due_before_beat() } else { Some(self.ticked + TICK) };
             tokio::select! {
                 command = commands.recv() => match command {
                     Some(Command::Dial { addresses, peer, reply }) => self.dial_requested(&addresses, peer, reply),
                     Some(Command::Doubt(peer)) => {
+                        // What came in before must not end the doubt.
+                        self.take_heard(peer);
                         // Only who is watched can be doubted.
                         self.feed_state(state::Input::Used(peer));
                         self.feed_detector(liveness::Input::Doubted(peer));
@@ -220,7 +233,14 @@ impl Driver {
                 event = self.swarm.select_next_some() => self.on_swarm(event),
                 Some(event) = neighbours.recv() => self.on_neighbour(event),
                 Some(peer) = wanted.recv() => self.reach(peer),
-                _ = tick.tick() => self.on_tick(),
+                () = tokio::time::sleep_until(due.unwrap_or(self.ticked).into()), if due.is_some() => {
+                    beats.mark_unchanged();
+                    self.on_tick();
+                }
+                Ok(()) = beats.changed(), if due.is_none() => {
+                    self.state.advance_pulse(beat::PERIOD, Instant::now());
+                    self.on_tick();
+                }
             }
             if self.urgent {
                 self.publish();
@@ -244,6 +264,28 @@ impl Driver {
         drop(self);
         if let Some(done) = done {
             let _ = done.send(()); // the caller may have gone
+        }
+    }
+
+    /// The time of the next tick, if it cannot wait for the beat.
+    fn due_before_beat(&self) -> Option<Instant> {
+        let due = if self.ticked < self.unsettled_until { self.ticked } else { self.state.due(Instant::now()) };
+        let due = self.detector.due().map_or(due, |verdict| verdict.min(due));
+        (due < self.ticked + beat::PERIOD).then(|| due.max(self.ticked + TICK))
+    }
+
+    fn unsettle(&mut self) {
+        self.unsettled_until = Instant::now() + UNSETTLED_FOR;
+    }
+
+    /// Has a member's news published: at once, or at the next tick if it is part of a burst.
+    fn on_news(&mut self) {
+        let now = Instant::now();
+        self.dirty = true;
+        if now >= self.news_at {
+            (self.urgent, self.news_at) = (true, now + TICK);
+        } else {
+            self.unsettled_until = self.unsettled_until.max(now);
         }
     }
 
@@ -373,6 +415,7 @@ impl Driver {
     }
 
     fn on_established(&mut self, peer: PeerId, id: ConnectionId, endpoint: &ConnectedPoint) {
+        self.unsettle();
         let remote = endpoint.get_remote_address().clone();
         if endpoint.is_dialer() {
             self.book.confirm(peer, &remote);
@@ -403,6 +446,7 @@ impl Driver {
     }
 
     fn on_closed(&mut self, peer: PeerId, id: ConnectionId, is_broken: bool) {
+        self.unsettle();
         self.strangers.retain(|(_, stranger)| *stranger != id);
         if is_broken && let Some(remote) = self.connections.remote(&peer, id) {
             // A dial may hang on another of its addresses. A process that ends may close its listener last.
@@ -413,9 +457,7 @@ impl Driver {
         if !self.connections.remove(&peer, id) {
             if is_broken && was_tcp && !self.connections.has_tcp(&peer) {
                 // What came in before must not end the doubt at the next tick.
-                if self.endpoint.link(&peer).is_some_and(|link| link.take_heard() > 0) {
-                    self.feed_detector(liveness::Input::Heard(peer));
-                }
+                self.take_heard(peer);
                 // When a process dies, TCP says so at once, and QUIC says nothing.
                 self.feed_detector(liveness::Input::Doubted(peer));
             }
@@ -451,9 +493,23 @@ impl Driver {
     }
 
     fn on_heard(&mut self, peer: PeerId) {
-        self.heard.insert(peer, Instant::now());
+        self.on_heard_at(peer, Instant::now());
+    }
+
+    fn on_heard_at(&mut self, peer: PeerId, at: Instant) {
+        let at = self.heard.get(&peer).map_or(at, |before| at.max(*before));
+        self.heard.insert(peer, at);
         self.dirty = true;
-        self.feed_detector(liveness::Input::Heard(peer));
+        self.feed_detector_at(liveness::Input::Heard(peer), at);
+    }
+
+    /// Counts the frames that a member has sent since the last call as a sign of life, and returns their number.
+    fn take_heard(&mut self, peer: PeerId) -> u32 {
+        let link = self.endpoint.link(&peer).filter(|_| self.members.contains(&peer));
+        let Some((frames, last)) = link.and_then(|link| link.take_heard()) else { return 0 };
+        // Silence counts from the tick after the frame, even if that tick was skipped.
+        self.on_heard_at(peer, Instant::now().min(last + TICK));
+        frames
     }
 
     fn on_identified(&mut self, peer: PeerId, id: ConnectionId, info: &identify::Info) {
@@ -565,7 +621,7 @@ impl Driver {
                 }
                 state::Output::Confirmed => self.endpoint.confirm(),
                 state::Output::Duplicate(earlier) => self.endpoint.set_duplicate(earlier.started_ms),
-                state::Output::Changed(_) => self.dirty = true,
+                state::Output::Changed(_) => self.on_news(),
                 state::Output::Left(peer) => {
                     tracing::info!(%peer, "a member said goodbye");
                     self.feed_detector(liveness::Input::Left(peer));
@@ -575,10 +631,14 @@ impl Driver {
     }
 
     fn feed_detector(&mut self, input: liveness::Input) {
+        self.feed_detector_at(input, Instant::now());
+    }
+
+    fn feed_detector_at(&mut self, input: liveness::Input, at: Instant) {
         // A dial may fail on the spot, which is news for the detector again.
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            for output in self.detector.handle(input, Instant::now(), &mut self.rng) {
+            for output in self.detector.handle(input, at, &mut self.rng) {
                 match output {
                     liveness::Output::Dial { peer, attempt } => inputs.extend(self.dial_member(peer, attempt)),
                     liveness::Output::Ask(peer) => {
@@ -610,12 +670,10 @@ impl Driver {
 
     fn on_tick(&mut self) {
         let now = Instant::now();
+        let ticks = (now - std::mem::replace(&mut self.ticked, now)).div_duration_f32(TICK).max(1.0) as u32;
         for peer in self.members.clone() {
             let Some(link) = self.endpoint.link(&peer) else { continue };
-            let frames = link.take_heard();
-            if frames > 0 {
-                self.on_heard(peer);
-            }
+            let frames = self.take_heard(peer) / ticks;
             if link.take_used() {
                 self.feed_state(state::Input::Used(peer));
             }

@@ -191,6 +191,14 @@ impl Detector {
         std::mem::take(&mut self.out)
     }
 
+    /// The earliest time at which an [`Input::Tick`] has an effect.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        let Thresholds { ask_after, down_after, .. } = self.thresholds;
+        let living = self.watched.values().filter(|watched| watched.liveness != Liveness::Down);
+        let verdicts = living.flat_map(|it| [Some(it.heard + ask_after), it.excluded.map(|since| since + down_after)]);
+        verdicts.chain(self.watched.values().map(|watched| watched.dial_at)).flatten().min()
+    }
+
     /// Notes that a new process of `peer` was heard of. The next call of [`Self::handle`] returns what follows from that.
     pub(crate) fn restarted(&mut self, peer: PeerId, now: Instant) {
         if self.watched.get_mut(&peer).and_then(|watched| watched.left.take()).is_some() {

@@ -61,6 +61,32 @@ impl Bench {
 }
 
 #[test]
+fn skipping_ticks_that_are_not_due_delays_no_question_verdict_or_dial() {
+    let run = |skips: bool| {
+        let mut bench = Bench::connected();
+        let (mut outputs, mut ticks) = (Vec::new(), 0);
+        for tick in 1..200 {
+            bench.now += 100 * MS;
+            if skips && tick % 4 != 0 && bench.detector.due().is_none_or(|due| due > bench.now) {
+                continue;
+            }
+            ticks += 1;
+            for output in bench.feed(Input::Tick) {
+                outputs.push((tick, std::mem::discriminant(&output)));
+                if matches!(output, Output::Dial { .. }) {
+                    bench.feed(Input::DialFailed { peer: bench.peer, refused: false });
+                }
+            }
+        }
+        assert_eq!(bench.detector.liveness(&bench.peer), Some(Down));
+        (outputs, ticks)
+    };
+    let (outputs, ticks) = run(true);
+    assert_eq!(outputs, run(false).0);
+    assert!(ticks < 100, "{ticks}");
+}
+
+#[test]
 fn a_lost_connection_and_two_refusals_are_death_within_a_quarter_of_a_second() {
     let mut bench = Bench::connected();
     let peer = bench.peer;

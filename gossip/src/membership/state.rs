@@ -207,6 +207,22 @@ impl State {
         std::mem::take(&mut self.out)
     }
 
+    /// When an [`Input::Tick`] is needed next for anything that others wait for.
+    pub(crate) fn due(&self, now: Instant) -> Instant {
+        let is_waiting = self.next_facts.is_some()
+            || self.publisher.is_waiting(now)
+            || self.to_outrank.is_some_and(|remembered| remembered > self.own.incarnation)
+            || !matches!(self.inquiry, Inquiry::Confirmed);
+        if is_waiting { now } else { self.watch.due(now).map_or(self.pulse_at, |at| at.min(self.pulse_at)) }
+    }
+
+    /// Makes the next pulse due now if it would be due `within` this time.
+    pub(crate) fn advance_pulse(&mut self, within: Duration, now: Instant) {
+        if self.pulse_at <= now + within {
+            self.pulse_at = now;
+        }
+    }
+
     fn publish_status(&mut self, input: status::Input, now: Instant) {
         if let Some(value) = self.publisher.handle(input, now) {
             self.say(value, now);

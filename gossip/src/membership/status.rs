@@ -90,6 +90,11 @@ impl Publisher {
         Some(current)
     }
 
+    /// Whether a status is waiting for the gap to pass.
+    pub(crate) fn is_waiting(&self, now: Instant) -> bool {
+        self.current.is_some_and(|current| self.due(current, now + self.policy.gap))
+    }
+
     fn due(&self, current: Status, now: Instant) -> bool {
         let Some((sent, at)) = self.sent else { return true };
         let quiet = now.saturating_duration_since(at);

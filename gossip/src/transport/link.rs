@@ -5,7 +5,7 @@
 //! of each protocol a peer has at most [`STREAMS_PER_PEER_MAX`] streams open to us.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -24,8 +24,8 @@ pub(crate) const STREAMS_PER_PEER_MAX: usize = 64;
 pub(crate) struct Link {
     /// Cancelled when the link is cut.
     pub cut: CancellationToken,
-    /// Frames that came in since the driver looked.
-    heard: AtomicU32,
+    /// Frames that came in since the driver looked, and when the last one did.
+    heard: Mutex<Option<(u32, Instant)>>,
     /// Whether anything but gossip was sent or came in since then.
     used: AtomicBool,
     /// With the time of the last sample.
@@ -44,7 +44,9 @@ pub(crate) struct Place {
 impl Link {
     /// A frame with this payload came in, and its body took this long.
     pub fn received(&self, payload_bytes: usize, took: Duration) {
-        self.heard.fetch_add(1, Ordering::Relaxed);
+        let mut heard = lock(&self.heard);
+        *heard = Some((heard.map_or(1, |(frames, _)| frames.saturating_add(1)), Instant::now()));
+        drop(heard);
         if payload_bytes >= TRANSFER_BYTES_MIN {
             let (throughput, measured) = &mut *lock(&self.inbound);
             throughput.add(payload_bytes, took);
@@ -62,9 +64,9 @@ impl Link {
         self.used.swap(false, Ordering::Relaxed)
     }
 
-    /// How many frames came in since the last call.
-    pub fn take_heard(&self) -> u32 {
-        self.heard.swap(0, Ordering::Relaxed)
+    /// How many frames came in since the last call, and when the last one did.
+    pub fn take_heard(&self) -> Option<(u32, Instant)> {
+        lock(&self.heard).take()
     }
 
     /// Bytes a second of large frames, and when the last one came in.

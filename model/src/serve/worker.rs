@@ -103,7 +103,7 @@ pub(super) fn start_with(
 
 /// Starts a thread that fails the engine if one step of its compute thread takes longer than `limit`. It ends with the engine.
 fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
-    let tick = (limit / 8).min(Duration::from_secs(1));
+    let tick = (limit / 8).min(Duration::from_secs(10));
     let watch = move || {
         loop {
             thread::sleep(tick);

@@ -1,7 +1,9 @@
 //! What every other module may use: id conversions, the operating system, metrics and shutdown.
 
+pub(crate) mod beat;
 pub mod ids;
 pub mod lifecycle;
 pub(crate) mod training;
+pub(crate) mod workers;
 
 pub use coel_base::{metrics, system};

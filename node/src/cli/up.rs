@@ -15,6 +15,7 @@ use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::provision::{self, WantedModel};
 use super::{Failure, interruptible};
+use crate::base::workers;
 use crate::config::spelling::unquote;
 use crate::config::{DataArgs, FILE_NAME, Flags, Limits, Settings, Size, StartArgs, Startup};
 use crate::control::{ControlError, NodeFile, Scope};
@@ -148,12 +149,7 @@ pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: Start
 
 /// Runs a command that may start a node.
 pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    // The compute thread does the work; these threads only move bytes.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let outcome = runtime.block_on(command);
-    // Blocking file work that is still running must not hold up the end.
-    runtime.shutdown_timeout(Duration::from_secs(2));
-    outcome
+    workers::block_on(command)?
 }
 
 /// Whether another process runs a node on `data`, to which `flags` then do not apply. Waits for one that is starting.

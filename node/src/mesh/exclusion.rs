@@ -11,7 +11,6 @@ use std::time::Duration;
 use coel_store::{Member, NodeId};
 use futures::future::join_all;
 use rand::seq::IteratorRandom;
-use tokio::time::sleep;
 use tracing::warn;
 
 use super::admission::handshake::Exclusion;
@@ -19,6 +18,7 @@ use super::admission::protocol::{Membership, ask_membership, why_excluded};
 use super::members::REMOVED;
 use super::raft_network::PROTOCOL;
 use super::{MeshView, orphan};
+use crate::base::beat::sleep;
 use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
 pub use crate::compat::tasks::follow_exclusion as follow;

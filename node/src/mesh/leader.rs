@@ -3,16 +3,20 @@
 //! No decision is made here. A look at the mesh follows every change, and on the leader also passes at regular intervals, since the
 //! consensus group changes without telling. A node runs one state machine for the members, and one for each loaded model.
 
+mod rest;
+
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_placement::internal::{plan_members, plan_model};
 use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::sleep_until;
 use tracing::{info, warn};
 
+use self::rest::Rest;
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
+use crate::base::beat;
 use crate::base::system::run_blocking;
 pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
@@ -20,7 +24,7 @@ use crate::config::Size;
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 
-/// Time between two looks: at least this, and on the leader no more.
+/// The longest time between two looks on the leader.
 const PERIOD: Duration = Duration::from_millis(500);
 /// The least time between two looks while requests may be waiting for a load. Changes come in bursts.
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
@@ -45,6 +49,7 @@ pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderRepo
 async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
     let (mut state, mut own, mut direct) = (view.watch_mesh(), view.offer().subscribe(), view.heard().offer_changes());
+    let mut rest = Rest::default();
     loop {
         state.mark_unchanged();
         own.mark_unchanged();
@@ -54,7 +59,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         let mut decisions = Decisions::default();
         if duties == Duties::Members {
             decisions.effects = plan_members(&mut leader, &facts, Instant::now());
-        } else {
+        } else if rest.is_over(&facts, Instant::now()) {
             // A plan for a large model takes a moment.
             (leader, decisions) = run_blocking(move || {
                 let decisions = plan_model(&mut leader, &facts, Instant::now());
@@ -62,6 +67,9 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
             })
             .await;
             decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
+            if decisions != Decisions::default() {
+                rest = Rest::default();
+            }
         }
         if let Some(update) = decisions.update.filter(|_| !view.is_placement_held()) {
             change_stages(view, update, &decisions.moves).await;
@@ -69,8 +77,8 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         for effect in decisions.effects {
             carry_out(view, effect, &decisions.moves, report).await;
         }
+        let looked = Instant::now();
         let news = async {
-            sleep(LOAD_PAUSE).await;
             tokio::select! {
                 changed = state.changed() => changed,
                 changed = own.changed() => changed,
@@ -78,8 +86,8 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
             }
         };
         tokio::select! {
-            () = sleep(PERIOD) => {}
-            Ok(()) = news, if leads && duties == Duties::Placement => {}
+            () = beat::sleep(PERIOD) => {}
+            Ok(()) = news, if leads && duties == Duties::Placement => sleep_until((looked + LOAD_PAUSE).into()).await,
         }
         if !leads && !changes.changed().await {
             return;

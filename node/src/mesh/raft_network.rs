@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
+use crate::base::beat;
 use crate::base::ids;
 
 /// Raft's calls carry log entries and snapshots, both bounded by the store.
@@ -57,6 +58,9 @@ pub async fn serve(mut incoming: Incoming, log: Log) {
             let _place = place;
             while let Ok(Some(frame)) = stream.recv().await {
                 let answer = log.handle(ids::peer_key(peer), frame.payload.to_vec()).await;
+                if *log.leader().borrow() != Some(log.node_id()) {
+                    beat::follow();
+                }
                 let frame = Frame { header: Bytes::new(), payload: answer.into() };
                 if let Err(error) = stream.send(&frame).await {
                     debug!(%peer, %error, "raft stream ended");

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::nn::rounding::WireMode;
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
-use tokio::time::sleep;
 
 use super::{MeshView, questions};
+use crate::base::beat::sleep;
 use crate::base::ids;
 pub use crate::compat::tasks::serve_reports as serve;
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};

@@ -12,11 +12,11 @@ use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::engine::Engine;
 use coel_placement::internal::{routing_base, routing_update};
 use coel_store::{ModelId, NodeId, cbor};
-use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::reports::{OwnMeasurements, OwnTraffic};
 use super::{MeshView, questions};
+use crate::base::beat::sleep;
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow};
@@ -28,6 +28,8 @@ pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/routing/1", BYTES_MAX
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How often a node checks whether it has anything to send or to decide.
 const PERIOD: Duration = Duration::from_secs(2);
+/// How often the leader judges windows that have not changed.
+const RECHECK: Duration = Duration::from_secs(30);
 
 /// Keeps the windows of peers with the model that they name, until the swarm stops. Followers accept them too: the sender may
 /// learn of an election before the winner does.
@@ -99,6 +101,7 @@ async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Opt
 /// Proposes what the tracker decides, while this node leads.
 async fn commit(own: &OwnMeasurements) {
     let (view, mut tracker) = (&own.view, RoutingTracker::default());
+    let mut judged = None;
     loop {
         sleep(PERIOD).await;
         let state = view.mesh();
@@ -110,6 +113,11 @@ async fn commit(own: &OwnMeasurements) {
             continue;
         }
         windows.push(Arc::new(window(own)));
+        let inputs = (state.revision, windows.clone());
+        if judged.as_ref().is_some_and(|(before, at): &(_, Instant)| *before == inputs && at.elapsed() < RECHECK) {
+            continue;
+        }
+        judged = Some((inputs, Instant::now()));
         let facts = view.plan_facts();
         let update;
         (tracker, update) = run_blocking(move || {
@@ -119,6 +127,7 @@ async fn commit(own: &OwnMeasurements) {
         })
         .await;
         let Some(update) = update else { continue };
+        judged = None;
         let name = update.name();
         match view.update(update).await {
             Ok(()) => info!(update = name, "committed live routing counts"),

@@ -10,9 +10,10 @@ use tracing::info;
 
 use super::estimate::{Estimator, Headroom, SAMPLE_PERIOD, reserve_bytes};
 use super::imposed::ImposedLoad;
-use super::readings::{Gpu, Readings, Usage};
+use super::readings::{Gpu, Memory, Readings, Usage};
 use super::sensor::Sensor;
 use super::shares::part_of;
+use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::base::training::TrainingLoad;
 use crate::config::{Limits, Size};
@@ -21,6 +22,9 @@ use crate::placement::{Allowance, Governor};
 
 /// How long training gets to free its memory before serving has to give up any.
 const EVICTION_TIME: Duration = Duration::from_secs(1);
+
+/// How often an idle node asks its GPUs for their free memory. A driver may block, so that takes another thread.
+const IDLE_GPU_PERIOD: Duration = Duration::from_secs(3);
 
 /// What perception needs of its node.
 pub(crate) struct PerceptionHandles {
@@ -35,21 +39,32 @@ pub(crate) struct PerceptionHandles {
 }
 
 enum Source {
-    Measured(Box<Sensor>, Estimator),
+    /// With the latest reading of each GPU.
+    Measured(Box<Sensor>, Estimator, Vec<Option<Memory>>),
     Imposed(ImposedLoad),
 }
 
 impl Source {
-    fn sample(&mut self, mut usage: Usage, gpus: &[(Device, Usage)], training: &TrainingLoad) -> Headroom {
+    fn sample(
+        &mut self,
+        mut usage: Usage,
+        gpus: &[(Device, Usage)],
+        training: &TrainingLoad,
+        asks_gpus: bool,
+    ) -> Headroom {
         match self {
-            Self::Measured(sensor, estimator) => {
+            Self::Measured(sensor, estimator, memories) => {
                 let commands_bytes = sensor.count_as_own(training.processes());
-                let (readings, memories) = sensor.read(&gpus.iter().map(|(device, _)| *device).collect::<Vec<_>>());
+                let asked: Vec<_> = gpus.iter().filter(|_| asks_gpus).map(|(device, _)| *device).collect();
+                let (readings, answers) = sensor.read(&asked);
+                if asks_gpus {
+                    *memories = answers;
+                }
                 training.set_spare_bytes(spare_bytes(&readings, usage.host_bytes));
                 // Training gives way under pressure, so serving could use its memory.
                 let (host_bytes, gpu_bytes) = training.reserved_bytes();
                 usage.host_bytes = usage.host_bytes.saturating_add(host_bytes).saturating_add(commands_bytes);
-                let each = gpus.iter().zip(memories).map(|((_, usage), memory)| Gpu {
+                let each = gpus.iter().zip(memories.iter().copied()).map(|((_, usage), memory)| Gpu {
                     memory,
                     budget_bytes: usage.gpu_budget_bytes,
                     bytes: usage.gpu_bytes.saturating_add(gpu_bytes),
@@ -71,17 +86,25 @@ fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
 /// Runs until the task is dropped.
 pub(crate) async fn run(handles: PerceptionHandles) {
     let PerceptionHandles { data, limits, sheds, gossip, deployments, training } = handles;
-    let measured = || Source::Measured(Box::default(), Estimator::default());
+    let measured = || Source::Measured(Box::default(), Estimator::default(), Vec::new());
     let mut source = ImposedLoad::from_env(&data).map_or_else(measured, Source::Imposed);
     let mut governor = Governor::default();
     let cpu_threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let (mut is_idle, mut asked, mut asked_at) = (false, Vec::new(), Instant::now());
     loop {
         let models = deployments.all();
         let Survey { usage, gpus, budgets } = survey(limits, &models, cpu_threads);
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
-        let load = training.clone();
+        let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();
         let headroom;
-        (headroom, source) = run_blocking(move || (source.sample(usage, &gpus, &load), source)).await;
+        if is_idle && on_gpus == asked && (gpus.is_empty() || asked_at.elapsed() < IDLE_GPU_PERIOD) {
+            // This reads only the kernel's counters.
+            headroom = source.sample(usage, &gpus, &training, false);
+        } else {
+            let load = training.clone();
+            (headroom, source) = run_blocking(move || (source.sample(usage, &gpus, &load, true), source)).await;
+            (asked, asked_at) = (on_gpus, Instant::now());
+        }
         let Headroom { status, critical } = headroom;
         if critical && training.evict() {
             tokio::time::sleep(EVICTION_TIME).await;
@@ -100,8 +123,16 @@ pub(crate) async fn run(handles: PerceptionHandles) {
                 model.offer.set_allowance(part_of(allowance, budget_bytes, all_bytes));
             }
         }
-        tokio::time::sleep(SAMPLE_PERIOD).await;
+        is_idle = !critical && training.reserved_bytes() == (0, 0) && !models.iter().any(is_computing);
+        let sampled = Instant::now();
+        while sampled.elapsed() < SAMPLE_PERIOD {
+            if is_idle { beat::sleep(SAMPLE_PERIOD).await } else { tokio::time::sleep(SAMPLE_PERIOD).await }
+        }
     }
+}
+
+fn is_computing(model: &Deployment) -> bool {
+    model.loaded.in_use().iter().any(|(_, engine)| engine.as_ref().is_some_and(Engine::is_busy))
 }
 
 /// The budgets and ledgers of all models.

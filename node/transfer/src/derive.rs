@@ -112,8 +112,11 @@ impl Deriver {
 
 fn answer(blobs: &Blobs, asked: &Receiver<Question>) {
     let mut workshop = Workshop::default();
+    let mut kept = Duration::MAX;
     loop {
-        match asked.recv_timeout(KEPT) {
+        let received = asked.recv_timeout(kept);
+        kept = if received.is_ok() { KEPT } else { Duration::MAX };
+        match received {
             // Who has hung up meanwhile needs no answer.
             Ok(question) if question.reply.is_closed() => {}
             Ok(Question { wanted, chunk, reply }) => {

@@ -11,6 +11,7 @@ use simulation::Simulation;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::OnceLock;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -51,6 +52,29 @@ pub(crate) fn sleep_until(deadline: Instant) -> Sleep {
     }
 }
 
+type SharedSleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+
+static SHARED_TIMER: OnceLock<fn(Duration) -> SharedSleep> = OnceLock::new();
+
+/// Moves the periodic work of this process's logs to a timer that other tasks share. It must fire once per tick of openraft, which is
+/// 1.5 heartbeat intervals. `sleep` ends at the last firing within its duration, or else at the next.
+pub fn share_timer(sleep: fn(Duration) -> SharedSleep) {
+    SHARED_TIMER.get_or_init(|| sleep);
+}
+
+/// Ends near `deadline` on the [shared timer](share_timer), or at `deadline` if there is none.
+pub(crate) fn sleep_near(deadline: Instant) -> Sleep {
+    match SHARED_TIMER.get().filter(|_| Simulation::current().is_none()) {
+        Some(sleep) => Sleep::Shared(sleep(deadline.saturating_duration_since(now()))),
+        None => sleep_until(deadline),
+    }
+}
+
+/// Like [`timeout`], with the precision of [`sleep_near`].
+pub(crate) fn timeout_near<F: Future>(duration: Duration, future: F) -> Timeout<F> {
+    Timeout { future: Box::pin(future), sleep: sleep_near(now() + duration) }
+}
+
 /// Waits for `future`, but not beyond `deadline`.
 pub(crate) fn timeout_at<F: Future>(deadline: Instant, future: F) -> Timeout<F> {
     Timeout { future: Box::pin(future), sleep: sleep_until(deadline) }
@@ -88,6 +112,7 @@ impl RngCore for Generator {
 /// The future of [`sleep_until`].
 pub enum Sleep {
     Tokio(Pin<Box<tokio::time::Sleep>>),
+    Shared(SharedSleep),
     Simulated(simulation::Sleep),
 }
 
@@ -97,6 +122,7 @@ impl Future for Sleep {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         match &mut *self {
             Self::Tokio(sleep) => sleep.poll_unpin(context),
+            Self::Shared(sleep) => sleep.poll_unpin(context),
             Self::Simulated(sleep) => sleep.poll_unpin(context),
         }
     }

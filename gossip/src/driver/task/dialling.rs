@@ -40,6 +40,7 @@ impl Driver {
 
     /// This node or a peer has lost an address, and with it perhaps their connections. The system would notice that only after minutes.
     pub(super) fn on_moved(&mut self, peer: PeerId, lost: &Multiaddr) {
+        self.unsettle();
         for connection in self.connections.moved(&peer, &self.paths.ending_at(&peer, lost), Instant::now()) {
             self.swarm.behaviour_mut().probe.ask(peer, connection);
         }

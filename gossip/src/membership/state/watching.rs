@@ -76,6 +76,11 @@ impl Watch {
         self.choose_at = Some(self.choose_at.map_or(at, |planned| planned.min(at)));
     }
 
+    /// When neighbours are to be chosen again, or a rumour refuted.
+    pub fn due(&self, now: Instant) -> Option<Instant> {
+        if self.to_refute.is_some() { Some(now) } else { self.choose_at }
+    }
+
     /// Whether this member gets the news.
     pub fn is_told(&self, peer: &PeerId) -> bool {
         self.beside.contains(peer) || self.followers.contains_key(peer)

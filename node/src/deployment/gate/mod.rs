@@ -12,6 +12,7 @@ use tracing::{info, warn};
 use self::samples::Samples;
 use super::experts::caller::Caller;
 use super::hosting::Loaded;
+use crate::base::beat;
 use crate::base::metrics::Metrics;
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -74,7 +75,7 @@ impl OwnGate {
         let Some(shared) = self.0 else { return };
         let mut fitted: Option<ExpertCosts> = None;
         loop {
-            sleep(PERIOD).await;
+            beat::sleep(PERIOD).await;
             let due = loaded.whole().and_then(|model| {
                 let costs = caller.expert_costs(&loaded, model.engine.spec())?;
                 let samples = shared.state().samples.take_if_due(fitted.as_ref(), &costs)?;

@@ -15,10 +15,11 @@ use coel_model::offload::trained::{PredictorError, PredictorMode};
 use coel_model::serve::engine::Engine;
 use coel_model::tools::predictor::FILE_NAME;
 use coel_store::ModelId;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::Loaded;
+use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
 
@@ -128,7 +129,7 @@ pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, v
                 }
             }
         }
-        if let Ok(Err(_)) = timeout(POLL_PERIOD, models.changed()).await {
+        if let Some(Err(_)) = beat::timeout(POLL_PERIOD, models.changed()).await {
             return;
         }
     }

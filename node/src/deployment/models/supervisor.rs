@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::Deployments;
+use crate::base::beat;
 use crate::deployment::Deployment;
 use crate::placement::Duty;
 
@@ -157,12 +158,16 @@ async fn follow_readiness(deployment: &Deployment) -> Infallible {
         let _ = state.wait_for(|state| state.admission.is_hosting()).await;
         let is_ready = admitter.check_ready();
         let news = async {
-            sleep(if is_ready { CHECK_READY } else { CHECK_LOADING }).await;
+            if is_ready {
+                beat::sleep(CHECK_READY).await
+            } else {
+                sleep(CHECK_LOADING).await
+            }
             tokio::select! {
                 true = mesh.changed() => {}
                 _ = engines.changed() => {}
                 _ = experts.changed() => {}
-                () = sleep(CHECK_MAX) => {}
+                () = beat::sleep(CHECK_MAX) => {}
             }
         };
         tokio::select! {

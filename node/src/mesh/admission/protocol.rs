@@ -32,6 +32,8 @@ const REASON_DEADLINE: Duration = Duration::from_secs(3);
 /// How long a newcomer tries to be heard by a member that has no time for it, and how long it waits between two tries, on average.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
+/// Members keep the connection of their admission. Over TCP it reports a killed process at once, and its acknowledgements wake nobody.
+const TCP_HEAD_START: Duration = Duration::from_millis(500);
 
 /// Of strangers that are refused, one is told of in so long: whoever knocks all day must not fill the disk.
 const WARNS_EVERY: Duration = Duration::from_secs(1);
@@ -236,6 +238,12 @@ async fn ask_member(
     if addresses.is_empty() {
         asked.clear();
         addresses = all;
+    }
+    let tcp: Vec<_> =
+        addresses.iter().filter(|address| address.protocol_stack().any(|it| it == "tcp")).cloned().collect();
+    if (1..addresses.len()).contains(&tcp.len()) {
+        // The next dial uses this connection, or reports why there is none.
+        let _ = gossip.dial(tcp, None, TCP_HEAD_START).await;
     }
     let host = match gossip.dial(addresses, None, WELCOME_DEADLINE).await {
         Ok(host) => host,

@@ -23,6 +23,7 @@ use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
 
 pub use self::compat::follow;
+use crate::base::beat;
 use crate::base::ids;
 use crate::deployment::Deployments;
 use crate::mesh::{MeshView, now_ms};
@@ -76,8 +77,10 @@ impl Dashboard {
 
     /// Waits until the next update is due.
     async fn pause(&self) {
+        let has_viewers = is_watched(&self.0.overview) || self.picked().values().any(is_watched);
         tokio::select! {
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(PERIOD), if has_viewers => {}
+            () = beat::sleep(PERIOD), if !has_viewers => {}
             () = self.0.opened.notified() => {}
         }
     }

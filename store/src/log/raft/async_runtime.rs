@@ -14,6 +14,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+/// A sleep this long is the pause between calls to an unreachable member, which may be off for days.
+const BACKOFF_MIN: Duration = Duration::from_millis(400);
+
 thread_local! {
     /// Set during a poll by [`without_timeout`], and read by the enclosing [`Timeout`] before that poll returns.
     static EXEMPT: Cell<bool> = const { Cell::new(false) };
@@ -121,19 +124,21 @@ impl AsyncRuntime for LogRuntime {
     }
 
     fn sleep(duration: Duration) -> Sleep {
-        runtime::sleep_until(runtime::now() + duration)
+        let deadline = runtime::now() + duration;
+        if duration >= BACKOFF_MIN { runtime::sleep_near(deadline) } else { runtime::sleep_until(deadline) }
     }
 
     fn sleep_until(deadline: Instant) -> Sleep {
-        runtime::sleep_until(deadline.0)
+        // Only openraft's tick calls this.
+        runtime::sleep_near(deadline.0)
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
-        Timeout { future: Box::pin(future), sleep: Self::sleep(duration) }
+        Self::timeout_at(Instant(runtime::now() + duration), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {
-        Timeout { future: Box::pin(future), sleep: Self::sleep_until(deadline) }
+        Timeout { future: Box::pin(future), sleep: runtime::sleep_until(deadline.0) }
     }
 
     fn is_panic(error: &JoinError) -> bool {

@@ -11,7 +11,7 @@ use super::types::{Metrics, Vote};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::rollback::standing::Durable;
 use crate::log::timing::Timing;
-use crate::runtime::{self, timeout};
+use crate::runtime::{self, timeout, timeout_near};
 use crate::sync::lock;
 use openraft::ServerState;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -33,7 +33,7 @@ impl Heartbeats {
     pub async fn run(self, mut metrics: watch::Receiver<Metrics>) {
         while metrics.wait_for(leads).await.is_ok() {
             let before = *lock(&self.durable);
-            let is_writing = match timeout(self.timing.heartbeat(), metrics.changed()).await {
+            let is_writing = match timeout_near(self.timing.heartbeat(), metrics.changed()).await {
                 Ok(Ok(())) => false,
                 Ok(Err(_)) => return,
                 Err(_) if *lock(&self.durable) != before => true,

@@ -14,6 +14,7 @@ use tracing::{debug, info, warn};
 
 use super::storage::{blobs_of, stored_manifest};
 use super::{Adapters, Registry};
+use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::deployment::hosting::HostingHandles;
 
@@ -39,7 +40,7 @@ impl Adapters {
         self.manifests().extend(stored);
         let clean = async {
             loop {
-                sleep(PERIOD).await;
+                beat::sleep(PERIOD).await;
                 if let Ok(registry) = self.registry() {
                     registry.unload_idle();
                     registry.delete_removed().await;
@@ -56,7 +57,7 @@ impl Adapters {
         let (mut pause, mut logged) = (PERIOD, None);
         loop {
             let Ok(registry) = self.registry() else {
-                sleep(PERIOD).await;
+                beat::sleep(PERIOD).await;
                 continue;
             };
             let (mut changes, before) = (registry.node.view.watch_mesh(), registry.catalog());
@@ -64,7 +65,7 @@ impl Adapters {
             if let Some(error) = fault.as_ref().filter(|_| fault != logged) {
                 warn!(error, "cannot copy an adapter to this node; retrying");
             }
-            let next = sleep(if fault.is_some() { pause } else { RECHECK });
+            let next = beat::sleep(if fault.is_some() { pause } else { RECHECK });
             (pause, logged) = (if fault.is_some() { RECHECK.min(2 * pause) } else { PERIOD }, fault);
             let model = registry.meta.id;
             let changed = async { changes.wait_for(|now| now.deployment(model).adapters != before).await.is_ok() };

@@ -17,6 +17,7 @@ use tracing::{Instrument, info_span};
 use super::broker::Lease;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, HostingHandles, Settings};
+use crate::base::beat;
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
 
@@ -116,7 +117,7 @@ impl Driver {
                     Ok(()) = allowance.changed() => {}
                     Ok(()) = adapters.changed() => {}
                     Ok(()) = leases.changed() => {}
-                    () = sleep(OBSERVE_PERIOD) => {}
+                    () = beat::sleep(OBSERVE_PERIOD) => {}
                 }
                 if machine.observe(self.surroundings(log_changes), Instant::now()) {
                     self.interrupt.send_replace(true);

@@ -1,0 +1,3 @@
+//! Items that are public only for coel's other crates. They may change in any release.
+
+pub use crate::beat::{PERIOD, Source, sleep, timeout};

@@ -1,0 +1,44 @@
+//! The async threads of a node: one for the mesh, and two for clients' requests and commands.
+//!
+//! Workers of one tokio runtime wake each other whenever two tasks are ready, so the tasks that run on an idle node have a runtime
+//! with a single worker. This also keeps tokenizing and sampling from delaying heartbeats.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::TryFutureExt;
+use tokio::runtime::{Builder, Handle};
+use tokio::task::JoinHandle;
+
+use super::beat;
+
+/// How long blocking work that is still running may hold up the end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn for_clients() -> MutexGuard<'static, Option<Handle>> {
+    static RUNTIME: Mutex<Option<Handle>> = Mutex::new(None);
+    RUNTIME.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs `command` in the mesh's runtime.
+pub(crate) fn block_on<T>(command: impl Future<Output = T>) -> std::io::Result<T> {
+    let start = |name: &str, workers| {
+        Builder::new_multi_thread().thread_name(name).worker_threads(workers).enable_all().build()
+    };
+    let (mesh, clients) = (start("coel-mesh", 1)?, start("coel-clients", 2)?);
+    *for_clients() = Some(clients.handle().clone());
+    mesh.spawn(
+        beat::run().inspect_err(|error| tracing::warn!(%error, "no shared timer; the node will wake more often")),
+    );
+    let outcome = mesh.block_on(command);
+    *for_clients() = None;
+    let ended = Instant::now();
+    clients.shutdown_timeout(SHUTDOWN_TIMEOUT / 2);
+    mesh.shutdown_timeout(SHUTDOWN_TIMEOUT.saturating_sub(ended.elapsed()));
+    Ok(outcome)
+}
+
+/// Spawns a task that serves clients. Outside of [`block_on`], it runs on the current runtime.
+pub(crate) fn spawn_for_clients<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    for_clients().clone().unwrap_or_else(Handle::current).spawn(task)
+}

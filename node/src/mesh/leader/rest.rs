@@ -1,0 +1,69 @@
+//! Spaces out the runs of a planner whose facts do not change, since each run wakes another thread. Pure.
+//!
+//! The planner's timers start at a change, so a pause in proportion to the time since then delays each by a bounded fraction.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_placement::internal::PlanFacts;
+
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct Rest(Option<Planned>);
+
+struct Planned {
+    facts: PlanFacts,
+    first: Instant,
+    last: Instant,
+}
+
+impl Rest {
+    /// Whether to run the planner now.
+    pub fn is_over(&mut self, facts: &PlanFacts, now: Instant) -> bool {
+        let Some(Planned { first, last, .. }) = self.0.as_mut().filter(|it| are_alike(&it.facts, facts)) else {
+            self.0 = Some(Planned { facts: facts.clone(), first: now, last: now });
+            return true;
+        };
+        // Requests may be waiting for an absent member to be replaced.
+        let fraction = if facts.down().is_empty() { 4 } else { 16 };
+        let is_over = now - *last >= PAUSE_MAX.min((*last - *first) / fraction);
+        if is_over {
+            *last = now;
+        }
+        is_over
+    }
+}
+
+/// Whether they differ at most in the values of measurements, which always drift.
+fn are_alike(one: &PlanFacts, other: &PlanFacts) -> bool {
+    Arc::ptr_eq(&one.state, &other.state)
+        && (one.leader, &one.members, one.model.is_some()) == (other.leader, &other.members, other.model.is_some())
+        && (&one.incompatible, &one.stopped, &one.allowances)
+            == (&other.incompatible, &other.stopped, &other.allowances)
+        && (&one.trunk_accepts, &one.stage_offers) == (&other.trunk_accepts, &other.stage_offers)
+        && one.reports.keys().eq(other.reports.keys())
+        && one.reports.values().zip(other.reports.values()).all(|(before, report)| !report.is_news_after(before))
+        && one.round_trips_us.keys().eq(other.round_trips_us.keys())
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn unchanged_facts_are_planned_ever_more_rarely_and_a_change_at_once() {
+        let (mut rest, mut facts, start) = (Rest::default(), PlanFacts::default(), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        let runs: Vec<u64> = (0..600).filter(|second| rest.is_over(&facts, at(*second))).collect();
+        assert!(runs.len() < 40, "{runs:?}");
+        assert!(runs.windows(2).all(|pair| pair[1] - pair[0] <= (pair[0] / 4 + 1).min(30)), "{runs:?}");
+        let last = at(*runs.last().unwrap());
+        facts.compute.insert(NodeId(2), 200);
+        assert!(!rest.is_over(&facts, last));
+        facts.stopped.insert(NodeId(2));
+        assert!(rest.is_over(&facts, last));
+    }
+}
