@@ -1,6 +1,9 @@
 //! System calls: priority of a thread, memory of the machine and of this process.
 
 mod cgroup;
+mod cores;
+pub(crate) mod guest;
+mod throttle;
 
 /// Added to the nice value of a thread that is to yield to others.
 #[cfg(target_os = "linux")]

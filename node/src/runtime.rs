@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{Access, Handle, Identity, PeerId, StartError};
+use coel_model::internal::set_cpu_use;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
@@ -32,7 +33,7 @@ use crate::base::system::{open_files_max, raise_open_files, run_blocking};
 use crate::base::workers::spawn_for_clients;
 use crate::base::{beat, ids};
 pub use crate::compat::in_runtime::*;
-use crate::config::{Limits, NodeConfig, Size};
+use crate::config::{Limits, NodeConfig, Priority, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
@@ -183,6 +184,7 @@ pub(crate) async fn run_until(
     // Left by a node that was killed, or copied with the folder.
     NodeFile::remove(&data);
     raise_open_files();
+    set_cpu_use(config.threads, config.priority == Priority::Low);
     drop_ballast(&data);
     let (request, devices) = (Request::of(&config), config.devices().to_vec());
     let devices = match config.store_only {

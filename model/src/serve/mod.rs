@@ -48,6 +48,7 @@ mod state;
 mod state_pool;
 mod watchdog;
 mod worker;
+mod yielding;
 
 pub use coel_common::{ledger, routed, slots};
 

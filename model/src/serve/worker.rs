@@ -41,6 +41,7 @@ use super::{
     remote_calls::RemoteCalls,
     state::EngineState,
     watchdog::{give_up, in_ticks, panic_message},
+    yielding::Yielding,
 };
 use crate::system::lower_priority;
 
@@ -73,13 +74,14 @@ pub(super) fn start_with(
     let (ready, started) = sync_mpsc::channel();
     let run = move || {
         // A stand-in waits, and has to wake up in time.
-        if state.options.low_priority && !matches!(device, Device::Emulated { .. }) {
+        let yielding = (state.options.low_priority && !matches!(device, Device::Emulated { .. })).then(|| {
             lower_priority();
-        }
+            Yielding::new(device, &state)
+        });
         let _ended = EndedOnDrop(state.clone());
         // A core that has slept computes more slowly for a while. A node with low priority leaves it to others all the same.
         let may_poll = device == Device::Cpu && !state.options.low_priority;
-        if run(open, state.clone(), queue, ready, may_poll) {
+        if run(open, state.clone(), queue, ready, may_poll, yielding) {
             retire_this_thread(device);
             // Without a shutdown the process may be exiting, and must not call the driver.
             if let Some(gpu) = device.gpu().filter(|_| state.is_shut_down()) {
@@ -127,6 +129,7 @@ fn run(
     mut queue: mpsc::Receiver<Job>,
     ready: sync_mpsc::Sender<Result<String, EngineError>>,
     may_poll: bool,
+    mut yielding: Option<Yielding>,
 ) -> bool {
     // A device backend may panic where a driver is broken: that is a device that does not start, no more.
     let first = catch_unwind(AssertUnwindSafe(|| {
@@ -144,7 +147,11 @@ fn run(
     let _fault = FaultOnPanic(state.clone());
     let mut worker = Worker::new(kernels, state);
     let mut job = None;
-    while let Some(turn) = worker.guarded(job.take(), &mut queue, &Instant::now) {
+    loop {
+        if let Some(yielding) = &mut yielding {
+            yielding.give_way(&mut worker.executor);
+        }
+        let Some(turn) = worker.guarded(job.take(), &mut queue, &Instant::now) else { break };
         let Turn::Wait(until) = turn else { continue };
         let Worker { batches, executor, remote_calls, .. } = &mut worker;
         executor.state().watchdog.rest();

@@ -38,7 +38,10 @@ use crate::{
         sums::ExpertSums,
         trunk::{Trunk, expert_weights_with_spec},
     },
-    system::lower_priority,
+    system::{
+        guest::{compute_threads, give_way},
+        lower_priority,
+    },
 };
 
 /// What was found.
@@ -161,6 +164,7 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
     std::thread::scope(|scope| {
         let run = || {
             lower_priority();
+            let threads = if threads == 0 { compute_threads() } else { threads };
             work(&mut CpuKernels::new(Isa::best(), threads))
         };
         scope.spawn(run).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -251,7 +255,9 @@ fn measure(
             places.entry(expert).or_default().extend(pairs.into_iter().map(|pair| (batch, pair)));
         }
     }
+    let threads = compute_threads();
     for (index, places) in places {
+        give_way(threads, || true);
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
         let counted = places.partition_point(|(batch, _)| *batch < surveyed);

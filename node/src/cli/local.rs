@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
+use coel_model::internal::threads_or_default;
 use coel_model::internal::with_chat_format;
 use coel_model::kernels::is_batch_invariant;
 use coel_model::kernels::kv::KvPrecision;
@@ -66,7 +67,7 @@ pub struct LocalArgs {
     /// Precision of the KV cache: `f32`, `f16` or `q8` [default: f16; f32 for `eval`].
     #[arg(long, value_name = "PRECISION")]
     kv: Option<KvPrecision>,
-    /// Compute threads [default: one per core].
+    /// Compute threads [default: one per physical core].
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true, value_parser = threads)]
     threads: usize,
     /// Hard memory limit. Experts that do not fit stay on disk and are read on demand [default: no limit].
@@ -94,7 +95,7 @@ fn threads(text: &str) -> Result<usize, String> {
     text.parse()
         .ok()
         .filter(|threads| *threads <= 1024)
-        .ok_or_else(|| "write a number up to 1024; 0: one for each core".to_owned())
+        .ok_or_else(|| "write a number up to 1024; 0: one for each physical core".to_owned())
 }
 
 impl LocalArgs {
@@ -214,7 +215,7 @@ impl LocalArgs {
             device: self.device()?,
             trunk: self.trunk(),
             experts: self.precision,
-            threads: self.threads,
+            threads: self.threads(),
             kv: self.kv(),
             memory: self.memory(),
             vram: self.vram(),
@@ -243,10 +244,7 @@ impl LocalArgs {
 
     /// Threads that compute.
     pub fn threads(&self) -> usize {
-        match self.threads {
-            0 => std::thread::available_parallelism().map_or(1, usize::from),
-            threads => threads,
-        }
+        threads_or_default(self.threads)
     }
 }
 

@@ -309,6 +309,7 @@ impl From<Config> for NodeConfig {
             kv_tokens_is_default: false,
             memory_is_default: false,
             executor,
+            threads: 0,
             sheds: true,
             keeps_standby: true,
             train_memory_bytes: None,

@@ -74,6 +74,11 @@ pub(crate) struct Flags {
     /// CPU priority of the compute threads [default: low].
     #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
     pub priority: Option<Priority>,
+    /// Compute threads [default: one per physical core].
+    ///
+    /// The default, which 0 also selects, stays within the process's CPU affinity and cgroup quota.
+    #[arg(long, env = "COEL_THREADS", value_name = "N", help_heading = RESOURCES)]
+    pub threads: Option<usize>,
 
     /// Expert precision that this node accepts: `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` or `..q8` [default: auto].
     ///
@@ -252,6 +257,7 @@ impl Flags {
             trunk: self.trunk.or(below.trunk),
             device: self.device.or(below.device),
             priority: self.priority.or(below.priority),
+            threads: self.threads.or(below.threads),
             gate_bias: or(self.gate_bias, below.gate_bias),
             quality: self.quality.or(below.quality),
             name: self.name.or(below.name),

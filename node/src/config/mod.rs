@@ -56,6 +56,9 @@ pub const NAME_BYTES_MAX: usize = 64;
 /// Default port for peers, TCP and UDP.
 const PEER_PORT: u16 = 4600;
 
+/// The largest pool of the CPU kernels.
+const THREADS_MAX: usize = 256;
+
 /// `--data DIR`, which every command takes that runs or talks to a node.
 #[derive(Debug, Clone, Args)]
 pub struct DataArgs {
@@ -109,6 +112,8 @@ pub(crate) struct NodeConfig {
     pub device: Device,
     /// How it computes beside other programs.
     pub priority: Priority,
+    /// Compute threads; 0 is one per physical core.
+    pub threads: usize,
     /// How much its answers prefer experts that it holds, in standard deviations of the router's logits, by layer; the last one
     /// holds for all others too.
     pub gate_bias: Vec<f32>,
@@ -221,6 +226,7 @@ impl Flags {
             lossy: LossySettings::new(args.fuse, args.prune),
             gate_kl: args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0),
             priority: args.priority.unwrap_or_default(),
+            threads: args.threads.unwrap_or(0),
             gate_bias: args.gate_bias,
             quality: args.quality.unwrap_or_default(),
             name: args.name.unwrap_or_else(system::host_name),
@@ -313,6 +319,9 @@ impl NodeConfig {
                 "--name {:?} must be 1 to {NAME_BYTES_MAX} bytes without control characters",
                 self.name
             ));
+        }
+        if self.threads > THREADS_MAX {
+            return fault(format!("--threads must be at most {THREADS_MAX}, or 0 for one per physical core"));
         }
         if self.load_threshold == 0 {
             return fault("--load-threshold must be between 1 and 255".into());

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coel_gossip::Handle;
+use coel_model::internal::compute_threads;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
 use tracing::info;
@@ -89,7 +90,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let measured = || Source::Measured(Box::default(), Estimator::default(), Vec::new());
     let mut source = ImposedLoad::from_env(&data).map_or_else(measured, Source::Imposed);
     let mut governor = Governor::default();
-    let cpu_threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpu_threads = compute_threads();
     let (mut is_idle, mut asked, mut asked_at) = (false, Vec::new(), Instant::now());
     loop {
         let models = deployments.all();

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use coel_model::internal::{compute_threads, give_way};
 use coel_model::serve::device::{self, Device as EngineDevice};
 use coel_store::Blobs;
 use coel_store::blobs::Pinned;
@@ -193,7 +194,7 @@ impl ModelTraining<'_> {
             // Perception takes a GPU for full when less than a twentieth is free.
             gpu: gpu.map(|memory| memory.free.saturating_sub((memory.total / 20).min(1 << 30))),
         };
-        (cuda.map_or(Device::Cpu { threads: 0 }, Device::Cuda), bounds.grant(open.stages_here))
+        (cuda.map_or(Device::Cpu { threads: compute_threads() }, Device::Cuda), bounds.grant(open.stages_here))
     }
 
     /// Starts the worker's thread, which ends with the returned sender. The receiver tells whether the worker could be made.
@@ -257,6 +258,7 @@ fn source(
     Box::new(move |part| {
         let parts = if let Part::Layer(layer) = part { layers.get(layer.wrapping_sub(first)) } else { None };
         let parts = parts.ok_or_else(|| format!("this stage does not have {part:?}"))?;
+        give_way(compute_threads(), || !gate.is_closed());
         let start = Instant::now();
         if !gate.pass(PAUSE_MAX) {
             return Err("the stage has ended".into());

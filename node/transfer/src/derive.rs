@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_model::internal::give_way;
 use coel_model::weights::error::LoadError;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::parts::{Part, PartKind};
@@ -120,6 +121,7 @@ fn answer(blobs: &Blobs, asked: &Receiver<Question>) {
             // Who has hung up meanwhile needs no answer.
             Ok(question) if question.reply.is_closed() => {}
             Ok(Question { wanted, chunk, reply }) => {
+                give_way(1, || !reply.is_closed());
                 let made = workshop.chunk(blobs, &wanted, chunk);
                 if made.is_err() {
                     workshop = Workshop::default();

@@ -120,6 +120,11 @@ impl Executor {
         }
     }
 
+    /// The new kernels must be of the same class, and accept the tensors of the old ones.
+    pub(crate) fn replace_kernels(&mut self, kernels: Box<dyn DynKernels>) {
+        self.kernels = kernels;
+    }
+
     pub(crate) fn state(&self) -> &Arc<EngineState> {
         &self.state
     }

@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use clap::Args;
+use coel_model::internal::threads_or_default;
 use coel_model::serve::device::Device as ServingDevice;
 use coel_model::weights::slices::Precision;
 use coel_train::{Device, Overlong, Settings};
@@ -58,7 +59,7 @@ pub(in crate::cli) struct Train {
     /// Precision of the frozen weights: `q4`, `q8` or `exact` [default: as served, or the highest in --model].
     #[arg(long, value_name = "PRECISION")]
     pub(super) precision: Option<Precision>,
-    /// Compute threads of this process [default: one per core].
+    /// Compute threads of this process [default: one per physical core].
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     threads: usize,
     #[command(flatten)]
@@ -166,7 +167,7 @@ impl Train {
             return Err(format!("--threads must be at most {THREADS_MAX}"));
         }
         match self.device.parse() {
-            Ok(ServingDevice::Cpu) => Ok(Device::Cpu { threads: self.threads }),
+            Ok(ServingDevice::Cpu) => Ok(Device::Cpu { threads: threads_or_default(self.threads) }),
             Ok(ServingDevice::Cuda(index)) => Ok(Device::Cuda(index)),
             _ if self.device == "cuda" => Ok(Device::Cuda(0)),
             _ => Err(format!("--device {}: training runs on cpu, cuda or cuda:N", self.device)),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coel_model::internal::compute_threads;
 use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::device::{self, Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
@@ -108,6 +109,7 @@ impl Driver {
             kv_tokens: sizes.kv_tokens(limits.kv_tokens),
             kv: limits.kv,
             rows_max: (node.rows_max)(meta.config.hidden_size, meta.config.num_experts_per_tok),
+            threads: compute_threads(),
             low_priority: node.low_priority,
             device_expert_bytes: gpu_expert_bytes,
             ..EngineOptions::default()

@@ -1,0 +1,44 @@
+//! How the compute thread of a low-priority engine gives way: with fewer threads where it can, and with pauses.
+
+use std::time::Duration;
+
+use coel_kernels::cpu::{CpuKernels, isa::Isa};
+
+use super::{device::Device, executor::Executor, setup::ExecutorKind, state::EngineState};
+use crate::system::guest::Guest;
+
+/// Jobs wait during a pause, and some have deadlines.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+
+pub(super) struct Yielding {
+    guest: Guest,
+    threads: usize,
+    /// The most threads, if their number can change. Tuned CPU kernels own no tensors, and give the same bits on any number.
+    resizes_up_to: Option<usize>,
+}
+
+impl Yielding {
+    pub(super) fn new(device: Device, state: &EngineState) -> Self {
+        let (on_cpu, is_tuned) = (device == Device::Cpu, state.setup.executor == ExecutorKind::Tuned);
+        let threads = match state.options.threads {
+            _ if !on_cpu && state.options.device_expert_bytes.is_none() => 1,
+            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            threads => threads,
+        };
+        Self { guest: Guest::new(is_tuned || !on_cpu), threads, resizes_up_to: (on_cpu && is_tuned).then_some(threads) }
+    }
+
+    /// To be called between two rounds.
+    pub(super) fn give_way(&mut self, executor: &mut Executor) {
+        let state = executor.state();
+        self.guest.give_way(self.threads, |paused| {
+            state.watchdog.rest();
+            paused < PAUSE_MAX && !state.is_shut_down()
+        });
+        let threads = self.resizes_up_to.map_or(self.threads, |most| most.min(self.guest.threads_max()));
+        if std::mem::replace(&mut self.threads, threads) != threads {
+            tracing::debug!(threads, "adapting the compute threads to other programs' load");
+            executor.replace_kernels(Box::new(CpuKernels::new(Isa::best(), threads)));
+        }
+    }
+}

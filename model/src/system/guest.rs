@@ -1,0 +1,99 @@
+//! Makes compute threads give way to other programs, by carrying out what a [`Throttle`] decides.
+//!
+//! A nice value counts only within one autogroup or cgroup, and lowering the group's weight would also slow heartbeats and the user's
+//! shell. So the threads pause by themselves, between two steps, where they hold no lock.
+
+use std::{
+    cell::RefCell,
+    sync::{Mutex, PoisonError},
+    thread,
+    time::Duration,
+};
+
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{
+    cores::{Ticks, physical_cores},
+    throttle::Throttle,
+};
+
+/// The least time between two looks at a CPU clock, which takes a system call.
+const SLICE: Duration = Duration::from_millis(2);
+
+/// The thread count, and whether the priority is low.
+static SETTINGS: Mutex<(usize, bool)> = Mutex::new((0, false));
+
+/// Sets what [`compute_threads`] returns, 0 for the default, and whether [`give_way`] has an effect in this process.
+pub fn set_cpu_use(threads: usize, low_priority: bool) {
+    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) = (threads_or_default(threads), low_priority);
+}
+
+fn settings() -> (usize, bool) {
+    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How many threads this process computes on.
+pub fn compute_threads() -> usize {
+    threads_or_default(settings().0)
+}
+
+/// `threads`, or one per physical core if that is 0.
+pub fn threads_or_default(threads: usize) -> usize {
+    if threads == 0 { physical_cores() } else { threads }
+}
+
+/// In a process of low priority, pauses for other programs while `is_wanted`. Background work on `threads` threads calls it between steps.
+pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
+    thread_local! {
+        static GUEST: RefCell<Guest> = RefCell::new(Guest::new(false));
+    }
+    if settings().1 {
+        GUEST.with_borrow_mut(|guest| guest.give_way(threads, |_| is_wanted()));
+    }
+}
+
+/// The account of one thread that directs low-priority work.
+pub(crate) struct Guest {
+    throttle: Throttle,
+    /// Whether this thread does an equal part of the work. Otherwise the process's CPU time is taken for the work's.
+    takes_part: bool,
+    resumed: Duration,
+    used: Option<Duration>,
+}
+
+impl Guest {
+    pub(crate) fn new(takes_part: bool) -> Self {
+        Self { throttle: Throttle::default(), takes_part, resumed: Duration::ZERO, used: None }
+    }
+
+    /// Pauses for other programs, for as long as `may_pause` accepts the time so far.
+    pub(crate) fn give_way(&mut self, threads: usize, may_pause: impl Fn(Duration) -> bool) {
+        let began = time(ClockId::Monotonic);
+        if began < self.resumed + SLICE {
+            return;
+        }
+        let (clock, parts) =
+            if self.takes_part { (ClockId::ThreadCPUTime, 1) } else { (ClockId::ProcessCPUTime, threads as u32) };
+        let (mut now, mut used) = (began, time(clock));
+        let mut cost = used.saturating_sub(self.used.unwrap_or(used)) / parts;
+        let read = || Some((Ticks::read()?, time(ClockId::ProcessCPUTime)));
+        while let Some(pause) = self.throttle.pause(now, std::mem::take(&mut cost), threads, read) {
+            if !may_pause(now - began) {
+                self.throttle.forgive();
+                break;
+            }
+            thread::sleep(pause);
+            (now, used) = (time(ClockId::Monotonic), time(clock));
+        }
+        (self.resumed, self.used) = (now, Some(used));
+    }
+
+    /// How many threads fit beside the other programs. Work that keeps to it pauses only on a full machine.
+    pub(crate) fn threads_max(&self) -> usize {
+        self.throttle.threads_max()
+    }
+}
+
+fn time(clock: ClockId) -> Duration {
+    clock_gettime(clock).try_into().unwrap_or_default()
+}

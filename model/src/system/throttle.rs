@@ -1,0 +1,199 @@
+//! Decides how many threads low-priority work uses, and when it pauses for other programs. Pure.
+//!
+//! What other programs use is what they want only if a CPU is idle, or if this work is paused. So while all CPUs are busy and others
+//! use some of them, the work stops once a second for a probe. See `docs/design/guest.md`.
+
+use std::time::Duration;
+
+use super::cores::Ticks;
+
+/// The kernel counts in ticks of 10 ms.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
+const PROBE: Duration = Duration::from_millis(50);
+/// Other programs that use less than this part of one CPU are ignored.
+const NOISE: f64 = 0.25;
+/// The machine is full if other programs leave less than this part of one CPU.
+const FULL_BELOW: f64 = 0.3;
+/// The share of a full machine that the work keeps, and the most that this may be of any one CPU.
+const KEPT: f64 = 1.0 / 32.0;
+const KEPT_OF_CPU_MAX: f64 = 1.0 / 8.0;
+/// CPU seconds that work after a rest may use before it is throttled.
+const BURST: f64 = 0.1;
+
+/// The machine's counters, and the CPU time of this process.
+pub(super) type Reading = (Ticks, Duration);
+
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    /// Of the last call.
+    at: Duration,
+    /// CPU seconds of one thread that are not paid for yet.
+    debt: f64,
+    sample: Option<(Duration, Reading)>,
+    /// CPUs that other programs want.
+    wanted: f64,
+    /// Whether they might want more or less than that.
+    is_unsure: bool,
+    is_probing: bool,
+    probed_second: u64,
+}
+
+impl Throttle {
+    /// Accounts for `cost`, the CPU time of each of `threads` since the last call. Returns how long to pause before calling again,
+    /// or `None` to go on. All processes must use the same clock for `now`, so that they probe together.
+    pub fn pause(
+        &mut self,
+        now: Duration,
+        cost: Duration,
+        threads: usize,
+        read: impl FnOnce() -> Option<Reading>,
+    ) -> Option<Duration> {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.at, now));
+        self.debt += cost.as_secs_f64() - elapsed.as_secs_f64() * self.duty(threads).unwrap_or(KEPT);
+        if self.debt < 0.0 {
+            // After a rest, what is known of the machine is out of date.
+            *self = Self { at: now, ..Self::default() };
+            return None;
+        }
+        let wants_probe = |it: &Self| it.is_unsure && it.debt > BURST && it.probed_second != now.as_secs();
+        let is_due = self.is_probing || self.sample.is_none_or(|(at, _)| now >= at + SAMPLE_PERIOD);
+        if is_due || wants_probe(self) {
+            let Some(reading) = read() else {
+                self.forgive();
+                return None;
+            };
+            if let Some((at, before)) = self.sample.replace((now, reading)).filter(|_| is_due) {
+                self.observe(before, reading, now - at);
+            }
+            self.is_probing = wants_probe(self);
+            if self.is_probing {
+                self.probed_second = now.as_secs();
+                return Some(PROBE);
+            }
+        }
+        let owed = self.duty(threads).map_or(0.0, |duty| (self.debt - BURST) / duty);
+        if owed < 1e-3 {
+            self.forgive();
+            return None;
+        }
+        let to_next_second = Duration::from_secs(now.as_secs() + 1) - now;
+        Some(Duration::from_secs_f64(owed).min(PROBE).min(to_next_second))
+    }
+
+    /// Drops the rest of a pause.
+    pub fn forgive(&mut self) {
+        (self.debt, self.is_probing) = (self.debt.min(BURST), false);
+    }
+
+    /// How many threads fit beside the other programs.
+    pub fn threads_max(&self) -> usize {
+        match self.cpus() - self.wanted {
+            _ if self.wanted < 0.5 => usize::MAX,
+            ..FULL_BELOW => (self.cpus() * KEPT / KEPT_OF_CPU_MAX).ceil() as usize,
+            free => free.round().max(1.0) as usize,
+        }
+    }
+
+    fn cpus(&self) -> f64 {
+        self.sample.map_or(1.0, |(_, (ticks, _))| ticks.cpus as f64)
+    }
+
+    /// The share of the time that each of `threads` may compute, if that is limited.
+    fn duty(&self, threads: usize) -> Option<f64> {
+        if self.cpus() - self.wanted < FULL_BELOW {
+            return Some(KEPT_OF_CPU_MAX.min(KEPT * self.cpus() / threads as f64));
+        }
+        (threads > self.threads_max()).then(|| self.threads_max() as f64 / threads as f64)
+    }
+
+    fn observe(&mut self, (before, own_before): Reading, (after, own): Reading, elapsed: Duration) {
+        let spent = [(after.normal, before.normal), (after.niced, before.niced), (after.idle, before.idle)]
+            .map(|(after, before)| after.saturating_sub(before) as f64);
+        let total = spent.iter().sum::<f64>().max(1.0);
+        let [normal, niced, idle] = spent.map(|ticks| ticks / total * self.cpus());
+        // Neither niced threads nor this process count. The kernel does not say how much the two overlap.
+        let others = (normal + niced - own.saturating_sub(own_before).div_duration_f64(elapsed)).min(normal).max(0.0);
+        self.is_unsure = others >= NOISE && idle < 0.5;
+        self.wanted = if self.is_unsure && !self.is_probing { self.wanted.max(others) } else { others };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates busy nodes with a thread per CPU, in steps of 1 ms, beside a program that wants `wanted(second)` CPUs. Each process
+    /// has the same weight, as in a session of its own. Returns the CPUs that all nodes and the program use in seconds 10 to 20.
+    fn simulate(cpus: usize, nodes: usize, wanted: impl Fn(u64) -> f64) -> (f64, f64) {
+        #[derive(Default)]
+        struct Node {
+            throttle: Throttle,
+            paused_until: Duration,
+            cost: Duration,
+            used: Duration,
+            threads: usize,
+        }
+        let step = Duration::from_millis(1);
+        let mut nodes: Vec<_> = (0..nodes).map(|_| Node { threads: cpus, ..Node::default() }).collect();
+        let (mut spent, mut used) = ([0.0_f64; 3], (0.0, 0.0));
+        for now in (0..20_000_u32).map(|steps| step * steps) {
+            let [normal, niced, idle] = spent.map(|ms| (ms / 10.0) as u64);
+            for node in nodes.iter_mut().filter(|node| node.paused_until <= now) {
+                let reading = (Ticks { cpus, normal, niced, idle }, node.used);
+                let pause = node.throttle.pause(now, std::mem::take(&mut node.cost), node.threads, || Some(reading));
+                node.paused_until = now + pause.unwrap_or_default();
+                node.threads = cpus.min(node.throttle.threads_max());
+            }
+            let running: Vec<_> = nodes.iter_mut().filter(|node| node.paused_until <= now).collect();
+            let (all, threads) = (cpus as f64, running.iter().map(|node| node.threads as f64).sum::<f64>());
+            let theirs = wanted(now.as_secs()).min((all - threads).max(all / (running.len() + 1) as f64));
+            let ours = threads.min(all - theirs);
+            for node in running {
+                node.cost = step.mul_f64(ours / threads);
+                node.used += node.cost * node.threads as u32;
+            }
+            spent = [spent[0] + theirs, spent[1] + ours, spent[2] + all - theirs - ours];
+            if now.as_secs() >= 10 {
+                used = (used.0 + ours / 1e4, used.1 + theirs / 1e4);
+            }
+        }
+        used
+    }
+
+    #[test]
+    fn each_node_keeps_a_small_share_of_a_full_machine() {
+        for (cpus, nodes) in [(1, 1), (2, 1), (16, 1), (1, 2), (8, 3)] {
+            let share = simulate(cpus, nodes, |_| cpus as f64).0 / (cpus * nodes) as f64;
+            assert!((0.02..0.05).contains(&share), "{cpus} CPUs, {nodes} nodes: {share}");
+        }
+    }
+
+    #[test]
+    fn nodes_never_pause_for_each_other_or_for_noise() {
+        for (cpus, nodes, noise) in [(1, 1, 0.0), (8, 1, 0.1), (1, 2, 0.0), (2, 12, 0.1)] {
+            let (ours, theirs) = simulate(cpus, nodes, |_| noise);
+            assert!(ours + theirs > cpus as f64 - 1e-6, "{cpus} CPUs, {nodes} nodes: {ours}");
+        }
+    }
+
+    #[test]
+    fn a_node_uses_the_cpus_that_are_left() {
+        for (cpus, wanted) in [(1, 0.4), (2, 1.0), (8, 1.0), (8, 6.0)] {
+            let (ours, theirs) = simulate(cpus, 1, |_| wanted);
+            assert!(theirs > 0.99 * wanted && ours > 0.94 * (cpus as f64 - wanted), "{cpus} CPUs: {ours}, {theirs}");
+        }
+    }
+
+    #[test]
+    fn a_node_follows_load_that_begins_or_ends() {
+        assert!(simulate(4, 1, |second| if second < 9 { 4.0 } else { 0.0 }).0 > 3.999);
+        assert!(simulate(4, 1, |second| if second < 9 { 0.0 } else { 4.0 }).0 < 0.2);
+    }
+
+    #[test]
+    fn work_goes_on_where_the_machine_cannot_be_read() {
+        let (mut throttle, second) = (Throttle::default(), Duration::from_secs(1));
+        assert!((1..10_u32).all(|calls| throttle.pause(second * calls, second, 4, || None).is_none()));
+        assert_eq!(throttle.threads_max(), usize::MAX);
+    }
+}
