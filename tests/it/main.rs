@@ -69,6 +69,7 @@ mod storage;
 mod strangers;
 mod support;
 mod text;
+mod threads;
 mod tidy;
 mod traffic;
 mod training;

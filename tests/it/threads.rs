@@ -1,0 +1,34 @@
+//! `--threads` sets the size of a node's compute pool.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use coel_node::control::{Request, ask};
+use coel_node::status::Status;
+
+use crate::support::{coel_at, fixture, guarded, turn, unloaded};
+
+/// At low priority the pool would shrink beside other tests.
+const UP: &str = "up --new --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
+
+#[tokio::test]
+async fn a_node_computes_on_as_many_threads_as_it_is_told() {
+    let _turn = turn().await;
+    let data = tempfile::tempdir().unwrap();
+    std::fs::write(data.path().join("coel.toml"), "threads = 257").unwrap();
+    coel_at(data.path(), UP.split(' ')).await.refused(2, &["--threads must be at most 256"]);
+
+    let mut command = unloaded(UP.split(' '));
+    command.arg("--data").arg(data.path()).arg("--model").arg(fixture()).env("COEL_THREADS", "3");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let node = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
+    guarded(async {
+        while !ask::<Status>(data.path(), &Request::Status, |_, _, _| ()).await.is_ok_and(|it| it.readiness.ready) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.id().unwrap())).unwrap();
+    let names = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+    assert_eq!(names.filter(|name| name.starts_with("coel-helper-")).count(), 2);
+}
