@@ -59,6 +59,7 @@ mod pressure;
 mod promises;
 mod pull;
 mod recovery;
+mod routes;
 mod schemas;
 mod settings;
 mod several_gpus;

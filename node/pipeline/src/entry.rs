@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::NodeId;
+use coel_store::{NodeId, Slot};
 
 use crate::message::{AdapterVersion, Message, RequestId, Tally};
-use crate::route::{NoRoute, Route, Topology};
+use crate::route::{NoRoute, Occupancy, Route, Topology};
 use crate::settings::Settings;
 use client::Client;
 use router::{Needs, Router};
@@ -110,6 +110,12 @@ pub enum EntryEffect {
         /// The stage and what happened to it.
         cause: String,
     },
+    /// A stage has become ready on which a request would end much sooner. The caller may close it and open it again.
+    #[non_exhaustive]
+    Outdone {
+        /// The request.
+        request: RequestId,
+    },
 }
 
 /// Counts since the entry was created.
@@ -171,8 +177,26 @@ impl Entry {
 
     /// Replaces what is known of the mesh. Requests leave stages that are no longer usable, and waiting ones go on.
     pub fn update(&mut self, topology: Topology, now: Instant) -> Vec<EntryEffect> {
-        self.router.topology = topology;
-        self.tick(now)
+        let arrived = self.router.update(topology);
+        let mut effects = self.tick(now);
+        let outdone = self.clients.iter().filter(|(_, client)| client.is_outdone(&arrived, &self.router, now));
+        effects.extend(outdone.map(|(&request, _)| EntryEffect::Outdone { request }));
+        effects
+    }
+
+    pub(crate) fn place(&mut self, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
+        self.clients.get_mut(&request)?.place(tokens, &mut self.router, now)
+    }
+
+    pub(crate) fn note_computed(&mut self, request: RequestId, position: usize, tokens: &[u32]) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.note_computed(position, tokens);
+        }
+    }
+
+    /// What this entry's requests take of a stage.
+    pub(crate) fn occupancy(&self, slot: Slot) -> Occupancy {
+        self.router.occupancy(slot)
     }
 
     /// Begins a request of at most `capacity` tokens. For `nonce`, see [`RequestId`]. Nothing is sent before its first advance.

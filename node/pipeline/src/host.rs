@@ -13,6 +13,7 @@ use std::time::Instant;
 use coel_store::{NodeId, Slot};
 
 use crate::message::{Body, Fault, Message, Open, RequestId};
+use crate::route::Occupancy;
 use crate::settings::Settings;
 pub use job::{Job, Outcome, Resume, Run, SessionKey};
 use session::Session;
@@ -69,7 +70,7 @@ pub enum HostEffect {
 /// The stage of one slot.
 #[derive(Debug)]
 pub struct Host {
-    slot: Slot,
+    pub(crate) slot: Slot,
     settings: Settings,
     serving: Option<Serving>,
     sessions: BTreeMap<RequestId, Session>,
@@ -224,6 +225,16 @@ impl Host {
     /// Those of them that are requests, and not standbys.
     pub fn load(&self) -> usize {
         self.sessions.values().filter(|session| !session.is_standby).count()
+    }
+
+    /// The same for each entry node, with their tokens.
+    pub(crate) fn occupancy(&self) -> BTreeMap<NodeId, Occupancy> {
+        let mut all = BTreeMap::<_, Occupancy>::new();
+        for (request, session) in self.sessions.iter().filter(|(_, session)| !session.is_standby) {
+            let taken = all.entry(request.entry).or_default();
+            *taken = taken.with(session.opened_tokens);
+        }
+        all
     }
 
     /// The bytes of chunks that wait for the engine.

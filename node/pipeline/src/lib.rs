@@ -12,6 +12,8 @@ mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
 mod host;
+#[doc(hidden)]
+pub mod internal;
 mod message;
 mod route;
 mod settings;

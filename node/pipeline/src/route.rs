@@ -55,8 +55,34 @@ pub struct Candidate {
     pub class: String,
     /// What it takes to decode one token.
     pub step: Duration,
-    /// The sessions that its node last reported.
+    /// The sessions of other entry nodes, as its node last reported them.
     pub sessions: usize,
+    /// The tokens of those sessions.
+    pub kv_tokens_used: usize,
+    /// What each token of a prompt takes.
+    pub prefill: Duration,
+    /// Whether it is known to have all its experts and a responsive node. Otherwise it is a last resort.
+    pub is_ready: bool,
+    /// How far its experts are below exact on average: 100 at Q8, and 200 at Q4.
+    pub expert_loss: u16,
+    /// The bits of a value in its KV cache.
+    pub kv_bits: u8,
+}
+
+/// What some requests take of a stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Occupancy {
+    /// Their number.
+    pub sessions: usize,
+    /// Their tokens.
+    pub tokens: usize,
+}
+
+impl Occupancy {
+    pub(crate) fn with(self, tokens: usize) -> Self {
+        Self { sessions: self.sessions + 1, tokens: self.tokens + tokens }
+    }
 }
 
 impl Candidate {
@@ -64,7 +90,24 @@ impl Candidate {
     pub fn new(slot: Slot, layers: Range<u16>, kv_tokens: usize) -> Self {
         let step = Duration::from_millis(layers.len() as u64);
         let (hop, class) = (Hop::new(slot, layers), String::new());
-        Self { hop, is_usable: true, kv_tokens, trunk: Precision::Exact, class, step, sessions: 0 }
+        Self {
+            hop,
+            is_usable: true,
+            kv_tokens,
+            trunk: Precision::Exact,
+            class,
+            step,
+            sessions: 0,
+            kv_tokens_used: 0,
+            prefill: step / 5,
+            is_ready: true,
+            expert_loss: 0,
+            kv_bits: 16,
+        }
+    }
+
+    pub(crate) fn is_less_precise_than(&self, other: &Self) -> bool {
+        self.trunk < other.trunk || self.expert_loss > other.expert_loss || self.kv_bits < other.kv_bits
     }
 
     /// Whether both would compute the same bits, as far as is known.
@@ -87,7 +130,7 @@ pub struct Topology {
     pub round_trips: BTreeMap<(NodeId, NodeId), Duration>,
     /// The names of nodes, for messages.
     pub names: BTreeMap<NodeId, String>,
-    /// Whether a more precise trunk is worth a slower route.
+    /// Whether higher precision is worth a slower route.
     pub prefers_exact: bool,
 }
 
@@ -146,6 +189,18 @@ impl Topology {
 
     pub(crate) fn usable(&self, hop: &Hop) -> Option<&Candidate> {
         self.stages.iter().find(|stage| stage.is_usable && stage.hop == *hop)
+    }
+
+    pub(crate) fn is_whole(&self, stage: &Candidate) -> bool {
+        stage.hop.layers == (0..self.layers)
+    }
+
+    /// The most tokens that any chain holds.
+    pub(crate) fn context(&self) -> Option<usize> {
+        let pools: BTreeSet<_> = self.stages.iter().map(|stage| stage.kv_tokens).collect();
+        pools.into_iter().rfind(|&tokens| {
+            self.cheapest(NodeId(0), |stage| (stage.kv_tokens >= tokens).then_some(0.0), |_, _| 0.0).is_some()
+        })
     }
 
     fn name(&self, node: NodeId) -> String {

@@ -62,7 +62,7 @@ impl Default for Settings {
             queued_bytes_max: 256 << 20,
             standby: true,
             standby_tokens_min: 256,
-            standby_lag_tokens: 64,
+            standby_lag_tokens: 32,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Scenarios for one entry and its stages. Random faults are left to the simulator in `tests/sim`.
 
+mod copies;
 mod guards;
 mod routes;
 mod world;
@@ -225,6 +226,30 @@ fn a_standby_has_little_to_replay() {
         world.kill(dead);
         assert_eq!(world.advance(id, 1000, &tokens[1000..]).unwrap().answer, expected(&tokens));
         assert_eq!(world.take_computed(), computed);
+    }
+}
+
+#[test]
+fn a_stage_that_has_just_failed_and_restarted_is_a_standby_within_a_page() {
+    let (mut world, tokens) = (replicated(), prompt(2400));
+    let (id, mut position) = (world.open(), 2048);
+    world.advance(id, 0, &tokens[..position]).unwrap();
+    for dead in [3, 5, 3, 5] {
+        for _ in 0..57 {
+            world.advance(id, position, &tokens[position..=position]).unwrap();
+            world.pass(SECOND / 10);
+            position += 1;
+        }
+        let before = world.entry.stats().positions_replayed;
+        world.kill(dead);
+        let reply = world.advance(id, position, &tokens[position..=position]).unwrap();
+        assert_eq!(reply.answer, expected(&tokens[..=position]));
+        assert_eq!(world.entry.stats().positions_replayed - before, position as u64 % 32, "at {position}");
+        position += 1;
+        world.restart(dead);
+        for is_usable in [false, true] {
+            world.change(|topology| topology.stages[dead as usize - 2].is_usable = is_usable);
+        }
     }
 }
 

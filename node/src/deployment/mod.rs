@@ -93,7 +93,8 @@ impl Deployment {
     fn new(node: &DeploymentHandles, model: Option<ModelId>) -> Self {
         let DeploymentHandles { config, limits, imports, metrics, lifecycle, .. } = node;
         let view = model.map_or_else(|| node.view.clone(), |model| node.view.for_model(model));
-        let (offer, loaded, traffic) = (view.offer().clone(), Loaded::new(config.quality), OwnTraffic::default());
+        let (offer, loaded, traffic) =
+            (view.offer().clone(), Loaded::new(config.quality, config.is_gate_biased()), OwnTraffic::default());
         let caller = Arc::new(Caller::new(CallerHandles {
             loaded: loaded.downgrade(),
             view: view.clone(),

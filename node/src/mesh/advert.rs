@@ -92,15 +92,26 @@ impl Facts {
 }
 
 /// What entry nodes need to know of a stage to choose among replicas.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct StageLoad {
     pub device: u8,
     /// Its kernel class.
     pub class: String,
-    /// The requests that it holds.
+    /// The requests that it holds. Older releases cannot decode an advert without this.
     pub sessions: u16,
     /// Its KV pool, which may have grown beyond the offer.
     pub kv_tokens: u64,
+    /// For each entry node, its requests here and the tokens of their prompts.
+    pub entries: Vec<(NodeId, u16, u32)>,
+    /// What a decoded token and a token of a prompt take on an idle machine.
+    pub step_us: u32,
+    pub prefill_us: u32,
+    /// Whether each of its experts is loaded, here or on a live node.
+    pub has_experts: bool,
+    /// As in [`coel_pipeline::Candidate`].
+    pub expert_loss: u16,
+    pub kv_bits: u8,
 }
 
 /// What a member says for people to read. Nothing is planned by it.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use coel_store::{NodeId, Slot};
 
 use super::attempt::{Attempt, Break, Goal, Progress};
-use super::router::Needs;
+use super::router::{Needs, Router};
 use super::standby::Standby;
 use super::{Advance, Context, EntryEffect, Failure, Reply};
 use crate::message::{AdapterVersion, Body, Fault, Message, Open, RequestId, Tally};
@@ -63,6 +63,8 @@ pub(super) struct Client {
     /// The stages of the latest attempt, which may hold a session.
     stages: Vec<Candidate>,
     route: Arc<Route>,
+    /// Whether its caller chose a route ahead of the first advance, and can move it to another.
+    is_placed: bool,
     renewed_at: Instant,
     /// The positions that the last stage has acknowledged, in any attempt.
     computed: usize,
@@ -96,6 +98,7 @@ impl Client {
             attempts: 0,
             stages: Vec::new(),
             route: Arc::default(),
+            is_placed: false,
             renewed_at: now,
             computed: 0,
             has_streamed: false,
@@ -113,6 +116,41 @@ impl Client {
 
     pub fn is_waiting(&self) -> bool {
         self.pending.is_some() && self.pause.is_some()
+    }
+
+    fn needs(&self) -> Needs<'_> {
+        Needs {
+            tokens: Some(&self.tokens),
+            capacity: self.capacity,
+            previous: &self.stages,
+            warm: self.standby.warm(),
+            excluded: self.refusals.keys().copied().collect(),
+        }
+    }
+
+    pub fn place(&mut self, tokens: &[u32], router: &mut Router, now: Instant) -> Option<Route> {
+        self.is_placed = true;
+        self.tokens.splice(0, tokens);
+        let chain = router.choose(&self.needs(), now)?;
+        let route = Route::through(&chain);
+        self.stages = chain.into_iter().cloned().collect();
+        router.occupy(self.id, &self.stages, tokens.len());
+        Some(route)
+    }
+
+    pub fn note_computed(&mut self, position: usize, tokens: &[u32]) {
+        self.tokens.splice(position, tokens);
+        self.computed = self.tokens.len();
+    }
+
+    /// Whether it should move to one of the stages that have just `arrived`.
+    pub fn is_outdone(&self, arrived: &[Slot], router: &Router, now: Instant) -> bool {
+        if !self.is_placed || arrived.is_empty() || self.stages.is_empty() {
+            return false;
+        }
+        let is_new = |slot: Slot| arrived.contains(&slot) && self.stages.iter().all(|own| own.hop.slot != slot);
+        let best = router.reconsider(&self.needs(), self.computed, now).unwrap_or_default();
+        best.iter().any(|stage| is_new(stage.hop.slot))
     }
 
     pub fn advance(&mut self, advance: Advance<'_>, cx: &mut Context<'_>) {
@@ -197,14 +235,7 @@ impl Client {
                 return;
             }
         }
-        let needs = Needs {
-            tokens: Some(&self.tokens),
-            capacity: self.capacity,
-            previous: &self.stages,
-            warm: self.standby.warm(),
-            excluded: self.refusals.keys().copied().collect(),
-        };
-        let Some(chain) = cx.router.choose(&needs, cx.now) else { return self.lack_route(cx) };
+        let Some(chain) = cx.router.choose(&self.needs(), cx.now) else { return self.lack_route(cx) };
         self.route = Arc::new(Route::through(&chain));
         let stages = chain.into_iter().cloned().collect();
         self.move_to(stages, cx);
@@ -213,7 +244,7 @@ impl Client {
             model: self.model,
             adapter: self.adapter,
             hops: self.route.hops.clone(),
-            capacity: self.capacity as u32,
+            capacity: self.capacity.min(self.route.kv_tokens) as u32,
             standby: false,
             tokens: self.tokens.as_slice()[..self.tokens.len() - rows_wanted].to_vec(),
             held: Vec::new(),
@@ -237,7 +268,7 @@ impl Client {
             return;
         };
         let refusal = chain.iter().find_map(|stage| self.refusals.get(&stage.hop.slot)).cloned();
-        let failure = refusal.unwrap_or(Failure::TooLong { limit: Route::through(&chain).kv_tokens });
+        let failure = refusal.unwrap_or(Failure::TooLong { limit: cx.router.topology.context().unwrap_or(0) });
         self.finish(Err(failure), cx);
     }
 
@@ -250,8 +281,7 @@ impl Client {
             self.standby.stop(cx);
         }
         left.into_iter().for_each(|slot| cx.send(slot, self.id, self.attempts, Body::Close));
-        cx.router.vacate(&self.stages);
-        cx.router.occupy(&stages);
+        cx.router.occupy(self.id, &stages, self.tokens.len());
         self.stages = stages;
     }
 
@@ -326,7 +356,7 @@ impl Client {
             }
         }
         let stages = if is_opened { self.stages.as_slice() } else { &[] };
-        self.standby.tick(stages, &self.tokens.as_slice()[..self.computed], self.capacity, cx);
+        self.standby.tick(stages, &self.tokens.as_slice()[..self.computed], cx);
     }
 
     /// Assigns the blame for a broken attempt, and tries again. An idle request does so at its next advance.
@@ -390,9 +420,8 @@ impl Client {
     }
 
     pub fn close(mut self, cx: &mut Context<'_>) {
-        if self.computed > 0 {
-            cx.router.remember(&self.tokens, &self.stages);
-        }
+        self.tokens.splice(self.computed, &[]);
+        cx.router.remember(&self.tokens, &self.stages);
         self.move_to(Vec::new(), cx);
     }
 }

@@ -1,33 +1,42 @@
 //! Route choice: what a stage or a link costs a request, given load, recent failures and what caches are likely to hold.
 //!
-//! Costs are seconds per decoded token. The penalties are orders of magnitude apart, so that they rank: a recent failure, then
-//! other bits than the request had so far, then a small KV pool, then losing the request's KV cache, and only then speed.
+//! Costs are the seconds of a request, divided by the tokens of its reply. The penalties are orders of magnitude apart, so that
+//! they rank in the order in which they are listed, and all of them before time.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Precision, Slot};
 
-use crate::route::{Candidate, Hop, Topology, overlap};
+use crate::message::RequestId;
+use crate::route::{Candidate, Occupancy, Topology, overlap};
 use crate::tokens::Tokens;
 
-const FAILED_LINK: f64 = 1e5;
-const FAILED_STAGE: f64 = 1e4;
-const OTHER_BITS: f64 = 100.0;
-const SMALL_POOL: f64 = 10.0;
+const FAILED_LINK: f64 = 1e10;
+const FAILED_STAGE: f64 = 1e9;
+const NOT_READY: f64 = 1e7;
+const LOWER_PRECISION: f64 = 1e6;
+const OTHER_BITS: f64 = 1e5;
+const SMALL_POOL: f64 = 1e4;
 /// A bonus, for a whole model's layers.
-const HOLDS_SESSION: f64 = 4.0;
-const IS_WARM: f64 = 2.0;
-/// Per layer and precision below exact: about twice what a layer of a small model takes on a CPU.
-const LOWER_PRECISION: f64 = 0.002;
-/// The share of a step that each other session adds. Sessions are batched, so it is well below 1.
-const PER_SESSION: f64 = 0.25;
-/// The share of a step that a cached prefix saves. It outweighs one session, which may be a stale report of the last request.
-const CACHED_PREFIX: f64 = 0.3;
-/// Cached tokens that save another whole step: prefill is about 5 times as fast as decode, and a reply has some 100 tokens.
-const CACHED_TOKENS_PER_STEP: f64 = 500.0;
-/// Load and caches are valued as if a step took at least this long. Otherwise the noise of pings would decide for a small model.
-const STEP_MIN: f64 = 0.004;
+const HOLDS_SESSION: f64 = 4e3;
+const IS_WARM: f64 = 2e3;
+
+/// The share of its time that each other session adds to a stage. Sessions are batched, so it is well below 1.
+const PER_SESSION: f64 = 0.5;
+/// The same for each precision below exact.
+const PER_PRECISION: f64 = 0.5;
+/// The share of the time that a peer must save over the entry's own copy. Measurements of equal machines differ by less.
+const PEER_GAIN_MIN: f64 = 0.2;
+/// The same for moving a request that is running.
+const MOVE_GAIN_MIN: f64 = 0.4;
+/// These shares are of at least this time. Otherwise the noise of pings would decide for a small model.
+const TIME_MIN: f64 = 0.004;
+/// For the same reason, a cached prefix saves this much besides its prefill.
+const CACHED_PREFIX: f64 = 0.0015;
+/// The assumed length of a reply, and the least that is assumed under a smaller limit. Larger limits are rarely reached.
+const REPLY_TOKENS: usize = 256;
+const REPLY_TOKENS_MIN: usize = 32;
 /// Prompts whose routes are remembered.
 const RECENT_MAX: usize = 256;
 
@@ -44,7 +53,36 @@ pub(super) struct Needs<'a> {
     pub excluded: Vec<Slot>,
 }
 
-/// The stages that computed a prompt, and its hashes at 1, 2, 4, ... pages.
+impl Needs<'_> {
+    fn len(&self) -> usize {
+        self.tokens.map_or(0, Tokens::len)
+    }
+
+    /// The tokens that it will probably come to.
+    fn room(&self) -> usize {
+        self.capacity.min(self.len() + REPLY_TOKENS)
+    }
+
+    fn reply_tokens(&self) -> f64 {
+        self.room().saturating_sub(self.len()).max(REPLY_TOKENS_MIN) as f64
+    }
+
+    fn is_on(&self, stage: &Candidate) -> bool {
+        self.previous.iter().any(|previous| previous.hop == stage.hop)
+    }
+
+    /// What an idle stage that has `cached` of the tokens takes.
+    fn time(&self, stage: &Candidate, cached: usize) -> f64 {
+        let prefill = stage.prefill.as_secs_f64() * self.len().saturating_sub(cached) as f64;
+        stage.step.as_secs_f64() + prefill / self.reply_tokens()
+    }
+}
+
+fn cost_if(applies: bool, cost: f64) -> f64 {
+    if applies { cost } else { 0.0 }
+}
+
+/// The stages that computed a prompt, and its hashes at [some lengths](Router::lengths).
 #[derive(Debug)]
 struct Recent {
     digests: Vec<u64>,
@@ -59,8 +97,8 @@ pub(super) struct Router {
     avoid: Duration,
     failed_stages: BTreeMap<Slot, Instant>,
     failed_links: BTreeMap<(NodeId, NodeId), Instant>,
-    /// This entry's own sessions, which gossip reports late.
-    sessions: BTreeMap<Slot, usize>,
+    /// The stages and the number of tokens of this entry's own requests.
+    sessions: BTreeMap<RequestId, (Vec<Slot>, usize)>,
     recent: VecDeque<Recent>,
 }
 
@@ -71,12 +109,68 @@ impl Router {
         Self { topology, node, page_tokens: page_tokens.max(1), avoid, failed_stages, failed_links, sessions, recent }
     }
 
+    /// Returns the stages that have become ready. Their failures are forgotten, because their absence explains them.
+    pub fn update(&mut self, topology: Topology) -> Vec<Slot> {
+        let ready = topology.stages.iter().filter(|stage| stage.is_usable && stage.is_ready);
+        let arrived = ready.filter(|stage| self.topology.usable(&stage.hop).is_none_or(|before| !before.is_ready));
+        let arrived: Vec<_> = arrived.map(|stage| stage.hop.slot).collect();
+        arrived.iter().for_each(|&slot| self.recovered(slot));
+        self.topology = topology;
+        arrived
+    }
+
     pub fn choose(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
-        let cached = needs.tokens.map(|tokens| self.cached(tokens)).unwrap_or_default();
-        let tokens = needs.tokens.map_or(0, Tokens::len);
+        let floor =
+            if needs.previous.is_empty() { self.best_if_idle(needs, now)? } else { needs.previous.iter().collect() };
+        let cached = self.cached(needs);
+        self.cheapest(needs, &floor, now, |stage| {
+            let cached = cached.get(&stage.hop.slot).copied().unwrap_or(0);
+            let time = needs.time(stage, cached);
+            time + self.queue_cost(stage, needs, cached) + self.bias(stage, time) + self.failover_cost(stage, needs)
+                - cost_if(cached > 0, CACHED_PREFIX)
+        })
+    }
+
+    /// The route that sets the precision of a new request, which therefore does not depend on other requests. It is at least
+    /// that of the entry's own copy. Without one it is the highest, unless the mesh prefers speed.
+    fn best_if_idle(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
+        let own = self.topology.stages.iter().find(|stage| stage.is_usable && self.is_own_copy(stage));
+        self.cheapest(needs, own.as_slice(), now, |stage| {
+            let (time, loss) = (needs.time(stage, 0), self.losses(stage).iter().sum::<f64>());
+            time + self.bias(stage, time) + cost_if(own.is_none(), LOWER_PRECISION * self.share(stage) * loss)
+        })
+    }
+
+    /// The best route for the rest of a request whose stages have `computed` some of its tokens.
+    pub fn reconsider(&self, needs: &Needs<'_>, computed: usize, now: Instant) -> Option<Vec<&Candidate>> {
+        self.cheapest(needs, &Vec::from_iter(needs.previous), now, |stage| {
+            if needs.is_on(stage) {
+                let time = needs.time(stage, computed);
+                time - MOVE_GAIN_MIN * time.max(TIME_MIN)
+            } else {
+                needs.time(stage, 0) + self.queue_cost(stage, needs, 0)
+            }
+        })
+    }
+
+    /// Adds links and penalties to `cost`. Stages that are less precise than those of `floor` are a last resort.
+    fn cheapest(
+        &self,
+        needs: &Needs<'_>,
+        floor: &[&Candidate],
+        now: Instant,
+        cost: impl Fn(&Candidate) -> f64,
+    ) -> Option<Vec<&Candidate>> {
         let stage_cost = |stage: &Candidate| {
-            let is_allowed = stage.kv_tokens >= tokens && !needs.excluded.contains(&stage.hop.slot);
-            is_allowed.then(|| self.stage_cost(stage, needs, cached.get(&stage.hop.slot).copied(), now))
+            if stage.kv_tokens < needs.len() || needs.excluded.contains(&stage.hop.slot) {
+                return None;
+            }
+            let mut rivals = floor.iter().filter(|other| overlap(&other.hop.layers, &stage.hop.layers) > 0);
+            let drawbacks = cost_if(!stage.is_ready, NOT_READY)
+                + cost_if(rivals.any(|other| stage.is_less_precise_than(other)), LOWER_PRECISION)
+                + cost_if(stage.kv_tokens < needs.room(), SMALL_POOL);
+            let failure = FAILED_STAGE * self.freshness(self.failed_stages.get(&stage.hop.slot), now);
+            Some(cost(stage) + cost_if(!needs.is_on(stage), drawbacks) + failure)
         };
         let link_cost = |from: NodeId, to: NodeId| {
             let failed = self.failed_links.get(&(from.min(to), from.max(to)));
@@ -85,30 +179,43 @@ impl Router {
         self.topology.cheapest(self.node, stage_cost, link_cost)
     }
 
-    fn stage_cost(&self, stage: &Candidate, needs: &Needs<'_>, cached: Option<usize>, now: Instant) -> f64 {
-        let Hop { slot, layers } = &stage.hop;
-        let saved = cached.map_or(0.0, |tokens| CACHED_PREFIX + tokens as f64 / CACHED_TOKENS_PER_STEP);
-        let step = stage.step.as_secs_f64();
-        let mut cost = step + step.max(STEP_MIN) * (PER_SESSION * self.load(stage) as f64 - saved);
-        if self.topology.prefers_exact {
-            let below_exact = Precision::ALL.iter().filter(|&&precision| precision > stage.trunk).count();
-            cost += LOWER_PRECISION * (below_exact * layers.len()) as f64;
+    /// Other sessions slow a request down. If they fill the pool, it also waits for one of their replies.
+    fn queue_cost(&self, stage: &Candidate, needs: &Needs<'_>, cached: usize) -> f64 {
+        let used = stage.kv_tokens_used + self.occupancy(stage.hop.slot).tokens;
+        let is_full = used > 0 && used + needs.room().saturating_sub(cached) > stage.kv_tokens;
+        let (time, load) = (needs.time(stage, cached).max(TIME_MIN), self.load(stage) as f64);
+        let reply = stage.step.as_secs_f64().max(TIME_MIN) * REPLY_TOKENS as f64 / needs.reply_tokens();
+        load * (PER_SESSION * time + cost_if(is_full, reply))
+    }
+
+    /// Favors the entry's own copy, and higher precision.
+    fn bias(&self, stage: &Candidate, time: f64) -> f64 {
+        let loss = self.losses(stage).into_iter().fold(0.0, f64::max);
+        time.max(TIME_MIN) * (PER_PRECISION * loss - cost_if(self.is_own_copy(stage), PEER_GAIN_MIN))
+    }
+
+    fn failover_cost(&self, stage: &Candidate, needs: &Needs<'_>) -> f64 {
+        if needs.is_on(stage) {
+            return -HOLDS_SESSION * self.share(stage);
         }
-        let share = layers.len() as f64 / f64::from(self.topology.layers.max(1));
-        let is_survivor = needs.previous.iter().any(|previous| previous.hop == stage.hop);
-        if is_survivor {
-            cost -= HOLDS_SESSION * share;
-        } else if needs.warm.contains(slot) {
-            cost -= IS_WARM * share;
-        }
-        let mut replaced = needs.previous.iter().filter(|previous| overlap(&previous.hop.layers, layers) > 0);
-        if !is_survivor && replaced.any(|previous| !previous.has_bits_of(stage)) {
-            cost += OTHER_BITS;
-        }
-        if stage.kv_tokens < needs.capacity {
-            cost += SMALL_POOL;
-        }
-        cost + FAILED_STAGE * self.freshness(self.failed_stages.get(slot), now)
+        let mut replaced = needs.previous.iter().filter(|it| overlap(&it.hop.layers, &stage.hop.layers) > 0);
+        cost_if(replaced.any(|previous| !previous.has_bits_of(stage)), OTHER_BITS)
+            - cost_if(needs.warm.contains(&stage.hop.slot), IS_WARM * self.share(stage))
+    }
+
+    /// By how many precisions trunk, experts and KV cache are below the default. None count if the mesh prefers speed.
+    fn losses(&self, stage: &Candidate) -> [f64; 3] {
+        let trunk = Precision::ALL.iter().filter(|&&precision| precision > stage.trunk).count();
+        [trunk as f64, f64::from(stage.expert_loss) / 100.0, f64::from(stage.kv_bits < 16)]
+            .map(|loss| cost_if(self.topology.prefers_exact, loss))
+    }
+
+    fn is_own_copy(&self, stage: &Candidate) -> bool {
+        stage.hop.slot.node == self.node && self.topology.is_whole(stage)
+    }
+
+    fn share(&self, stage: &Candidate) -> f64 {
+        stage.hop.layers.len() as f64 / f64::from(self.topology.layers.max(1))
     }
 
     /// From 1 for a failure just now down to 0, so that the stage that failed longest ago is tried first.
@@ -118,11 +225,21 @@ impl Router {
     }
 
     pub fn load(&self, stage: &Candidate) -> usize {
-        stage.sessions.max(self.sessions.get(&stage.hop.slot).copied().unwrap_or(0))
+        stage.sessions + self.occupancy(stage.hop.slot).sessions
     }
 
-    pub fn has_failed(&self, slot: Slot, now: Instant) -> bool {
-        self.freshness(self.failed_stages.get(&slot), now) > 0.0
+    /// What this entry's requests take of a stage.
+    pub fn occupancy(&self, slot: Slot) -> Occupancy {
+        let there = self.sessions.values().filter(|(slots, _)| slots.contains(&slot));
+        there.fold(Occupancy::default(), |taken, (_, tokens)| taken.with(*tokens))
+    }
+
+    /// A stage works again.
+    pub fn recovered(&mut self, slot: Slot) {
+        self.failed_stages.remove(&slot);
+        if slot.node != self.node {
+            self.failed_links.retain(|&(a, b), _| a != slot.node && b != slot.node);
+        }
     }
 
     pub fn stage_failed(&mut self, slot: Slot, now: Instant) {
@@ -140,16 +257,12 @@ impl Router {
         self.failed_links.retain(|_, at| now.saturating_duration_since(*at) < self.avoid);
     }
 
-    pub fn occupy(&mut self, stages: &[Candidate]) {
-        stages.iter().for_each(|stage| *self.sessions.entry(stage.hop.slot).or_default() += 1);
-    }
-
-    pub fn vacate(&mut self, stages: &[Candidate]) {
-        let slots: BTreeSet<_> = stages.iter().map(|stage| stage.hop.slot).collect();
-        self.sessions.retain(|slot, sessions| {
-            *sessions -= usize::from(slots.contains(slot));
-            *sessions > 0
-        });
+    /// A request is now on these stages, or on none.
+    pub fn occupy(&mut self, request: RequestId, stages: &[Candidate], tokens: usize) {
+        match stages {
+            [] => self.sessions.remove(&request),
+            _ => self.sessions.insert(request, (stages.iter().map(|stage| stage.hop.slot).collect(), tokens)),
+        };
     }
 
     /// Notes that the prefix caches of these stages have `tokens`.
@@ -162,18 +275,26 @@ impl Router {
         }
     }
 
+    /// Lengths in whole pages, about an eighth apart.
+    fn lengths(&self) -> impl Iterator<Item = usize> {
+        std::iter::successors(Some(1), |pages: &usize| Some(pages + pages.div_ceil(8)))
+            .map(|pages| pages * self.page_tokens)
+    }
+
     fn digests(&self, tokens: &Tokens) -> Vec<u64> {
-        (0..24).map_while(|doublings| tokens.digest(self.page_tokens << doublings)).collect()
+        self.lengths().map_while(|len| tokens.digest(len)).collect()
     }
 
     /// A lower bound on the tokens that each slot has seen before.
-    fn cached(&self, tokens: &Tokens) -> BTreeMap<Slot, usize> {
-        let (digests, mut cached) = (self.digests(tokens), BTreeMap::new());
+    fn cached(&self, needs: &Needs<'_>) -> BTreeMap<Slot, usize> {
+        let (digests, mut cached) =
+            (needs.tokens.map(|tokens| self.digests(tokens)).unwrap_or_default(), BTreeMap::new());
         for recent in &self.recent {
             let equal = recent.digests.iter().zip(&digests).take_while(|(a, b)| a == b).count();
-            for &slot in recent.slots.iter().filter(|_| equal > 0) {
+            let tokens = self.lengths().take(equal).last().unwrap_or(0);
+            for &slot in &recent.slots {
                 let most = cached.entry(slot).or_insert(0);
-                *most = (self.page_tokens << (equal - 1)).max(*most);
+                *most = tokens.max(*most);
             }
         }
         cached

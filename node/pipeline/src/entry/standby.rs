@@ -21,6 +21,8 @@ const STANDBY_BIT: u128 = 1 << 127;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(30);
 /// How long a replica is left alone after a priming failed or was of no use.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// A complete copy that prefills this many times as slowly would still be catching up when most requests end.
+const SLOWDOWN_MAX: u32 = 2;
 
 /// The id of a request's primings, and the other way round.
 pub(super) fn twin(id: RequestId) -> RequestId {
@@ -89,9 +91,14 @@ impl Standby {
     }
 
     /// `route` has computed `tokens`. It is empty while the request has no open attempt.
-    pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], capacity: usize, cx: &mut Context<'_>) {
+    pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], cx: &mut Context<'_>) {
+        // A replica that restarts has lost its cache for a good reason, and begins afresh.
+        let stages = &cx.router.topology.stages;
+        self.replicas.retain(|&slot, _| stages.iter().any(|stage| stage.hop.slot == slot && stage.is_usable));
         if let Some(priming) = &mut self.priming {
-            if priming.attempt.tick(cx.settings.silence, cx).is_err() {
+            // A host does not see the requests that its own node runs on a complete copy.
+            let is_busy = stages.iter().any(|stage| stage.hop.slot == priming.replica && cx.router.load(stage) > 0);
+            if is_busy || priming.attempt.tick(cx.settings.silence, cx).is_err() {
                 self.give_up(cx);
             }
             return;
@@ -100,7 +107,7 @@ impl Standby {
             return;
         }
         let end = tokens.len() - tokens.len() % cx.settings.page_tokens.max(1);
-        let replicas = (0..route.len()).filter_map(|hop| Some((hop, self.replica_of(route, hop, capacity, cx)?)));
+        let replicas = (0..route.len()).filter_map(|hop| Some((hop, self.replica_of(route, hop, tokens.len(), cx)?)));
         let Some((hop, replica)) = replicas.min_by_key(|(_, replica)| self.primed(replica.hop.slot)) else { return };
         if self.primed(replica.hop.slot) + cx.settings.standby_lag_tokens.max(1) > end {
             return;
@@ -130,7 +137,7 @@ impl Standby {
         &self,
         route: &[Candidate],
         hop: usize,
-        capacity: usize,
+        tokens: usize,
         cx: &'a Context<'_>,
     ) -> Option<&'a Candidate> {
         let (stage, topology) = (&route[hop], &cx.router.topology);
@@ -143,11 +150,12 @@ impl Standby {
             let slot = other.hop.slot;
             let is_due = |replica: &Replica| !replica.forgets && replica.retry_at.is_none_or(|at| at <= cx.now);
             other.is_usable
+                && other.is_ready
                 && slot.node != stage.hop.slot.node
                 && other.hop.layers == stage.hop.layers && other.has_bits_of(stage)
-                && other.kv_tokens >= capacity.min(stage.kv_tokens)
+                && other.kv_tokens > tokens
                 && cx.router.load(other) == 0
-                && !cx.router.has_failed(slot, cx.now)
+                && (!topology.is_whole(stage) || other.prefill <= stage.prefill * SLOWDOWN_MAX)
                 && self.replicas.get(&slot).is_none_or(is_due)
                 // The first stage is sent tokens, not rows.
                 && (hop == 0 || topology.round_trip(sender, slot.node) <= ROUND_TRIP_MAX)
@@ -172,6 +180,7 @@ impl Standby {
                 held
             }
             Ok(Some(Progress::Done { end, .. })) => {
+                cx.router.recovered(priming.replica);
                 cx.stats.positions_primed += end.saturating_sub(replica.primed) as u64;
                 end
             }

@@ -35,6 +35,8 @@ pub(super) struct Session {
     hop: usize,
     width: usize,
     capacity: usize,
+    /// The number of tokens in the latest `Open`.
+    pub opened_tokens: usize,
     pub is_standby: bool,
     pub heard_at: Instant,
     /// The tokens that the engine holds, or is working on.
@@ -91,6 +93,7 @@ impl Session {
             hop: 0,
             width,
             capacity: 0,
+            opened_tokens: 0,
             is_standby: false,
             heard_at: now,
             tokens: Tokens::default(),
@@ -144,6 +147,7 @@ impl Session {
         self.abandon();
         (self.attempt, self.hops, self.hop) = (attempt, open.hops.clone(), open.held.len());
         (self.capacity, self.is_standby) = (open.capacity as usize, open.standby);
+        self.opened_tokens = open.tokens.len();
         (self.received, self.sent, self.fault) = (0, 0, None);
         self.enqueue(Body::Open(open), effects);
     }

@@ -59,7 +59,7 @@ fn requests_for_a_small_model_spread_although_pings_differ() {
         let link = |node, us| ((ENTRY, NodeId(node)), Duration::from_micros(us));
         topology.round_trips = [link(2, 1000), link(3, 2500)].into();
     });
-    assert_eq!([(); 6].map(|()| take(&mut world, &[1])[0]), [2, 2, 3, 2, 3, 2]);
+    assert_eq!([(); 6].map(|()| take(&mut world, &[1])[0]), [2, 3, 2, 3, 2, 3]);
 }
 
 #[test]

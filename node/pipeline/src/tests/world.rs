@@ -103,12 +103,13 @@ impl Engine {
 pub struct World {
     pub now: Instant,
     pub entry: Entry,
-    topology: Topology,
+    pub topology: Topology,
     stages: BTreeMap<NodeId, (Host, Engine)>,
     pub network: VecDeque<(NodeId, NodeId, Message)>,
     pub delivered: Vec<(NodeId, NodeId, Message)>,
     pub loses: Box<Loses>,
     results: BTreeMap<RequestId, Result<Reply, Failure>>,
+    pub outdone: Vec<RequestId>,
     nonce: u128,
 }
 
@@ -136,6 +137,7 @@ impl World {
             delivered: Vec::new(),
             loses: Box::new(|_, _, _| false),
             results: BTreeMap::new(),
+            outdone: Vec::new(),
             nonce: 0,
         };
         world.change(|_| ());
@@ -156,6 +158,12 @@ impl World {
     /// Its peers notice when they next send to it.
     pub fn kill(&mut self, node: u64) {
         self.stages.remove(&NodeId(node));
+    }
+
+    /// Starts a killed node again, with an empty cache.
+    pub fn restart(&mut self, node: u64) {
+        let stage = self.topology.stages.iter().find(|stage| stage.hop.slot.node.0 == node).unwrap();
+        self.stages.append(&mut Self::new(&[(node, stage.hop.layers.clone())]).stages);
     }
 
     pub fn sessions(&self) -> usize {
@@ -213,6 +221,7 @@ impl World {
             match effect {
                 EntryEffect::Send { to, message } => self.network.push_back((ENTRY, to, message)),
                 EntryEffect::Finished { request, result } => assert!(self.results.insert(request, result).is_none()),
+                EntryEffect::Outdone { request } => self.outdone.push(request),
                 EntryEffect::Interrupted { .. } => {}
             }
         }

@@ -1,7 +1,8 @@
 //! Where a completion's KV cache is: in a session of this node's engine, or on the stages of a route.
 //!
-//! A node that runs all layers uses a local session. If its engine is shut down for a new layout, the completion opens
-//! another backend and runs its tokens again, which gives the same bits. Stages fail over by themselves.
+//! The router chooses, and a route that is this node's complete copy becomes a local session. If that loses its engine or outgrows
+//! its pool, or a much faster route appears, the completion opens another backend and runs its tokens again. Stages fail over by
+//! themselves.
 
 use coel_api::service::ServiceError;
 use coel_model::nn::batch::{DecodeError, Want};
@@ -11,6 +12,7 @@ use coel_model::serve::engine::EngineError;
 use coel_model::serve::expert_source::SourceError;
 use coel_model::serve::session::{Session, SessionOptions};
 use coel_model::text::query::{Answer, Query};
+use coel_model::text::sequence::Sequence;
 use coel_store::Slot;
 use tracing::info;
 
@@ -20,7 +22,7 @@ use super::{Counted, internal};
 use crate::base::system::run_blocking;
 use crate::deployment::experts::wait::wait;
 use crate::deployment::hosting::LoadedModel;
-use crate::deployment::stages::{StageClient, StageFailure};
+use crate::deployment::stages::{self, StageClient, StageFailure};
 
 /// How often one advance is retried because an expert was dropped under it.
 const DROPPED_RETRIES_MAX: usize = 64;
@@ -34,6 +36,8 @@ pub(super) enum Backend {
 pub(super) struct Local {
     model: LoadedModel,
     session: Session,
+    /// Makes the session known to the router, if that chose it.
+    client: Option<StageClient>,
 }
 
 pub(super) struct Staged {
@@ -45,9 +49,16 @@ pub(super) struct Staged {
 }
 
 impl Completion {
-    /// Opens an empty backend for up to `tokens_max` tokens.
-    pub(super) async fn open(&mut self, tokens_max: usize) -> Result<Backend, ServiceError> {
-        if let Some(model) = self.node.loaded.whole() {
+    /// Opens an empty backend on the best route for `sequence`.
+    pub(super) async fn open(&mut self, sequence: &Sequence) -> Result<Backend, ServiceError> {
+        let (tokens, tokens_max, own) = (sequence.tokens(), sequence.tokens_max(), self.node.view.node());
+        let (stages, id, adapter) = (self.node.stages.clone(), self.meta.id, self.adapter.as_ref().map(|it| it.id));
+        let place = || stages.as_ref().map(|stages| stages.open(id, tokens, tokens_max, adapter));
+        let fits = self.node.loaded.whole().is_some_and(|model| tokens.len() <= model.engine.kv_tokens());
+        let client = if fits && stages::stays_home(&self.node.view) { None } else { place() };
+        let route = client.as_ref().and_then(|client| client.route.as_ref());
+        let is_local = route.is_none_or(|route| route.hops.iter().all(|hop| hop.slot.node == own));
+        if let Some(model) = self.node.loaded.whole().filter(|_| is_local) {
             let options = match &self.adapter {
                 Some(adapter) => SessionOptions::default().with_adapter(Some(adapter.load(&model).await?)),
                 None => SessionOptions::default().with_gate(self.gate.clone()),
@@ -60,16 +71,15 @@ impl Completion {
                     // The stages of a node do not overlap, so this is its only one.
                     let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
                     let layers = 0..self.meta.config.num_hidden_layers as u16;
-                    self.hops = vec![(Slot::new(self.node.view.node(), device), layers)];
-                    return Ok(Backend::Local(Local { model, session }));
+                    self.hops = vec![(Slot::new(own, device), layers)];
+                    return Ok(Backend::Local(Local { model, session, client }));
                 }
                 Err(error) if !self.is_retired(&model) => return Err(engine_error(&error, self.prompt.tokens())),
                 _ => {}
             }
         }
         let no_stages = || ServiceError::NotReady("this node does not run all layers; ask another one".into());
-        let adapter = self.adapter.as_ref().map(|adapter| adapter.id);
-        let client = self.node.stages.as_ref().ok_or_else(no_stages)?.open(self.meta.id, tokens_max, adapter);
+        let client = client.or_else(place).ok_or_else(no_stages)?;
         Ok(Backend::Staged(Staged { client, position: 0, failovers: 0 }))
     }
 
@@ -86,7 +96,7 @@ impl Completion {
         query: Query,
     ) -> Result<Option<Answer>, ServiceError> {
         let local = match backend {
-            Backend::Staged(staged) => return self.ask_stages(staged, tokens, &query).await.map(Some),
+            Backend::Staged(staged) => return self.ask_stages(staged, tokens, &query).await,
             Backend::Local(local) => local,
         };
         let Some(advanced) = self.advance(local, tokens, query.want()).await? else { return Ok(None) };
@@ -99,26 +109,33 @@ impl Completion {
         staged: &mut Staged,
         tokens: &[u32],
         query: &Query,
-    ) -> Result<Answer, ServiceError> {
-        let reply = staged.client.advance(staged.position, tokens, query).await;
+    ) -> Result<Option<Answer>, ServiceError> {
+        let outdone = staged.client.outdone.clone();
+        let advance = staged.client.advance(staged.position, tokens, query);
+        let Some(reply) = outdone.run_until_cancelled(advance).await else { return Ok(None) };
         let reply = reply.map_err(|failure| stage_error(failure, staged.position + tokens.len()))?;
         staged.position += tokens.len();
         self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
         self.count_staged(&reply);
-        Ok(reply.answer)
+        Ok(Some(reply.answer))
     }
 
-    /// Advances a local session, and waits for experts whose hosts are away. `None` if its engine was shut down.
+    /// Advances a local session, and waits for experts whose hosts are away. `None` if it must be opened again.
     pub(super) async fn advance(
         &mut self,
-        Local { model, session }: &mut Local,
+        Local { model, session, client }: &mut Local,
         tokens: &[u32],
         want: Want,
     ) -> Result<Option<Advanced>, ServiceError> {
         let mut drops = 0..DROPPED_RETRIES_MAX;
+        let (position, outdone) = (session.used(), client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default());
         loop {
-            let (layer, experts, why) = match self.advance_once(session, tokens, want).await {
+            let Some(result) = outdone.run_until_cancelled(self.advance_once(session, tokens, want)).await else {
+                return Ok(None);
+            };
+            let (layer, experts, why) = match result {
                 Ok(advanced) => {
+                    client.iter().for_each(|client| client.note_computed(position, tokens));
                     self.count_local(model, &advanced);
                     self.count_reduced(session.reduced());
                     self.treatment.get_or_insert(session.prompt_treatment());
@@ -133,6 +150,13 @@ impl Completion {
                 Err(EngineError::Source(SourceError::Missing(why))) => return Err(ServiceError::MissingExperts(why)),
                 // A paged expert was dropped while the batch waited for it. The next attempt calls another replica.
                 Err(EngineError::NotHeld(_)) if drops.next().is_some() => continue,
+                Err(EngineError::TooLong { .. } | EngineError::Decode(DecodeError::CacheFull { .. }))
+                    if self.node.context(&self.meta) >= Some(self.prompt.tokens().max(position + tokens.len())) =>
+                {
+                    info!("the request has outgrown this node's KV cache; continuing on a larger one");
+                    self.failovers += 1;
+                    return Ok(None);
+                }
                 Err(error) => return Err(engine_error(&error, session.used() + tokens.len())),
             };
             info!(why, "waiting for experts");

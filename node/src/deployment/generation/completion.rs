@@ -128,7 +128,7 @@ impl Completion {
         }
         drop(scoring);
         while self.warms_cache && self.ask(&mut place.backend, sequence.next_input(), Query::Nothing).await?.is_none() {
-            place.backend = self.open(sequence.tokens_max()).await?;
+            place.backend = self.open(&sequence).await?;
             sequence.forget_cache();
         }
         if self.prompt_alone {

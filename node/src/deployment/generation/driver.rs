@@ -61,8 +61,12 @@ impl Driver for NodeDriver<'_> {
             return Err(internal(&"a local session is sampled locally").into());
         };
         match self.completion.ask_stages(staged, tokens, query).await? {
-            Answer::Token(choice) => Ok(Some(choice)),
-            _ => Err(internal(&"the last stage returned no token").into()),
+            Some(Answer::Token(choice)) => Ok(Some(choice)),
+            None => {
+                self.is_lost = true;
+                Ok(None)
+            }
+            Some(_) => Err(internal(&"the last stage returned no token").into()),
         }
     }
 
@@ -78,7 +82,7 @@ impl Driver for NodeDriver<'_> {
     async fn between_tokens(&mut self, sequence: &mut Sequence) -> Result<(), End> {
         let mut place = self.place.take().expect(HAS_PLACE);
         if std::mem::take(&mut self.is_lost) {
-            place.backend = self.completion.open(sequence.tokens_max()).await?;
+            place.backend = self.completion.open(sequence).await?;
             sequence.forget_cache();
         }
         self.place = Some(self.completion.keep_pace(self.queue, place, sequence).await?);

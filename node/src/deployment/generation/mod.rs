@@ -1,13 +1,14 @@
 //! Requests on their entry node: admission, tokenization, and one task for each completion.
 //!
-//! A task runs the model crate's generation loop, on a session of this node's engine if that has all layers, and otherwise on the
-//! stages of a route. It owns the tokens, so it survives the loss of either. A request has no deadline, except for how long it
+//! A task runs the model crate's generation loop, on the best route: a session of this node's complete copy, or the
+//! stages of any nodes. It owns the tokens, so it survives the loss of either. A request has no deadline, except for how long it
 //! waits for missing layers or experts. One whose model is not loaded is validated first, and then waits for the load.
 
 mod adapter;
 mod answers;
 mod backend;
 mod completion;
+mod context;
 mod driver;
 mod form;
 mod holds;
@@ -28,7 +29,6 @@ use coel_api::service::{
 use coel_model::internal::lenient_sequence;
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
-use coel_placement::internal::expected_kv_tokens;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{Instrument, info_span};
@@ -40,10 +40,9 @@ use crate::base::metrics::Metrics;
 #[doc(hidden)]
 pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
-use crate::config::KV_TOKENS;
 use crate::deployment::adapters::Adapted;
 use crate::deployment::experts::wait::ExpertWait;
-use crate::deployment::hosting::{KvHold, Loaded};
+use crate::deployment::hosting::Loaded;
 use crate::deployment::readiness::ReadinessView;
 use crate::deployment::stages::Stages;
 use crate::mesh::MeshView;
@@ -162,10 +161,8 @@ impl Requests {
     pub fn max_model_len(&self, model: &str) -> Option<usize> {
         let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
         // Clients read this once, so it must not depend on whether the model is loaded.
-        let RequestHandles { view, grows_kv, kv_tokens, .. } = &self.node;
-        let grows = |node, tokens| if node == view.node() { *grows_kv } else { tokens == KV_TOKENS };
-        let pool = self.kv_tokens().or_else(|| expected_kv_tokens(&view.model_inputs(), meta.id, grows));
-        let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(*kv_tokens));
+        let pool = self.node.context(&meta).or_else(|| self.node.expected_context(&meta));
+        let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
         Some(pool.min(meta.config.max_position_embeddings))
     }
 
@@ -245,25 +242,6 @@ impl Requests {
         Some(Adapted::new(meta, &manifest).ok()?.meta)
     }
 
-    /// The smallest KV pool on the route that a request would take now.
-    fn kv_tokens(&self) -> Option<usize> {
-        let staged = || Some(self.node.stages.as_ref()?.route().ok()?.kv_tokens);
-        self.node.loaded.whole().map(|model| self.node.loaded.kv_tokens_offered(&model.engine)).or_else(staged)
-    }
-
-    /// The most tokens that a request may have, and a hold that keeps the KV pool from shrinking below that.
-    fn limit(&self, meta: &ModelMeta) -> (Limit, KvHold) {
-        let kv = self.node.loaded.hold_kv();
-        // While the layout changes, the new pools are not known yet.
-        let pool = kv.limit(self.kv_tokens().unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens)));
-        let limit = match meta.config.max_position_embeddings {
-            context if context <= pool => Limit::Context(context),
-            _ if self.node.loaded.whole().is_some() => Limit::Node(pool),
-            _ => Limit::Stages(pool),
-        };
-        (limit, kv)
-    }
-
     fn not_ready(&self) -> ServiceError {
         let obstacle = self.node.view.model().and_then(|model| self.node.view.why_not_loadable(model));
         ServiceError::NotReady(obstacle.unwrap_or_else(|| self.node.readiness.now().to_string()))
@@ -302,10 +280,9 @@ impl Requests {
         let starts_text = matches!(request.prompt, Prompt::Chat(_))
             && request.form.is_none()
             && prefill.as_ref().is_none_or(|message| message.content.is_empty());
-        let serving = hold.map(|hold| (hold, self.limit(&meta)));
-        // The pools of a model that is not loaded are not known yet.
-        let context = Limit::Context(meta.config.max_position_embeddings);
-        let limit = serving.as_ref().map_or(context, |(_, (limit, _))| *limit);
+        // The pools are known only once the model is loaded everywhere.
+        let known = (hold.is_some() && !self.node.is_loading(&meta)).then(|| self.node.limit(&meta));
+        let limit = known.as_ref().map_or(Limit::Context(meta.config.max_position_embeddings), |(limit, _)| *limit);
         let is_chat = matches!(request.prompt, Prompt::Chat(_));
         let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
         let Encoded { tokens: prompt, thinking } =
@@ -334,13 +311,17 @@ impl Requests {
         let chat = is_chat.then_some(prompt.as_slice());
         let guide = Guide::new(meta.clone(), &self.encoding, request.form, chat, thinking).await?;
         // Faults of the request are reported before those of the node, and so a bad request evicts no model.
-        let (hold, _kv, sequences) = match serving {
-            Some((hold, (_, kv))) => (hold, kv, sequences),
+        let hold = match hold {
+            Some(hold) => hold,
+            None => admitter.hold().await?,
+        };
+        let (kv, sequences) = match known {
+            Some((_, kv)) => (kv, sequences),
             None => {
-                let hold = admitter.hold().await?;
-                let (limit, kv) = self.limit(&meta);
+                self.node.until_room(&meta, prompt.len()).await;
+                let (limit, kv) = self.node.limit(&meta);
                 limit.check(prompt.len(), messages)?;
-                (hold, kv, within(limit)?)
+                (kv, within(limit)?)
             }
         };
         let answering = Arc::new(answering);
@@ -355,7 +336,7 @@ impl Requests {
             let RequestHandles { gate_biased, quality, .. } = self.node;
             let completion = Completion {
                 node: self.node.clone(),
-                holds: Some(Holds::new(hold.fork(), &self.node.loaded, sequence.tokens_max())),
+                holds: Some(Holds::new(hold.fork(), &self.node.loaded, kv.limit(sequence.tokens_max()))),
                 meta: meta.clone(),
                 adapter: adapter.clone(),
                 gate: gate.clone(),

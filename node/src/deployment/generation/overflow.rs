@@ -11,7 +11,7 @@ pub(super) enum Limit {
     Context(usize),
     /// The KV cache of this node.
     Node(usize),
-    /// The smallest KV cache on the route.
+    /// The smallest KV cache on the route that holds the most.
     Stages(usize),
 }
 
@@ -44,8 +44,8 @@ impl Limit {
                  --memory or --kv-tokens"
             }
             Self::Stages(_) => {
-                " in this mesh, which is the KV cache of the smallest stage of the route: shorten the prompt, or restart the \
-                 stages' nodes with a larger --memory or --kv-tokens"
+                " in this mesh, which is the KV cache of the smallest stage of its largest route: shorten the prompt, or \
+                 restart the stages' nodes with a larger --memory or --kv-tokens"
             }
         };
         let (limit, maximum) = (self.tokens(), self.tokens().saturating_sub(1));

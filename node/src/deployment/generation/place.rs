@@ -38,7 +38,7 @@ impl Completion {
         sequence: &Sequence,
     ) -> Result<Place<'a>, End> {
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
-        Ok(Place { backend: self.open(sequence.tokens_max()).await?, _running: running, admitted })
+        Ok(Place { backend: self.open(sequence).await?, _running: running, admitted })
     }
 
     /// Gives the place to others if the client does not read, and takes one again once it has read everything.

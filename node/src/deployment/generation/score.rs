@@ -29,7 +29,7 @@ impl Completion {
             let targets = &prompt[held + 1..=end];
             let query = if held < scored { Query::Nothing } else { Query::Score { targets: targets.to_vec(), top } };
             match self.ask(backend, &prompt[held..end], query).await? {
-                None => (*backend, held) = (self.open(sequence.tokens_max()).await?, 0),
+                None => (*backend, held) = (self.open(sequence).await?, 0),
                 Some(Answer::Nothing) if held < scored => held = end,
                 Some(Answer::Scores(scores)) => {
                     self.send_scores(targets.iter().copied().zip(scores.into_iter().map(Some)).collect()).await?;

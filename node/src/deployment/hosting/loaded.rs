@@ -135,6 +135,8 @@ struct Inner {
     remembered: watch::Sender<Remembered>,
     adapters: Adapters,
     wire: WireMode,
+    is_gate_biased: bool,
+    pools: watch::Sender<()>,
 }
 
 /// What outlasts the engines, so that the next load need not find it out again.
@@ -154,13 +156,27 @@ impl WeakLoaded {
 
 impl Loaded {
     /// Nothing is loaded yet.
-    pub(crate) fn new(wire: WireMode) -> Self {
-        Self(Arc::new(Inner { wire, ..Inner::default() }))
+    pub(crate) fn new(wire: WireMode, is_gate_biased: bool) -> Self {
+        Self(Arc::new(Inner { wire, is_gate_biased, ..Inner::default() }))
     }
 
     /// How this node was told to round its expert calls.
     pub(crate) fn wire(&self) -> WireMode {
         self.0.wire
+    }
+
+    /// Whether its routers prefer the experts that it holds.
+    pub(crate) fn is_gate_biased(&self) -> bool {
+        self.0.is_gate_biased
+    }
+
+    /// Tells when a KV pool has been resized.
+    pub(crate) fn pool_changes(&self) -> watch::Receiver<()> {
+        self.0.pools.subscribe()
+    }
+
+    pub(super) fn note_pool_resized(&self) {
+        self.0.pools.send_replace(());
     }
 
     /// The adapters on this node.

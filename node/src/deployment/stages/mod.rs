@@ -6,6 +6,7 @@
 mod client;
 mod link;
 mod outbox;
+mod profile;
 mod switchboard;
 mod topology;
 mod worker;
@@ -17,11 +18,11 @@ use coel_gossip::Protocol;
 pub(crate) use coel_pipeline::{CHUNK_ROWS_MAX, Failure as StageFailure};
 use coel_pipeline::{MESSAGE_BYTES_MAX, Settings};
 use coel_transfer::uploads::Uploads;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use super::hosting::Loaded;
+use super::hosting::{LoadProgress, Loaded};
 use crate::base::metrics::Metrics;
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
 use crate::mesh::reports::OwnTraffic;
@@ -29,7 +30,7 @@ use crate::mesh::{MeshView, OwnOffer};
 pub(crate) use client::{StageClient, StageReply};
 pub(crate) use link::accept;
 use switchboard::Switchboard;
-pub(crate) use topology::{of_model as topology, route};
+pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};
 
 /// A stream belongs to the model that the header of its first frame names. The payload of each later frame is one or more
 /// messages. Nothing is sent back.
@@ -94,10 +95,12 @@ impl Stages {
     async fn follow(&self) {
         let StageHandles { view, loaded, .. } = &self.0.node;
         let (mut mesh, mut engines) = (view.changes(), loaded.model_changes());
+        let (mut progress, mut pools, mut down) = (loaded.progress_changes(), loaded.pool_changes(), view.down());
         loop {
             let (is_busy, is_loaded) = (self.switchboard().is_busy(), view.resident().is_some());
-            // A node that runs the whole model and has no guests needs no routes.
-            if is_busy || (is_loaded && loaded.whole().is_none()) {
+            // An idle node with a complete copy needs no routes. It only has to notice which peers have been away.
+            let has_changed = std::mem::replace(&mut down, view.down()) != down;
+            if is_busy || (is_loaded && (has_changed || loaded.whole().is_none())) {
                 self.refresh();
             } else {
                 self.switchboard().follow_engines();
@@ -108,6 +111,8 @@ impl Stages {
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,
                 changed = engines.changed() => changed.is_ok(),
+                changed = pools.changed() => changed.is_ok(),
+                is_running = until_complete(&mut progress) => is_running,
             };
             if !is_running {
                 return;
@@ -133,4 +138,9 @@ impl Stages {
         let mut switchboard = self.switchboard();
         switchboard.update(topology::of_served_model(view, loaded), &view.down());
     }
+}
+
+/// Waits for a change after which the node holds all its weights. `false` if there will be none.
+async fn until_complete(progress: &mut watch::Receiver<LoadProgress>) -> bool {
+    progress.changed().await.is_ok() && progress.wait_for(|it| it.bytes_held >= it.bytes_assigned).await.is_ok()
 }

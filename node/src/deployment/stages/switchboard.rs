@@ -7,16 +7,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use coel_pipeline::internal::{note_computed, occupancy, place};
 use coel_pipeline::{
-    AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, NoRoute, Outcome,
-    Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,
+    AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
+    RequestId, Route, Serving, SessionKey, Settings, Topology,
 };
 use coel_store::{NodeId, Slot};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Stages;
 use super::link::Link;
+use super::profile;
 use super::worker::{self, Worker};
 use crate::mesh::advert::StageLoad;
 
@@ -30,6 +33,8 @@ struct Hosted {
     host: Host,
     serving: Option<Serving>,
     workers: BTreeMap<SessionKey, Worker>,
+    /// The stage without its requests, as of the last change of the mesh or the engines.
+    profile: Option<StageLoad>,
 }
 
 pub(super) struct Switchboard {
@@ -37,6 +42,8 @@ pub(super) struct Switchboard {
     settings: Settings,
     entry: Entry,
     waiters: BTreeMap<RequestId, oneshot::Sender<Result<Reply, Failure>>>,
+    /// Cancelled when a request should move to another route.
+    outdone: BTreeMap<RequestId, CancellationToken>,
     hosts: BTreeMap<u8, Hosted>,
     links: BTreeMap<NodeId, Link>,
     /// Messages from this node to itself.
@@ -55,6 +62,7 @@ impl Switchboard {
             entry: Entry::new(node, settings.clone()),
             settings,
             waiters: BTreeMap::new(),
+            outdone: BTreeMap::new(),
             hosts: BTreeMap::new(),
             links: BTreeMap::new(),
             loopback: VecDeque::new(),
@@ -81,13 +89,18 @@ impl Stages {
 }
 
 impl Locked<'_> {
-    pub fn route(&self) -> Result<Route, NoRoute> {
-        self.board.entry.route(self.now)
-    }
-
     pub fn open(&mut self, nonce: u128, model: u64, adapter: Option<AdapterVersion>, capacity: usize) -> RequestId {
         self.stages.0.busy.notify_one();
         self.board.entry.open_adapted(nonce, model, adapter, capacity, self.now)
+    }
+
+    pub fn place(&mut self, id: RequestId, tokens: &[u32], outdone: CancellationToken) -> Option<Route> {
+        self.board.outdone.insert(id, outdone);
+        place(&mut self.board.entry, id, tokens, self.now)
+    }
+
+    pub fn note_computed(&mut self, id: RequestId, position: usize, tokens: &[u32]) {
+        note_computed(&mut self.board.entry, id, position, tokens);
     }
 
     pub fn advance(&mut self, id: RequestId, advance: Advance<'_>) -> oneshot::Receiver<Result<Reply, Failure>> {
@@ -102,6 +115,7 @@ impl Locked<'_> {
 
     pub fn close(&mut self, id: RequestId) {
         self.board.waiters.remove(&id);
+        self.board.outdone.remove(&id);
         self.entry(|entry, now| entry.close(id, now));
         self.deliver_own();
     }
@@ -134,14 +148,27 @@ impl Locked<'_> {
         let devices: BTreeSet<_> = self.stages.0.node.loaded.stages().iter().map(|(device, _)| *device).collect();
         let known: BTreeSet<_> = self.board.hosts.keys().copied().collect();
         devices.union(&known).for_each(|&device| self.follow_engine(device));
+        let node = &self.stages.0.node;
+        for (&device, hosted) in &mut self.board.hosts {
+            hosted.profile =
+                node.loaded.stage(device).map(|model| profile::of(&node.view, &node.loaded, device, &model));
+        }
         self.deliver_own();
         self.report_load();
         !devices.is_empty()
     }
 
-    pub fn update(&mut self, topology: Topology, down: &BTreeSet<NodeId>) {
+    pub fn update(&mut self, mut topology: Topology, down: &BTreeSet<NodeId>) {
         let has_stages = self.follow_engines();
         down.iter().for_each(|&node| self.hosts(|host, _| host.node_down(node)));
+        let Switchboard { node: own, entry, hosts, .. } = &*self.board;
+        for stage in topology.stages.iter_mut().filter(|stage| stage.hop.slot.node == *own) {
+            let Some(hosted) = hosts.get(&stage.hop.slot.device) else { continue };
+            for (_, taken) in occupancy(&hosted.host, entry).into_iter().filter(|(node, _)| node != own) {
+                stage.sessions += taken.sessions;
+                stage.kv_tokens_used += taken.tokens;
+            }
+        }
         let mut peers = BTreeSet::new();
         if topology.names.len() <= EAGER_NODES_MAX && !topology.stages.is_empty() {
             if has_stages {
@@ -196,6 +223,7 @@ impl Locked<'_> {
             host: Host::new(Slot::new(*node, device), settings.clone()),
             serving: None,
             workers: BTreeMap::new(),
+            profile: None,
         });
         if hosted.serving != serving {
             hosted.serving.clone_from(&serving);
@@ -245,6 +273,12 @@ impl Locked<'_> {
                     }
                 }
                 EntryEffect::Interrupted { request, cause } => info!(%request, cause, "a request was interrupted"),
+                EntryEffect::Outdone { request, .. } => {
+                    if let Some(outdone) = self.board.outdone.remove(&request) {
+                        info!(%request, "a faster route is ready; moving the request");
+                        outdone.cancel();
+                    }
+                }
                 effect => warn!(?effect, "unknown effect"),
             }
         }
@@ -287,24 +321,25 @@ impl Locked<'_> {
         metrics.answers_waiting.inc_by(waiting - waiting_before);
     }
 
-    /// Gossips the class, load and KV pool of each stage. Returns whether what was said last is current.
+    /// Gossips the profile and load of each stage. Returns whether what was said last is current.
     fn report_load(&mut self) -> bool {
         let node = &self.stages.0.node;
         let load = |(&device, hosted): (&u8, &Hosted)| {
-            let engine = node.loaded.stage(device)?.engine;
-            let sessions = u16::try_from(hosted.host.load()).unwrap_or(u16::MAX);
-            Some(StageLoad {
-                device,
-                class: engine.class().to_string(),
-                sessions,
-                kv_tokens: node.loaded.kv_tokens_offered(&engine) as u64,
-            })
+            let kv_tokens = node.loaded.kv_tokens_offered(&node.loaded.stage(device)?.engine) as u64;
+            let entries = occupancy(&hosted.host, &self.board.entry).into_iter();
+            // A stage has some hundred sessions at most, each of at most 2^21 tokens.
+            let entries: Vec<_> = entries.map(|(node, it)| (node, it.sessions as u16, it.tokens as u32)).collect();
+            let sessions = entries.iter().map(|(_, sessions, _)| sessions).sum();
+            Some(StageLoad { sessions, entries, kv_tokens, ..hosted.profile.clone()? })
         };
-        let loads: Vec<_> = self.board.hosts.iter().filter_map(load).collect();
-        if loads == node.offer.stage_loads() {
+        let (loads, said) = (Vec::from_iter(self.board.hosts.iter().filter_map(load)), node.offer.stage_loads());
+        if loads == said {
             return true;
         }
-        if self.board.load_said_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD) {
+        let offered = |load: &StageLoad| (load.device, load.kv_tokens, load.has_experts);
+        if loads.iter().map(offered).eq(said.iter().map(offered))
+            && self.board.load_said_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD)
+        {
             self.stages.0.busy.notify_one();
             return false;
         }

@@ -4,22 +4,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use coel_gossip::{Liveness, PeerView};
+use coel_gossip::{Liveness, PeerView, Status};
 use coel_pipeline::{Candidate, Entry, NoRoute, Route, Settings, Topology};
 use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, Precision, Preference, Slot};
+use coel_store::{ModelId, NodeId, Preference, Slot, Split};
 
+use super::profile;
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::MeshView;
-use crate::mesh::advert::ModelAdvert;
-use crate::placement::SpeedReport;
-
-/// Assumed for a device that has not been measured.
-const BYTES_PER_SECOND_UNKNOWN: u64 = 5_000_000_000;
-/// Added to the step of a stage whose node has missed heartbeats, so that new requests avoid it.
-const SUSPECT_DELAY: Duration = Duration::from_millis(500);
+use crate::mesh::advert::StageLoad;
 
 /// How messages name a model.
 pub(super) fn model_tag(model: ModelId) -> u64 {
@@ -32,11 +27,26 @@ pub(super) fn layers_of(model: &LoadedModel) -> Range<u16> {
     layers.start as u16..layers.end as u16
 }
 
-/// The cheapest route for `model` on an idle mesh.
+/// Whether this node's own copy takes every request that fits it.
+pub(crate) fn stays_home(view: &MeshView) -> bool {
+    let state = view.mesh();
+    state.members.len() == 1 || state.settings.split == Split::Experts
+}
+
+/// The route of a short request for `model`, if this node had no others.
 pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<Route, NoRoute> {
     let (mut entry, now) = (Entry::new(view.node(), Settings::default()), Instant::now());
-    entry.update(of_model(view, loaded, model), now);
+    let mut topology = of_model(view, loaded, model);
+    if stays_home(view) && loaded.whole().is_some() {
+        topology.stages.retain(|stage| stage.hop.slot.node == view.node());
+    }
+    entry.update(topology, now);
     entry.route(now)
+}
+
+/// The most tokens that any route holds now.
+pub(crate) fn kv_tokens_max(view: &MeshView, loaded: &Loaded, model: ModelId) -> Option<usize> {
+    coel_pipeline::internal::context(&of_model(view, loaded, model))
 }
 
 pub(super) fn of_served_model(view: &MeshView, loaded: &Loaded) -> Topology {
@@ -60,13 +70,16 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     if !deployment.is_staged() {
         stages.extend(state.members.keys().filter_map(|&node| whole_node(view, &state, &meta, node, peer(node))));
     }
+    // A complete copy on this node needs no entry in the log, which may lack a quorum.
+    for (device, _) in loaded.stages().into_iter().filter(|(_, own)| layers_of(own) == (0..layers)) {
+        let slot = Slot::new(view.node(), device);
+        stages.retain(|stage| stage.hop.slot != slot);
+        stages.push(Candidate::new(slot, 0..layers, 0));
+    }
     for stage in &mut stages {
         match stage.hop.slot.node {
-            node if node == view.node() => describe_own(stage, loaded, &meta, deployment.is_staged()),
-            node => {
-                let advert = view.advert_of(node, peer(node)).unwrap_or_default();
-                describe_peer(stage, peer(node), advert, &meta, deployment.is_staged());
-            }
+            node if node == view.node() => describe_own(stage, view, loaded, model),
+            node => describe_peer(stage, view, peer(node), deployment.is_staged()),
         }
     }
     let mut topology = Topology::new(model_tag(model), layers, stages);
@@ -93,57 +106,49 @@ fn whole_node(
     Some(candidate)
 }
 
-fn describe_own(stage: &mut Candidate, loaded: &Loaded, meta: &ModelMeta, is_staged: bool) {
-    let own = loaded.stage(stage.hop.slot.device);
-    let Some(own) = own.filter(|own| own.meta.id == meta.id && layers_of(own) == stage.hop.layers) else {
+fn describe_own(stage: &mut Candidate, view: &MeshView, loaded: &Loaded, model: ModelId) {
+    let device = stage.hop.slot.device;
+    let Some(own) = loaded.stage(device).filter(|own| own.meta.id == model && layers_of(own) == stage.hop.layers)
+    else {
         stage.is_usable = false;
         return;
     };
-    // A lone engine needs no report in the log, which may lack a quorum.
-    stage.is_usable |= !is_staged;
-    stage.kv_tokens = loaded.kv_tokens_offered(&own.engine);
-    (stage.trunk, stage.class) = (own.trunk, own.engine.class().to_string());
-    stage.step = step(stage, meta, loaded.speed_of(stage.hop.slot.device));
+    let load = profile::of(view, loaded, device, &own);
+    (stage.trunk, stage.kv_tokens) = (own.trunk, load.kv_tokens as usize);
+    describe(stage, load, view.gossip().status());
 }
 
-fn describe_peer(
-    stage: &mut Candidate,
-    peer: Option<&PeerView>,
-    advert: ModelAdvert,
-    meta: &ModelMeta,
-    is_staged: bool,
-) {
+fn describe_peer(stage: &mut Candidate, view: &MeshView, peer: Option<&PeerView>, is_staged: bool) {
     let Some(peer) = peer.filter(|peer| peer.liveness != Liveness::Down) else {
         stage.is_usable = false;
         return;
     };
-    let device = stage.hop.slot.device;
-    let offered = advert.stage_offer.as_ref().and_then(|offer| offer.devices.get(usize::from(device)));
-    let idle_step = step(stage, meta, offered.and_then(|offer| offer.speed).or(advert.offer.speed));
-    // Other programs may be using the machine.
-    let free = peer.status.map_or(1.0, |status| f64::from(status.compute.max(16)) / 255.0);
-    stage.step = idle_step.div_f64(free) + if peer.liveness == Liveness::Up { Duration::ZERO } else { SUSPECT_DELAY };
-    if let Some(load) = advert.stage_loads.into_iter().find(|load| load.device == device) {
-        (stage.class, stage.sessions) = (load.class, load.sessions.into());
-        // The log has the pools of stages, but not those of nodes that run all layers.
-        if !is_staged {
-            stage.kv_tokens = load.kv_tokens as usize;
-        }
+    let advert = view.advert_of(stage.hop.slot.node, Some(peer)).unwrap_or_default();
+    // Either the advert is late, or the log still describes the time before a restart.
+    let Some(load) = advert.stage_loads.into_iter().find(|load| load.device == stage.hop.slot.device) else {
+        stage.is_ready = false;
+        return;
+    };
+    // The log has the pools of stages, but not those of nodes that run all layers.
+    if !is_staged {
+        stage.kv_tokens = load.kv_tokens as usize;
     }
+    // The router counts this node's requests itself. The advert may list some that have ended.
+    for &(_, sessions, tokens) in load.entries.iter().filter(|(entry, ..)| *entry != view.node()) {
+        stage.sessions += usize::from(sessions);
+        stage.kv_tokens_used += tokens as usize;
+    }
+    describe(stage, load, peer.status);
+    stage.is_ready &= peer.liveness == Liveness::Up;
 }
 
-/// A rough time for one token, good enough to compare replicas: the stage's share of the weights that a token reads.
-fn step(stage: &Candidate, meta: &ModelMeta, speed: Option<SpeedReport>) -> Duration {
-    let bytes_per_second = speed.map_or(BYTES_PER_SECOND_UNKNOWN, |speed| match (stage.trunk, speed.sliced_bytes_s) {
-        (Precision::Q4, Some([q4, _])) => q4,
-        (Precision::Q8, Some([_, q8])) => q8,
-        _ => speed.bytes_s,
-    });
-    // Speeds count bytes as the checkpoint has them.
-    let expert_bytes = meta.sizes.experts().values().next().map_or(0, |bytes| bytes.nearest(Precision::Exact));
-    let token_bytes = meta.sizes.trunk_bytes_read(Precision::Exact) + meta.sizes.pairs_per_token() * expert_bytes;
-    let bytes = token_bytes as f64 * stage.hop.layers.len() as f64 / meta.config.num_hidden_layers.max(1) as f64;
-    Duration::from_secs_f64(bytes / bytes_per_second.max(1 << 20) as f64)
+fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
+    // Other programs may be using the machine.
+    let free = status.map_or(1.0, |status| f64::from(status.compute.max(16)) / 255.0);
+    [stage.step, stage.prefill] =
+        [load.step_us, load.prefill_us].map(|us| Duration::from_micros(us.into()).div_f64(free));
+    (stage.class, stage.is_ready) = (load.class, load.has_experts);
+    (stage.expert_loss, stage.kv_bits) = (load.expert_loss, load.kv_bits);
 }
 
 /// This node measures its own links. For a link between two others it has their reports only if it leads. Otherwise it takes

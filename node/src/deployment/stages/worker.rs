@@ -1,4 +1,7 @@
 //! Runs the jobs of one stage session on its engine. Each session has a task, so one that waits for pages holds up no other.
+//!
+//! A stage with all layers knows the token that it has sampled, and computes it while the entry's next message is under way.
+//! That hides a round trip of up to one step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -9,7 +12,7 @@ use coel_model::serve::engine::EngineError;
 use coel_model::serve::expert_source::SourceError;
 use coel_model::serve::session::SessionOptions;
 use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
-use coel_model::text::query::Query;
+use coel_model::text::query::{Answer, Query};
 use coel_model::weights::slices::Precision;
 use coel_pipeline::{Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
 use coel_store::BlobId;
@@ -40,6 +43,15 @@ struct Work {
     session: Option<StageSession>,
     /// Keeps the pool large enough for the session.
     kv: Option<KvHold>,
+    /// The step that the next job will probably ask for, until it is computed.
+    expected: Option<Step>,
+    ahead: Option<(Step, Result<Ran, StageError>)>,
+}
+
+struct Step {
+    position: usize,
+    token: u32,
+    want: Want,
 }
 
 /// What an engine runs, as the protocol describes it.
@@ -51,7 +63,8 @@ pub(super) fn serving(model: &LoadedModel) -> Serving {
 impl Worker {
     pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving) -> Self {
         let (jobs, mut queued) = mpsc::channel(1);
-        let mut work = Work { stages: stages.clone(), device, serving, session: None, kv: None };
+        let mut work =
+            Work { stages: stages.clone(), device, serving, session: None, kv: None, expected: None, ahead: None };
         let task = tokio::spawn(async move {
             while let Some(job) = queued.recv().await {
                 // Heartbeats would keep a request waiting for ever if this task died without a result.
@@ -61,6 +74,9 @@ impl Worker {
                     (work.session, work.kv) = (None, None);
                 }
                 work.stages.switchboard().finished(device, key, result);
+                if AssertUnwindSafe(work.run_ahead()).catch_unwind().await.is_err() {
+                    work.session = None;
+                }
             }
         });
         Self { jobs, _task: AbortOnDropHandle::new(task) }
@@ -104,8 +120,16 @@ impl Work {
         Ok(outcome)
     }
 
+    async fn run_ahead(&mut self) {
+        if let (Some(step), Some(session)) = (self.expected.take(), &mut self.session) {
+            let ran = session.run(step.position, &[step.token], None, Lineage::TOKENS, step.want).await;
+            self.ahead = Some((step, ran));
+        }
+    }
+
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
         let engine = &model.engine;
+        self.ahead = None;
         job.stages.into_iter().for_each(|stages| engine.set_pipeline_depth(stages));
         let kv = self.stages.0.node.loaded.hold_kv();
         let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
@@ -162,7 +186,13 @@ impl Work {
             query.check(tokens.len(), model.meta.config.vocab_size).map_err(|error| internal(&error))?;
         }
         let want = query.as_ref().map_or(Want::Nothing, Query::want);
-        let ran = session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?;
+        let ran = match self.ahead.take() {
+            Some((step, ran)) if tokens == [step.token] && (compute.start, want) == (step.position, step.want) => ran,
+            _ => session.run(compute.start, tokens, rows, upstream, want).await,
+        };
+        let ran = ran.map_err(fault)?;
+        // The last token of a request is never computed.
+        let may_run_ahead = job.upstream.is_none() && compute.end + 1 < session.capacity();
         computed.inc_by(tokens.len() as u64);
         if tokens.len() == 1 && !job.is_standby {
             self.note_traffic(&ran);
@@ -181,7 +211,11 @@ impl Work {
             let sequence = job.tokens;
             let answer = move || query.answer(&sequence, &advanced);
             let answer = if is_trivial { answer() } else { run_blocking(answer).await };
-            outcome.answer = answer.map_err(|error| internal(&error))?.encode();
+            let answer = answer.map_err(|error| internal(&error))?;
+            if may_run_ahead && let Answer::Token(choice) = &answer {
+                self.expected = Some(Step { position: compute.end, token: choice.token, want });
+            }
+            outcome.answer = answer.encode();
         }
         Ok(outcome)
     }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use coel_pipeline::{Hop, Route};
+use coel_pipeline::Route;
 use coel_store::internal::MeshState;
-use coel_store::{Deployment, ModelId, NodeId, Precision, Slot, Split, Stages};
+use coel_store::{Deployment, NodeId, Precision, Slot, Split, Stages};
 use serde::{Deserialize, Serialize};
 
 use crate::budget::StageOffer;
@@ -145,7 +145,7 @@ impl DeploymentStatus {
             down: view.down(),
         };
         let layers = view.model_meta(model).map_or(0, |meta| meta.config.num_hidden_layers);
-        Self { split, layers, ..facts.status(route(view, loaded, model).as_ref()) }
+        Self { split, layers, ..facts.status(stages::route(view, loaded, model).ok().as_ref()) }
     }
 
     /// The stages of one node.
@@ -165,16 +165,6 @@ impl DeploymentStatus {
         let layers = 0..self.stages.iter().map(|stage| stage.hop.layers[1]).max().unwrap_or(0);
         layers.map(|layer| running().filter(|stage| stage.hop.range().contains(&layer)).count()).min().unwrap_or(0)
     }
-}
-
-/// The route of a new request. A node that runs all layers on one device serves it there.
-fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Option<Route> {
-    let Some(whole) = loaded.whole() else { return stages::route(view, loaded, model).ok() };
-    let (device, _) = loaded.stages().pop()?;
-    let mut route = Route::default();
-    route.hops.push(Hop::new(Slot::new(view.node(), device), 0..whole.engine.layers().end as u16));
-    route.kv_tokens = whole.engine.kv_tokens();
-    Some(route)
 }
 
 impl Facts<'_> {

@@ -192,6 +192,9 @@ impl Driver {
             None => Ok(()),
         };
         self.node.loaded.kv_holds().set_ceiling(index, None);
+        if tokens.is_some() {
+            self.node.loaded.note_pool_resized();
+        }
         if self.node.loaded.running().borrow().contains_key(&index) {
             self.announce(index);
         }

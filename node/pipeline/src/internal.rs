@@ -1,0 +1,33 @@
+//! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use coel_store::NodeId;
+
+pub use crate::route::Occupancy;
+use crate::{Entry, Host, RequestId, Route, Topology};
+
+/// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it may be
+/// [outdone](crate::EntryEffect::Outdone). Nothing is sent, so the caller may run a route on its own node by other means.
+pub fn place(entry: &mut Entry, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
+    entry.place(request, tokens, now)
+}
+
+/// The caller has computed `tokens` of a [placed](place) request itself, from `position` on.
+pub fn note_computed(entry: &mut Entry, request: RequestId, position: usize, tokens: &[u32]) {
+    entry.note_computed(request, position, tokens);
+}
+
+/// What the requests of each entry node take of `host`. `entry` is on the same node.
+pub fn occupancy(host: &Host, entry: &Entry) -> BTreeMap<NodeId, Occupancy> {
+    let mut all = host.occupancy();
+    all.insert(host.slot.node, entry.occupancy(host.slot));
+    all.retain(|_, taken| taken.sessions > 0);
+    all
+}
+
+/// The most tokens that any route holds.
+pub fn context(topology: &Topology) -> Option<usize> {
+    topology.context()
+}

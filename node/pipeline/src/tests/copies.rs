@@ -1,0 +1,133 @@
+//! Routes among complete copies, one of which is the entry's own.
+
+use std::time::Duration;
+
+use coel_store::{NodeId, Precision};
+
+use super::SECOND;
+use super::world::{ENTRY, World, expected, nodes, prompt};
+use crate::internal::{context, note_computed, place};
+use crate::{Candidate, Failure, RequestId};
+
+const OWN: u64 = 1;
+const PEER: u64 = 2;
+
+/// The entry and a peer on a LAN, with the milliseconds that a token takes on each.
+fn pair(own_ms: u64, peer_ms: u64) -> World {
+    let mut world = World::new(&[(OWN, 0..4), (PEER, 0..4)]);
+    world.change(|topology| {
+        for (stage, ms) in topology.stages.iter_mut().zip([own_ms, peer_ms]) {
+            (stage.step, stage.prefill) = (Duration::from_millis(ms), Duration::from_millis(ms) / 5);
+        }
+        topology.round_trips = [((ENTRY, NodeId(PEER)), Duration::from_millis(2))].into();
+        topology.prefers_exact = true;
+    });
+    world
+}
+
+fn ask(world: &mut World, tokens: &[u32]) -> (RequestId, u64) {
+    let id = world.open();
+    (id, nodes(&place(&mut world.entry, id, tokens, world.now).unwrap())[0])
+}
+
+/// Where a request would run.
+fn node_for(world: &mut World, tokens: &[u32]) -> u64 {
+    let (id, node) = ask(world, tokens);
+    world.close(id);
+    node
+}
+
+#[test]
+fn a_peer_is_used_if_it_is_clearly_faster_for_the_prompt() {
+    for (own_ms, peer_ms, node) in [(80, 20, PEER), (30, 20, PEER), (22, 20, OWN), (20, 80, OWN), (2, 1, OWN)] {
+        assert_eq!(node_for(&mut pair(own_ms, peer_ms), &prompt(50)), node, "{own_ms} and {peer_ms} ms");
+    }
+    let mut world = pair(20, 25);
+    world.change(|topology| topology.stages[1].prefill /= 20);
+    assert_eq!([50, 3000].map(|tokens| node_for(&mut world, &prompt(tokens))), [OWN, PEER]);
+}
+
+#[test]
+fn neither_speed_nor_load_lowers_precision() {
+    let lowered: [fn(&mut Candidate); 3] =
+        [|it| it.trunk = Precision::Q8, |it| it.expert_loss = 1, |it| it.kv_bits = 8];
+    for lower in lowered {
+        for (index, node) in [(1, OWN), (0, PEER)] {
+            let mut world = pair(80, 20);
+            world.change(|topology| lower(&mut topology.stages[index]));
+            assert_eq!([(); 30].map(|()| ask(&mut world, &[1]).1), [node; 30]);
+        }
+    }
+}
+
+#[test]
+fn a_slow_peer_with_more_memory_takes_only_what_does_not_fit() {
+    let mut world = pair(20, 80);
+    world.change(|topology| (topology.stages[0].kv_tokens, topology.stages[0].trunk) = (1024, Precision::Q4));
+    assert_eq!([50, 1000, 2000].map(|tokens| node_for(&mut world, &prompt(tokens))), [OWN, PEER, PEER]);
+    assert_eq!(context(&world.topology), Some(4096));
+
+    let (id, tokens) = (world.open(), prompt(1100));
+    assert_eq!(nodes(&world.advance(id, 0, &tokens[..500]).unwrap().route), [OWN]);
+    let reply = world.advance(id, 500, &tokens[500..]).unwrap();
+    assert_eq!((nodes(&reply.route), reply.answer), (vec![PEER], expected(&tokens)));
+
+    world.change(|topology| topology.stages[1].is_usable = false);
+    assert_eq!(world.advance(id, 1100, &[1]), Err(Failure::TooLong { limit: 1024 }));
+}
+
+#[test]
+fn concurrent_requests_spread_by_speed_and_free_pages() {
+    for (peer_ms, on_peer) in [(20, 8), (80, 2)] {
+        let mut world = pair(20, peer_ms);
+        assert_eq!((0..16).filter(|_| ask(&mut world, &[1]).1 == PEER).count(), on_peer);
+    }
+    for (used, node) in [(100, OWN), (4000, PEER)] {
+        let mut world = pair(20, 30);
+        world.change(|topology| (topology.stages[0].sessions, topology.stages[0].kv_tokens_used) = (1, used));
+        assert_eq!(node_for(&mut world, &prompt(200)), node);
+    }
+}
+
+#[test]
+fn a_conversation_stays_with_its_cache_if_that_saves_time() {
+    for (tokens, node) in [(100, PEER), (3000, OWN)] {
+        let mut world = pair(40, 20);
+        world.change(|topology| topology.stages[1].is_ready = false);
+        let (id, _) = ask(&mut world, &prompt(tokens));
+        note_computed(&mut world.entry, id, 0, &prompt(tokens));
+        world.close(id);
+        world.change(|topology| topology.stages[1].is_ready = true);
+        assert_eq!(node_for(&mut world, &prompt(tokens + 20)), node);
+    }
+}
+
+#[test]
+fn a_request_comes_home_when_its_peer_goes_and_the_peer_is_used_once_it_is_back() {
+    let (mut world, tokens) = (pair(80, 20), prompt(301));
+    let (id, _) = ask(&mut world, &tokens[..300]);
+    world.advance(id, 0, &tokens[..300]).unwrap();
+    world.pass(SECOND);
+    assert_eq!(world.take_computed(), [(PEER, 300)], "a slow copy is no standby");
+    world.kill(PEER);
+    let (before, reply) = (world.now, world.advance(id, 300, &tokens[300..]).unwrap());
+    assert_eq!((nodes(&reply.route), reply.answer, world.now), (vec![OWN], expected(&tokens), before));
+    world.change(|topology| topology.stages[1].is_usable = false);
+    world.restart(PEER);
+    world.change(|topology| topology.stages[1].is_usable = true);
+    assert_eq!((node_for(&mut world, &[1]), world.outdone), (PEER, vec![id]));
+}
+
+#[test]
+fn a_running_request_moves_only_for_a_large_gain() {
+    for (own_ms, computed, moves) in [(80, 0, true), (80, 3000, false), (25, 0, false)] {
+        let mut world = pair(own_ms, 20);
+        world.change(|topology| topology.stages[1].is_ready = false);
+        let (id, _) = ask(&mut world, &prompt(3000));
+        if computed > 0 {
+            note_computed(&mut world.entry, id, 0, &prompt(computed));
+        }
+        world.change(|topology| topology.stages[1].is_ready = true);
+        assert_eq!(world.outdone.contains(&id), moves, "{own_ms} ms, {computed} computed");
+    }
+}

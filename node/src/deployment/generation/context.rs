@@ -1,0 +1,71 @@
+//! The context that a node advertises and checks, which is that of the mesh's largest route.
+
+use std::time::{Duration, Instant};
+
+use coel_placement::internal::expected_kv_tokens;
+
+use super::RequestHandles;
+use super::overflow::Limit;
+use crate::catalog::registry::ModelMeta;
+use crate::config::KV_TOKENS;
+use crate::deployment::hosting::KvHold;
+use crate::deployment::stages;
+
+/// How long a prompt waits for a larger copy that is loading. A download could take hours.
+const LOAD_WAIT_MAX: Duration = Duration::from_secs(60);
+/// How long it takes to hear of a peer's load, or of its pool afterwards.
+const ADVERT_DELAY: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(100);
+
+impl RequestHandles {
+    fn own_context(&self) -> Option<usize> {
+        self.loaded.whole().map(|model| self.loaded.kv_tokens_offered(&model.engine))
+    }
+
+    /// The tokens that the largest route holds now.
+    pub(super) fn context(&self, meta: &ModelMeta) -> Option<usize> {
+        let routes = self.stages.as_ref().and_then(|_| stages::kv_tokens_max(&self.view, &self.loaded, meta.id));
+        routes.max(self.own_context())
+    }
+
+    /// The same once every live member has loaded its part.
+    pub(super) fn expected_context(&self, meta: &ModelMeta) -> Option<usize> {
+        let grows = |node, tokens| if node == self.view.node() { self.grows_kv } else { tokens == KV_TOKENS };
+        expected_kv_tokens(&self.view.model_inputs(), meta.id, grows)
+    }
+
+    /// The most tokens that a request may have, and a hold that keeps this node's KV pool from shrinking under it.
+    pub(super) fn limit(&self, meta: &ModelMeta) -> (Limit, KvHold) {
+        let kv = self.loaded.hold_kv();
+        // While the layout changes, the new pools are not known yet.
+        let pool = self.context(meta).unwrap_or_else(|| kv.limit(meta.sizes.kv_tokens(self.kv_tokens)));
+        let limit = match meta.config.max_position_embeddings {
+            context if context <= pool => Limit::Context(context),
+            _ if self.own_context() == Some(pool) => Limit::Node(pool),
+            _ => Limit::Stages(pool),
+        };
+        (limit, kv)
+    }
+
+    /// Whether a live member is still loading its part.
+    pub(super) fn is_loading(&self, meta: &ModelMeta) -> bool {
+        let members = self.view.members_of(meta.id);
+        members.len() > 1 && members.values().any(|it| it.bytes_held < it.bytes_assigned && it.problem.is_none())
+    }
+
+    /// A small copy is often loaded first. Waits for a larger one, if only that will have room for the prompt.
+    pub(super) async fn until_room(&self, meta: &ModelMeta, prompt_tokens: usize) {
+        let (began, mut loading_at) = (Instant::now(), Instant::now());
+        while self.context(meta).is_some_and(|tokens| tokens <= prompt_tokens)
+            && self.expected_context(meta) > Some(prompt_tokens)
+            && loading_at.elapsed() < ADVERT_DELAY
+            && began.elapsed() < LOAD_WAIT_MAX
+            && !self.lifecycle.stopping().is_cancelled()
+        {
+            tokio::time::sleep(POLL).await;
+            if self.is_loading(meta) {
+                loading_at = Instant::now();
+            }
+        }
+    }
+}

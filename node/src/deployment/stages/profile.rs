@@ -1,0 +1,131 @@
+//! Describes a stage of this node for routers: its speed and precision, which depend on where its experts are.
+
+use std::collections::BTreeMap;
+
+use coel_model::kernels::kv::KvPrecision;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_pipeline::CHUNK_ROWS_MAX;
+use coel_store::{NodeId, Precision};
+
+use crate::base::ids;
+use crate::budget::{DeviceOffer, ModelSizes};
+use crate::deployment::hosting::{Loaded, LoadedModel};
+use crate::mesh::MeshView;
+use crate::mesh::advert::StageLoad;
+
+/// Assumed for a device that has not been measured.
+const BYTES_S_UNKNOWN: f64 = 5e9;
+const MACS_S_UNKNOWN: f64 = 20e9;
+/// Assumed for disks, and for the links of expert calls.
+const DISK_BYTES_S: f64 = 2e9;
+const LINK_BYTES_S: f64 = 1e8;
+/// The expert loss that lossy calls count as.
+const LOSSY_CALLS: u16 = 50;
+
+/// Where the experts of a stage's layers are.
+#[derive(Default)]
+struct Experts {
+    /// How many are computed at each precision, and their bytes, by host. `None` is this node.
+    hosted: BTreeMap<(Option<NodeId>, Precision), (usize, u64)>,
+    paged_bytes: u64,
+    /// For each layer that lacks some: how many, and the longest round trip to their hosts in whole milliseconds.
+    remote: BTreeMap<u16, (usize, u32)>,
+    missing: usize,
+}
+
+impl Experts {
+    fn of(view: &MeshView, loaded: &Loaded, model: &LoadedModel) -> Self {
+        let (held, paged, layers) = (loaded.held(), loaded.paged(), model.engine.layers());
+        let (state, down, round_trips) = (view.mesh(), view.down(), view.round_trips_us());
+        let (placement, mut all) = (state.placement_of(model.meta.id), Self::default());
+        for (expert, sizes) in model.meta.sizes.experts().iter().filter(|(it, _)| layers.contains(&it.layer.into())) {
+            let elsewhere = || {
+                let live = placement?.hosts(*expert).filter(|(node, _)| *node != view.node() && !down.contains(node));
+                live.max_by_key(|(_, precision)| *precision).map(|(node, precision)| (Some(node), precision))
+            };
+            let Some((host, precision)) = held.get(expert).map(|&precision| (None, precision)).or_else(elsewhere)
+            else {
+                all.missing += 1;
+                continue;
+            };
+            let (count, bytes) = all.hosted.entry((host, precision)).or_default();
+            (*count, *bytes) = (*count + 1, *bytes + sizes.nearest(precision));
+            if let Some(host) = host {
+                let (count, ms) = all.remote.entry(expert.layer).or_default();
+                (*count, *ms) = (*count + 1, round_trips.get(&host).map_or(1, |us| us.div_ceil(1000)).max(*ms));
+            } else if paged.contains(expert) {
+                all.paged_bytes += sizes.nearest(precision);
+            }
+        }
+        all
+    }
+
+    /// The mean number of precisions below exact, in hundredths.
+    fn loss(&self) -> u16 {
+        let below = |precision: Precision| 100 * (Precision::Exact as usize - precision as usize);
+        let total: usize = self.hosted.iter().map(|((_, precision), (count, _))| count * below(*precision)).sum();
+        total.div_ceil(self.hosted.values().map(|(count, _)| count).sum::<usize>().max(1)) as u16
+    }
+}
+
+/// The seconds that a device takes for a byte of weights in decode, and for a prompt's row in one feed-forward block.
+///
+/// These come from its benchmark. By the speeds at work, a device that has not worked yet would look faster than its equals.
+fn rates(device: Option<&DeviceOffer>, precision: Precision, sizes: &ModelSizes) -> (f64, f64) {
+    let Some((device, speed)) = device.and_then(|device| Some((device, device.speed?))) else {
+        return (1.0 / BYTES_S_UNKNOWN, sizes.block_weights() as f64 / MACS_S_UNKNOWN);
+    };
+    let index = precision as usize;
+    let bytes_s = speed.sliced_bytes_s.and_then(|sliced| sliced.get(index).copied()).unwrap_or(speed.bytes_s);
+    let percent = device.prefill_percent.and_then(|sliced| sliced.get(index).copied()).unwrap_or(100);
+    (1.0 / bytes_s.max(1) as f64, 100.0 / (speed.rows_s as f64 * f64::from(percent)).max(1.0))
+}
+
+/// The stage of `device`, without its requests.
+pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedModel) -> StageLoad {
+    let (sizes, config, experts) = (&*model.meta.sizes, &model.meta.config, Experts::of(view, loaded, model));
+    let (state, peers) = (view.mesh(), view.peers());
+    let rates_of = |host: Option<NodeId>, precision| {
+        let (node, device) = host.map_or((view.node(), device), |host| (host, 0));
+        let peer = state.members.get(&node).and_then(|member| peers.get(&ids::peer_id(&member.peer)?));
+        let offer = view.advert_of(node, peer).and_then(|advert| advert.stage_offer).unwrap_or_default();
+        rates(offer.devices.get(usize::from(device)), precision, sizes)
+    };
+    let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
+    let (byte_s, block_s) = rates_of(None, model.trunk);
+    let blocks = sizes.trunk_experts() + sizes.shared_experts() * config.num_hidden_layers as f64;
+    let mut step_s = share * sizes.trunk_bytes_read(model.trunk) as f64 * byte_s;
+    let mut row_s = share * blocks * block_s;
+    // The chance that a token uses a given expert.
+    let active = sizes.pairs_per_token() as f64 / sizes.experts().len().max(1) as f64;
+    for (&(host, precision), &(count, bytes)) in &experts.hosted {
+        let (byte_s, block_s) = rates_of(host, precision);
+        step_s += active * bytes as f64 * byte_s;
+        row_s += active * count as f64 * block_s;
+    }
+    // A chunk of a prompt needs nearly every expert once.
+    let paged_s = experts.paged_bytes as f64 / DISK_BYTES_S;
+    step_s += active * paged_s;
+    row_s += paged_s / CHUNK_ROWS_MAX as f64;
+    for &(count, round_trip_ms) in experts.remote.values() {
+        let (calls, round_trip_s) = (1.0 - (1.0 - active).powi(count as i32), f64::from(round_trip_ms) / 1e3);
+        step_s += calls * round_trip_s;
+        row_s += calls * sizes.row_bytes(Precision::Exact) as f64 / LINK_BYTES_S + round_trip_s / CHUNK_ROWS_MAX as f64;
+    }
+    let is_lossy = loaded.is_gate_biased() || view.resolve_wire(loaded.wire()) != WireMode::Fixed(WirePrecision::Exact);
+    StageLoad {
+        device,
+        class: model.engine.class().to_string(),
+        kv_tokens: loaded.kv_tokens_offered(&model.engine) as u64,
+        step_us: (step_s * 1e6) as u32,
+        prefill_us: (row_s * 1e6) as u32,
+        has_experts: experts.missing == 0,
+        expert_loss: experts.loss() + if is_lossy && !experts.remote.is_empty() { LOSSY_CALLS } else { 0 },
+        kv_bits: match view.offer().get().kv.unwrap_or_default() {
+            KvPrecision::F32 => 32,
+            KvPrecision::F16 => 16,
+            KvPrecision::Q8 => 8,
+        },
+        ..StageLoad::default()
+    }
+}

@@ -1,0 +1,84 @@
+//! Requests take the best complete copy of the mesh.
+
+use coel_store::{Precision, Split};
+use coel_testnet::ask::Transcript;
+use coel_testnet::client::Client;
+use coel_testnet::layout::Route;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::progress::Progress;
+use coel_testnet::prompts::Prompts;
+use coel_testnet::shares::Shares;
+use coel_testnet::stages::{self, Goal, MODEL};
+use serde_json::{Value, json};
+
+use crate::support::{fixture, launcher, turn};
+
+async fn mesh(nodes: Vec<NodeSpec>) -> (Mesh, Vec<Client>) {
+    let mut mesh = Mesh::new(launcher().with_split(Split::Auto)).unwrap();
+    nodes.into_iter().for_each(|node| _ = mesh.add(node).unwrap());
+    stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
+    let clients = mesh.nodes().iter().map(|node| Client::of(node).unwrap()).collect();
+    (mesh, clients)
+}
+
+fn node(name: &str, kv_tokens: usize, flags: &[&str]) -> NodeSpec {
+    let shares = Shares::of(&fixture(), Precision::Exact, kv_tokens).unwrap();
+    let mut spec = stages::spec(name, 2 * shares.whole(), &shares);
+    spec.flags.extend(flags.iter().map(Into::into));
+    spec
+}
+
+fn request(prompt: &[u32], max_tokens: usize) -> Value {
+    json!({"model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "seed": 1, "ignore_eos": true, "logprobs": 2})
+}
+
+#[track_caller]
+fn assert_ran_on(reply: &Transcript, node: &str) {
+    assert!(Route::of_usage(&reply.usage).uses(node), "{}", reply.usage);
+}
+
+#[tokio::test]
+async fn a_request_that_does_not_fit_its_node_gets_the_same_tokens_from_a_peer() {
+    let _turn = turn().await;
+    // The laptop's own copy is the most precise, so it starts every request that fits.
+    let client = NodeSpec { memory_bytes: 0, ..node("client", 128, &[]) };
+    let (_mesh, clients) = mesh(vec![node("desk", 1024, &[]), node("laptop", 128, &["--kv", "f32"]), client]).await;
+    let mut prompts = Prompts::of(&fixture()).unwrap();
+    let long = request(&prompts.take(300), 40);
+    let expected = clients[0].complete(long.clone()).await.unwrap();
+    for client in &clients[1..] {
+        let reply = client.complete(long.clone()).await.unwrap();
+        assert_ran_on(&reply, "desk");
+        assert_eq!((reply.first_difference(&expected), reply.cached_tokens()), (None, 288));
+    }
+    for (max_tokens, node, failovers) in [(20, "laptop", 0), (40, "desk", 1)] {
+        let reply = clients[1].complete(request(&prompts.take(100), max_tokens)).await.unwrap();
+        assert_ran_on(&reply, node);
+        assert_eq!((reply.failovers(), &reply.usage["completion_tokens"]), (failovers, &json!(max_tokens)));
+    }
+    let refusal = format!("{:#}", clients[1].complete(request(&prompts.take(1024), 1)).await.unwrap_err());
+    assert!(refusal.contains("1024 tokens in this mesh"), "{refusal}");
+}
+
+#[tokio::test]
+async fn a_slow_node_uses_a_fast_peer_whenever_that_is_on() {
+    let _turn = turn().await;
+    let nodes = [("laptop", "emulated:100:10000"), ("desk", "emulated:1000:100000")];
+    let (mut mesh, clients) = mesh(nodes.map(|(name, device)| node(name, 1024, &["--device", device])).into()).await;
+    let mut prompts = Prompts::of(&fixture()).unwrap();
+    for client in &clients {
+        assert_ran_on(&client.complete(request(&prompts.take(8), 4)).await.unwrap(), "desk");
+    }
+    let mut reply = clients[0].start(request(&prompts.take(8), 1000));
+    assert!(reply.receives(4).await);
+    mesh.node(1).kill();
+    while clients[0].metrics().await.unwrap().get("coel_stage_failovers_total").unwrap() == 0.0 {
+        assert!(reply.receives(reply.received() + 1).await, "the reply continues on the laptop");
+    }
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    let desk = Client::of(&mesh.nodes()[1]).unwrap();
+    while desk.metrics().await.unwrap().get("coel_stage_positions_computed_total").unwrap() == 0.0 {
+        assert!(reply.receives(reply.received() + 1).await, "the reply moves back to the desk");
+    }
+}
