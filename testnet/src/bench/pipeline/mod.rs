@@ -84,6 +84,8 @@ enum Row {
     Batch,
     /// The pause when a replicated stage is killed at 2,048 tokens of context.
     Pause,
+    /// The same, only with a warm standby.
+    Standby,
 }
 
 impl Pipeline {
@@ -101,8 +103,9 @@ impl Pipeline {
     }
 
     async fn measure(&self, launcher: Launcher, progress: &mut Progress) -> Result<Results> {
-        let has_pause = self.has(Row::Pause) && self.split == Split::Layers;
-        ensure!(has_pause || self.rows.iter().any(|row| *row != Row::Pause), "--rows pause needs --split layers");
+        let is_pause = |row: &Row| matches!(row, Row::Pause | Row::Standby);
+        let has_pause = self.rows.iter().any(is_pause) && self.split == Split::Layers;
+        ensure!(has_pause || !self.rows.iter().all(is_pause), "--rows pause needs --split layers");
         self.keep.as_deref().map_or(Ok(()), target::check_folder)?;
         let programs = self.llama.as_deref().zip(self.gguf.as_deref());
         let mut llama = programs.map(|(dir, gguf)| Llama::find(dir, gguf)).transpose()?;
@@ -133,10 +136,11 @@ impl Pipeline {
         }
         drop(llama);
         if has_pause {
-            if !self.has(Row::LongPrefill) {
+            if self.has(Row::Pause) && !self.has(Row::LongPrefill) {
                 measure_row(&mut machines, Row::LongPrefill, 0, &mut results).await?;
             }
-            pause::measure(machines, self.rounds, &mut results, progress).await?;
+            let standbys: &[bool] = if self.has(Row::Pause) { &[false, true] } else { &[true] };
+            pause::measure(machines, self.rounds, standbys, &mut results, progress).await?;
         }
         Ok(results)
     }
@@ -188,7 +192,7 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
     let (requests, prompt_tokens, output_tokens) = match row {
         Row::Decode => (1, SHORT_PROMPT_TOKENS, DECODE_TOKENS),
         Row::Prefill => (1, PROMPT_TOKENS.min(machines.long_tokens), 1),
-        Row::LongPrefill | Row::Pause => (1, machines.long_tokens, 1),
+        Row::LongPrefill | Row::Pause | Row::Standby => (1, machines.long_tokens, 1),
         Row::Batch => (BATCH_REQUESTS, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),
     };
     let bodies = (0..requests).map(|_| machines.request(prompt_tokens, output_tokens)).collect();
@@ -225,7 +229,7 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
             figures.prefill.push(prefill);
             figures.prefill_rtt_ms.0.extend(round_trips);
         }
-        Row::LongPrefill | Row::Pause => figures.long_prefill.push(prefill),
+        Row::LongPrefill | Row::Pause | Row::Standby => figures.long_prefill.push(prefill),
         Row::Batch => figures.batch.push((requests * output_tokens) as f64 / elapsed_s),
     }
     Ok(())

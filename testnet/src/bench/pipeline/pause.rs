@@ -18,12 +18,13 @@ const TOKENS_BEFORE: usize = 16;
 /// The pause is the longest gap among this many tokens after the kill.
 const TOKENS_AFTER: usize = 8;
 /// How many positions a standby that has caught up may still lack.
-const STANDBY_LAG: usize = 96;
+const STANDBY_LAG: usize = 48;
 
-/// Adds a replica of each stage, and kills the remote stage of a long request `rounds` times with standby and without.
+/// Adds a replica of each stage, and kills the remote stage of a long request `rounds` times for each value of `--standby`.
 pub(super) async fn measure(
     mut machines: Machines,
     rounds: u8,
+    standbys: &[bool],
     results: &mut Results,
     progress: &mut Progress,
 ) -> Result<()> {
@@ -35,16 +36,17 @@ pub(super) async fn measure(
     let whole_prefill_s = results.setups[0].long_prefill.median().map(|rate| machines.long_tokens as f64 / rate);
     machines.two.connect(Link::GIGABIT);
     let flags = machines.two.mesh.nodes()[0].spec().flags.clone();
-    for standby in [false, true] {
+    for &standby in standbys {
         progress.step(format!("killing a stage with --standby {standby}"));
         let entry = machines.two.mesh.node(0);
         entry.stop().await;
         entry.set_flags([flags.clone(), vec!["--standby".into(), standby.to_string().into()]].concat());
         entry.start(&Start::Again).await?;
         for _ in 0..rounds {
-            let Kill { after_tokens, layers, pause } = kill_once(&mut machines, standby).await?;
+            let Kill { after_tokens, layers, replayed, pause } = kill_once(&mut machines, standby).await?;
             if standby { &mut results.standby_pause_s } else { &mut results.pause_s }.push(pause.as_secs_f64());
             results.standby_kill_tokens.0.extend(standby.then_some(after_tokens as f64));
+            results.standby_replayed.0.extend(standby.then_some(replayed));
             let share = layers as f64 / machines.shares.layers() as f64;
             results.stage_prefill_s.0.extend(whole_prefill_s.map(|seconds| seconds * share));
         }
@@ -58,6 +60,8 @@ struct Kill {
     after_tokens: usize,
     /// The number of layers that were lost.
     layers: usize,
+    /// The positions that the replica had to compute.
+    replayed: f64,
     pause: Duration,
 }
 
@@ -97,11 +101,14 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
         }
         pause = pause.max(std::mem::replace(&mut last, Instant::now()).elapsed());
     }
+    // The node updates its counters ten times a second.
+    tokio::time::sleep(Duration::from_millis(200)).await;
     drop(reply);
     ensure!(grown("coel_stage_failovers_total").await? > 0.0, "the request ended without failing over");
+    let replayed = grown("coel_stage_positions_replayed_total").await?;
     victim.kill();
     victim.start(&Start::Again).await?;
-    Ok(Kill { after_tokens, layers, pause })
+    Ok(Kill { after_tokens, layers, replayed, pause })
 }
 
 /// The number of batches that each node has computed.

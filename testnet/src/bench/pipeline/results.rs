@@ -50,6 +50,8 @@ pub(super) struct Results {
     pub standby_pause_s: Samples,
     /// The tokens of the reply until the standby had caught up, and the stage was killed.
     pub standby_kill_tokens: Samples,
+    /// The positions that the standby still had to compute.
+    pub standby_replayed: Samples,
     /// One machine's prefill time for a long prompt, times the killed stage's share of the layers.
     pub stage_prefill_s: Samples,
 }
@@ -114,7 +116,7 @@ impl Results {
         figures.push(at_least(name, gigabit.batch.over(&one.batch), 1.2, 1.5));
         for (standby, pause_s) in [(false, &self.pause_s), (true, &self.standby_pause_s)] {
             let name = format!("seconds of pause when a stage is killed, --standby {standby}");
-            let required = self.stage_prefill_s.median().map(|seconds| seconds + 1.0);
+            let required = if standby { Some(2.0) } else { self.stage_prefill_s.median().map(|seconds| seconds + 1.0) };
             figures.push(required.and_then(|required| at_most(name, pause_s.median(), required, 0.5)));
         }
         figures.into_iter().flatten().collect()
@@ -171,6 +173,9 @@ impl fmt::Display for Results {
                 f,
                 "With a standby, the kill waited for it to catch up, and came after {tokens:.0} tokens of the reply."
             )?;
+        }
+        for (seconds, positions) in self.standby_pause_s.0.iter().zip(&self.standby_replayed.0) {
+            writeln!(f, "A standby replayed {positions} positions, for a pause of {seconds:.2} s.")?;
         }
         if gigabit.route != Route::default() {
             writeln!(f, "Route: {}.", gigabit.route)?;
