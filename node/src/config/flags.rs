@@ -40,6 +40,8 @@ pub(crate) struct Flags {
     pub invite: Option<String>,
 
     /// Memory budget for trunk, experts, KV cache and buffers [default: 75 % of the machine's memory or cgroup limit].
+    ///
+    /// With 0 the node is a client: it loads no weights, and sends its requests to other nodes.
     #[arg(long, env = "COEL_MEMORY", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub memory: Option<Size>,
