@@ -15,6 +15,7 @@ mod copies;
 mod decoders;
 mod defaults;
 mod dense;
+mod disk_replicas;
 mod downloads;
 mod entry_failover;
 mod executors;

@@ -138,7 +138,12 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
     let encoded = manifest.encode().unwrap().0.len() as u64;
     let base = sum(|slices| slices.base.as_ref().unwrap().bytes);
-    assert_eq!(fetched(&low), encoded + files + manifest.trunk_bytes(Precision::Q8) + base);
+    // The exact trunk that the other node serves follows in the background, as its second copy.
+    let sliced = manifest.trunk.iter().filter(|part| part.slices.base.is_some());
+    let copy: u64 = sliced.map(|part| part.slices.exact.bytes).sum();
+    let expected = encoded + files + manifest.trunk_bytes(Precision::Q8) + base + copy;
+    let copied = until(&mut mesh, 1, "the trunk is on two disks", |status| fetched(status) >= expected).await;
+    assert_eq!(fetched(&copied), expected);
     assert_eq!(
         low.nodes.iter().map(|node| node.trunk).collect::<Vec<_>>(),
         [Some(Precision::Exact), Some(Precision::Q8)]
@@ -165,7 +170,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     assert!(answer.tokens.len() == LONG_TOKENS || answer.finish_reason.as_deref() == Some("stop"), "{answer:?}");
     let high = until(&mut mesh, 1, "everything at Q8 on both", both(Precision::Q8)).await;
     let refine = sum(|slices| slices.refine.as_ref().unwrap().bytes);
-    assert_eq!(fetched(&high) - fetched(&low), refine, "a raise costs the refine slices and nothing else");
+    assert_eq!(fetched(&high) - expected, refine, "a raise costs the refine slices and nothing else");
     assert!(high.epoch > low.epoch);
     assert_eq!(held(&manifest, &low, node).len(), held(&manifest, &high, node).len());
 

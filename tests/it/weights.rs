@@ -17,7 +17,8 @@ use serde_json::Value;
 
 use crate::precision::{all_serve, is_settled};
 use crate::support::{
-    Copy, Ended, MODEL, coel_at, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn, until,
+    Copy, Ended, MODEL, coel_at, expert_mesh, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn,
+    until,
 };
 
 /// What `coel weights ls` says.
@@ -111,7 +112,8 @@ async fn a_running_node_mends_what_is_gone_from_its_disk_and_what_a_peer_found_d
 #[tokio::test]
 async fn weights_are_listed_checked_repaired_and_exported() {
     let _turn = turn().await;
-    let (mut mesh, ..) = mesh(2, 60).await;
+    // Every part is on two disks from the start, so nothing is copied in the background.
+    let (mut mesh, ..) = expert_mesh(3, 70).await;
     let data = mesh.nodes()[1].data();
     let listing = ls(&data, &[]).await;
     let mine: Vec<_> = listing.slices.iter().filter(|row| row.here).cloned().collect();
@@ -174,7 +176,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     assert_eq!(hashes_now(), before);
     coel_at(&data, ["weights", "verify"]).await.printed();
 
-    // This node has about half of the experts; the others come from its peers and do not stay.
+    // This node has only some of the experts; the others come from its peers and do not stay.
     let out = tempfile::tempdir().unwrap();
     let dir = out.path().join("again");
     let export = ["weights".as_ref(), "export".as_ref(), dir.as_os_str()];

@@ -276,7 +276,7 @@ enum Model {
     Template(template::Template),
     /// Show or set a model's expert precision. By default it uses the highest that fits.
     Precision(settings::Precision),
-    /// Show or set how many nodes hold each expert, as far as memory allows.
+    /// Show or set how many nodes hold each part of a model, in memory and on disk.
     Replicas(settings::Replicas),
     /// Show a checkpoint's size at each precision, and how much of it fits a node.
     Inspect(folders::Inspect),

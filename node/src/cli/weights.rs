@@ -82,7 +82,7 @@ pub enum Weights {
         #[command(flatten)]
         client: ScopedArgs,
     },
-    /// Delete weights that are not assigned to this node. The last copy in the mesh is kept. Without --model, covers every model.
+    /// Delete weights that are not assigned to this node. Copies that `coel model replicas` asks for are kept. Without --model, covers every model.
     Gc {
         /// Stop deleting once at most this much is left.
         #[arg(long, value_name = "SIZE")]

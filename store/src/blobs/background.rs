@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-use super::{Blobs, Usage};
+use super::{Blobs, Usage, quota};
 
 /// Spare copies leave one part in this many of the file system free.
 const FREE_PARTS: u64 = 5;
@@ -18,7 +18,10 @@ pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
 pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
     let Ok(found) = rustix::fs::statvfs(&blobs.0.partial) else { return 0 };
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    room(bytes(found.f_blocks.saturating_sub(found.f_bfree)), bytes(found.f_bavail), blobs.usage())
+    // The quota has charged interrupted downloads in full, so finishing them takes no more of it.
+    let (mut usage, begun) = (blobs.usage(), quota::files(&blobs.0.partial).unwrap_or_default());
+    usage.used_bytes = usage.used_bytes.saturating_sub(begun.iter().map(|(_, bytes)| bytes).sum());
+    room(bytes(found.f_blocks.saturating_sub(found.f_bfree)), bytes(found.f_bavail), usage)
 }
 
 /// As for `df`, a file system's size is what is used plus what is available. Reserved blocks are neither.

@@ -18,7 +18,8 @@ impl Blobs {
     pub fn pin(&self, ids: Vec<BlobId>) -> Pinned {
         let mut pinned = lock(&self.0.pinned);
         ids.iter().for_each(|id| *pinned.entry(*id).or_default() += 1);
-        self.0.changes.send_replace(());
+        // Every request with an adapter pins its manifest, which is not worth an inventory.
+        self.0.changes.send_if_modified(|()| ids.len() > 1);
         Pinned { blobs: self.clone(), ids }
     }
 
@@ -38,7 +39,7 @@ impl Drop for Pinned {
                 Entry::Vacant(_) => {}
             }
         }
-        self.blobs.0.changes.send_replace(());
+        self.blobs.0.changes.send_if_modified(|()| self.ids.len() > 1);
     }
 }
 

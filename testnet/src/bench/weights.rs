@@ -128,7 +128,10 @@ impl<'a> Bench<'a> {
         let budget = mesh.budget(&checkpoint)?;
         progress.done(&format!("a model of {:.2} GB", bytes as f64 / 1e9));
         progress.step("importing it");
-        mesh.create(node("holder", &budget, 100)).await?;
+        let data = mesh.create(node("holder", &budget, 100)).await?.data();
+        // A background copy would fetch what the reader is to be timed on.
+        let set = mesh.launcher().coel(["model", "replicas", "1", "--data"]).arg(data).output()?;
+        ensure!(set.status.success(), "cannot set the replicas: {}", String::from_utf8_lossy(&set.stderr));
         let request = Request::Import { dir: checkpoint.clone(), name: None };
         let model: ModelInfo = mesh.nodes()[HOLDER].ask(&request, |_, _, _| ()).await?;
         let mut bench = Self { mesh, progress, budget, checkpoint, bytes, model: model.id };

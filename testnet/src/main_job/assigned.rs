@@ -49,9 +49,11 @@ impl Assigned {
 /// Reads the sizes of a run's model from its first node's data folder.
 pub(crate) fn blob_sizes(report: &Report) -> Result<BlobSizes> {
     let first = report.nodes.first().context("the report has no node")?;
-    let Assigned { manifest, .. } = Assigned::read(Path::new(&first.data), &report.model)?;
+    let Assigned { manifest, manifest_bytes } = Assigned::read(Path::new(&first.data), &report.model)?;
     let parts = manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values());
+    let copied = parts.clone().map(|slices| &slices.exact).chain(manifest.files.iter().map(|file| &file.blob));
     Ok(BlobSizes {
+        copy_bytes: manifest_bytes + copied.map(|blob| blob.bytes).sum::<u64>(),
         smallest_expert_bytes: manifest.experts.values().map(|slices| slices.exact.bytes).min().unwrap_or(0),
         slice_bytes: parts.flat_map(|slices| slices.base.iter().chain(&slices.refine)).map(|blob| blob.bytes).sum(),
     })

@@ -30,6 +30,8 @@ pub(crate) struct BlobSizes {
     pub smallest_expert_bytes: u64,
     /// The Q4 and Q8 slices of all weights.
     pub slice_bytes: u64,
+    /// A complete copy: the manifest, the files and the exact weights.
+    pub copy_bytes: u64,
 }
 
 /// Every property that does not hold after the first node imported the model, in words; empty if every step truly happened.
@@ -84,16 +86,22 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 }
 
 /// The importer had everything already; the others fetched what they were assigned, each byte once. Where experts are held at
-/// fewer bits, what they are held at may have changed as nodes joined: then at least that much.
+/// fewer bits, what they are held at may have changed as nodes joined: then at least that much. If memory does not hold every
+/// exact expert twice, one node may also have copied the rest of the model to its disk.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
     let extra = if report.epoch > 1 { sizes.slice_bytes } else { 0 };
+    let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
+    let by_surplus =
+        |index: &usize| report.nodes[*index].bytes_fetched.saturating_sub(report.nodes[*index].bytes_assigned);
+    let keeper = (1..report.nodes.len()).max_by_key(by_surplus).filter(|_| is_short);
     report.nodes.iter().enumerate().filter_map(move |(index, node)| {
         let expected = if index == 0 { 0 } else { node.bytes_assigned };
         let most = match index {
             0 => 0,
-            _ if node.precisions.exact == node.experts => expected + extra,
-            _ => u64::MAX,
+            _ if node.precisions.exact != node.experts => u64::MAX,
+            _ if keeper == Some(index) => expected.max(sizes.copy_bytes) + extra,
+            _ => expected + extra,
         };
         let wrong = !(expected..=most).contains(&node.bytes_fetched);
         let wrong = wrong || node.bytes_assigned == 0;
@@ -241,17 +249,27 @@ mod tests {
         let mut report = run();
         for (smallest_expert_bytes, held, failures) in [(2, 2, 0), (2, 3, 1), (1, 4, 0), (1, 5, 1)] {
             (report.nodes[1].experts, report.nodes[1].precisions.exact) = (held, held);
-            let sizes = BlobSizes { smallest_expert_bytes, slice_bytes: 0 };
+            let sizes = BlobSizes { smallest_expert_bytes, slice_bytes: 0, copy_bytes: 0 };
             assert_eq!(shared(&report, &expected, sizes).count(), failures, "{held} of {smallest_expert_bytes} bytes");
         }
     }
 
     #[test]
     fn only_slices_may_be_fetched_in_addition_and_only_after_a_new_placement() {
-        let (mut report, sizes) = (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 5 });
+        let (mut report, sizes) = (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 5, copy_bytes: 20 });
         for (epoch, bytes, failures) in [(1, 10, 0), (1, 11, 1), (9, 15, 0), (9, 16, 1), (9, 9, 1)] {
             (report.epoch, report.nodes[1].bytes_fetched) = (epoch, bytes);
             assert_eq!(fetched(&report, sizes).count(), failures, "{bytes} bytes by epoch {epoch}");
+        }
+    }
+
+    #[test]
+    fn one_node_may_complete_a_copy_where_memory_holds_only_one_replica() {
+        let (mut report, sizes) = (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 20 });
+        for (replicas, second, third, failures) in [(1, 20, 10, 0), (1, 21, 10, 1), (1, 20, 11, 1), (2, 20, 10, 1)] {
+            (report.replicas_min, report.nodes[1].bytes_fetched, report.nodes[2].bytes_fetched) =
+                (replicas, second, third);
+            assert_eq!(fetched(&report, sizes).count(), failures, "{second} and {third} bytes for {replicas}");
         }
     }
 

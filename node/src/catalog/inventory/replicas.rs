@@ -194,8 +194,8 @@ struct Table<'a> {
     nodes: Vec<NodeId>,
     disks: Vec<&'a MemberDisk>,
     rows: Vec<Row<'a>>,
-    /// The disks that have or get a complete copy.
-    keepers: Vec<usize>,
+    /// The disks that have or get a complete copy, and whether it is of use that it is complete.
+    keepers: BTreeMap<usize, bool>,
 }
 
 impl<'a> Table<'a> {
@@ -218,7 +218,7 @@ impl<'a> Table<'a> {
             }
         }
         let (nodes, disks) = (facts.disks.keys().copied().collect(), facts.disks.values().collect());
-        Self { model: model.id, replicas: facts.replicas, nodes, disks, rows, keepers: Vec::new() }
+        Self { model: model.id, replicas: facts.replicas, nodes, disks, rows, keepers: BTreeMap::new() }
     }
 
     /// Adds keepers of a complete copy at `ceiling`, until there are enough.
@@ -226,7 +226,7 @@ impl<'a> Table<'a> {
         let total: u64 = self.rows.iter().map(|row| row.lacking_bytes(0, ceiling)).sum();
         let lacks =
             |disk: usize| self.rows.iter().map(|row| row.lacking_bytes(row.planned[disk], ceiling)).sum::<u64>();
-        let others = (0..rooms.len()).filter(|disk| !self.keepers.contains(disk));
+        let others = (0..rooms.len()).filter(|disk| !self.keepers.contains_key(disk));
         let mut ranked: Vec<_> = others.map(|disk| (disk, lacks(disk))).collect();
         ranked.sort_by_key(|&(disk, lacks)| {
             let member = self.disks[disk];
@@ -247,7 +247,7 @@ impl<'a> Table<'a> {
             if lacks == 0 || (is_useful && lacks + slices <= rooms[disk]) {
                 rooms[disk] = rooms[disk].saturating_sub(lacks + slices);
                 self.rows.iter_mut().for_each(|row| row.assign(disk, ceiling));
-                self.keepers.push(disk);
+                self.keepers.insert(disk, is_useful);
             }
         }
     }
@@ -322,8 +322,11 @@ impl<'a> Table<'a> {
             let slices = level.map_or(0, |level| row.part.at(level).map(|(slice, _)| bit(slice)).sum::<Held>());
             let copy = if held & slices == slices { slices } else { bit(Slice::Exact) };
             let others = self.live(row, own).into_iter().filter(|theirs| best(&row.part, *theirs) >= level).count();
-            let worth =
-                if self.keepers.contains(&own) || others < self.replicas { Worth::Replica } else { Worth::Surplus };
+            let worth = if self.keepers.get(&own) == Some(&true) || others < self.replicas {
+                Worth::Replica
+            } else {
+                Worth::Surplus
+            };
             let here = row.part.blobs.iter().filter(|(slice, _)| held & bit(*slice) != 0);
             worths.extend(
                 here.map(|(slice, blob)| (blob.id, if copy & bit(*slice) == 0 { Worth::Extra } else { worth })),

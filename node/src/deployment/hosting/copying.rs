@@ -25,8 +25,11 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 /// What is fetched between two looks at the mesh, unless one blob is larger.
 const BATCH_BYTES: u64 = 32 << 20;
 const BATCH_BLOBS: usize = 32;
+/// Batches that may fail before the rest is put off. Each leaves unfinished files.
+const FAILURES_MAX: usize = 3;
 /// While requests run, a copy rests this many times as long as it has worked.
 const REST_FACTOR: u32 = 19;
+const REST_MAX: Duration = Duration::from_secs(300);
 const REST_STEP: Duration = Duration::from_secs(1);
 
 fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
@@ -46,14 +49,15 @@ impl HostingHandles {
             let Some(meta) = self.registry.get(model) else { continue };
             let _turn = self.parts.storing_turn().await;
             let copied = self.copy_share(&meta, loads).await;
+            self.take_inventory(&meta).await;
+            // Nothing is left to fetch once the sources are switched off.
+            let copied = if share(&self.view.census(), model).is_empty() { Ok(()) } else { copied };
             match &copied {
-                // One failure is usual when a source is switched off.
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
                 Err(why) => debug!(%model, why, "cannot copy a model to this disk"),
                 Ok(()) => {}
             }
             pause = if copied.is_ok() { SETTLE } else { RETRY_MAX.min(2 * pause) };
-            self.take_inventory(&meta).await;
         }
     }
 
@@ -70,7 +74,7 @@ impl HostingHandles {
         members.any(|member| member.requests_running > 0)
     }
 
-    /// Fetches the share until it is complete or the [loads](Self::loads) change. A blob that fails holds up no other.
+    /// Fetches the share until it is complete or the [loads](Self::loads) change.
     async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), String> {
         let (census, parts) = (self.view.census(), ModelPart::all(&meta.manifest));
         let mut open = Vec::new();
@@ -78,8 +82,8 @@ impl HostingHandles {
             let part = &parts[index];
             open.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
         }
-        let (mut outcome, mut copied_bytes) = (Ok(()), 0);
-        while !open.is_empty() {
+        let (mut faults, mut copied_bytes) = (Vec::new(), 0);
+        while !open.is_empty() && faults.len() < FAILURES_MAX {
             let now = self.view.census();
             let is_wanted = now.facts.replicas == census.facts.replicas
                 && now.facts.models == census.facts.models
@@ -100,18 +104,18 @@ impl HostingHandles {
                 return Err("the disk has no room to spare".into());
             }
             let began = Instant::now();
-            outcome = join_all(batch).await.into_iter().fold(outcome, Result::and);
+            faults.extend(join_all(batch).await.into_iter().find_map(Result::err));
             copied_bytes += bytes;
-            let rested = Instant::now() + began.elapsed() * REST_FACTOR;
+            let rested = Instant::now() + REST_MAX.min(began.elapsed() * REST_FACTOR);
             while !open.is_empty() && Instant::now() < rested && self.has_requests() {
                 sleep(REST_STEP).await;
             }
         }
-        if outcome.is_ok() && copied_bytes > 0 {
+        if faults.is_empty() && copied_bytes > 0 {
             let model = self.view.mesh().record(meta.id).registration.name.clone();
             info!(model, size = %Size(copied_bytes), "copied weights to this disk, as a replica");
         }
-        outcome
+        faults.pop().map_or(Ok(()), Err)
     }
 
     async fn copy_blob(

@@ -1,0 +1,73 @@
+//! Copies of an unloaded model on the disks of a household, on default settings.
+
+use std::path::Path;
+use std::time::Duration;
+
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::{NodeSpec, Start};
+use serde_json::{Value, json};
+
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, spec, turn, until};
+use crate::weights::ls;
+
+/// Waits until the `single_copies` of a node's status are as `wanted`.
+async fn until_single(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
+    guarded(async {
+        loop {
+            let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+            if wanted(status["single_copies"].as_array().unwrap()) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    })
+    .await;
+}
+
+/// Whether a node has all exact weights of the second model.
+async fn is_whole(data: &Path) -> bool {
+    ls(data, &["--model", "second"]).await.slices.iter().all(|row| row.here || row.slice != "exact")
+}
+
+#[tokio::test]
+async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
+    let _turn = turn().await;
+    let other = Copy::new();
+    other.edit_weights(|header, data| {
+        for offsets in header.values().filter_map(|tensor| tensor.get("data_offsets")) {
+            data[offsets[0].as_u64().unwrap() as usize] ^= 1;
+        }
+    });
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let desk = mesh.create(spec("desk")).await.unwrap().data();
+    coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "first"]).await.printed();
+    until_single(&desk, |single| single.len() == 1 && single[0]["held_by"] == json!(["desk"])).await;
+    for command in [&["status"][..], &["doctor"], &["weights", "ls"]] {
+        let said = coel_at(&desk, command).await.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(said.contains("model 'first'") && said.contains("exists only once, on desk"), "{said}");
+    }
+
+    // The model comes from a client, which takes no copy of the other one.
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop") }], &invite).await.unwrap();
+    let laptop = mesh.nodes()[1].data();
+    until(&mut mesh, 1, "it knows the mesh", |status| status.readiness.ready).await;
+    coel_at(&laptop, ["model", "import", other.dir().to_str().unwrap(), "--name", "second"]).await.printed();
+    until_single(&desk, |single| single.iter().any(|it| it["copying_to"] == json!(["desk"]))).await;
+    let only_first =
+        |single: &[Value]| single.len() == 1 && single[0]["name"] == "first" && single[0]["stalled"] == true;
+    until_single(&desk, only_first).await;
+    assert!(ls(&laptop, &[]).await.slices.iter().all(|row| !row.here || row.slice == "file"));
+
+    let (one, two) = tokio::join!(coel_at(&desk, ["weights", "gc"]), coel_at(&laptop, ["weights", "gc"]));
+    assert!(one.printed().contains("stay on 2 disks") && two.printed().contains("dropped"), "{one:?} {two:?}");
+    assert!(is_whole(&desk).await && is_whole(&laptop).await);
+
+    // The laptop's disk counts while it is off, even after a restart.
+    assert!(mesh.node(1).stop().await && mesh.node(0).stop().await);
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    assert!(coel_at(&desk, ["chat", "--model", "second", QUESTION]).await.printed().contains("Paris"));
+    until_single(&desk, only_first).await;
+    coel_at(&desk, ["forget", "laptop"]).await.printed();
+    until_single(&desk, |single| single.len() == 2).await;
+}
