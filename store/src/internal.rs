@@ -10,6 +10,7 @@ pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSett
 
 use crate::ids::NodeId;
 use crate::log::Log;
+use crate::log::Shown;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,4 +30,14 @@ pub fn hand_over_vote(log: &Log) -> BoxFuture<'_, ()> {
 /// Tells the log which members are down from now on. It learns from this which member is usually on.
 pub fn set_down(log: &Log, down: &BTreeSet<NodeId>) {
     log.set_down(down);
+}
+
+/// Like [`mesh_state`], except while a [fork](show_fork) is shown.
+pub fn shown_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
+    log.published().view::<Shown>(None).part(log.model())
+}
+
+/// Gives the readers of [`shown_state`] a local fork, or the replicated state again. The log is not affected.
+pub fn show_fork(log: &Log, fork: Option<MeshState>) {
+    log.published().view::<Shown>(None).set(fork);
 }

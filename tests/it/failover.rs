@@ -14,7 +14,7 @@ use coel_testnet::progress::Progress;
 use tokio::sync::Notify;
 
 use crate::golden::Alone;
-use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, mesh, turn, until};
+use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, mesh, turn, until};
 
 const ANSWER: &str = "The capital of France is Paris.";
 /// Long enough to kill a node well before the answer ends.
@@ -183,9 +183,7 @@ async fn an_answer_waits_for_its_experts_and_a_minority_agrees_on_nothing(mesh: 
     let refused = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap_err();
     assert!(matches!(refused, AskError::Refused { status: 503, .. }), "{refused}");
     let data = mesh.nodes()[0].data();
-    let model = fixture();
-    let import = ["model", "import", model.to_str().unwrap()];
-    for command in [&["invite"][..], &["leave"], &["forget", "node-2"], &["model", "precision", "q8"], &import] {
+    for command in [&["invite"][..], &["leave"], &["forget", "node-2"], &["model", "precision", "q8"]] {
         coel_at(&data, command).await.refused(1, &["node-2", "node-3", "cannot be reached", "need 1 of them"]);
     }
     // The node still reports what it knows.

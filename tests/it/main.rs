@@ -35,6 +35,7 @@ mod interfaces;
 mod killed_tools;
 mod laboratory;
 mod lifecycle;
+mod local_mode;
 mod lossy;
 mod main_job;
 mod manual;

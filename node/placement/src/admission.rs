@@ -216,6 +216,13 @@ impl Admission {
     }
 }
 
+/// Lets the hosting that runs continue under the present load, instead of restarting for it.
+pub fn adopt_load(admission: &mut Admission) {
+    if admission.hosted.is_some() && !admission.is_stopping {
+        admission.hosted = admission.residence.load().or(admission.hosted);
+    }
+}
+
 /// Lets a drain go ahead of the requests that wait for a load which cannot finish. They wait for the next one.
 pub fn requeue(admission: &mut Admission) {
     if matches!(admission.residence, Residence::Draining { .. }) {

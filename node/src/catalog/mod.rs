@@ -5,3 +5,4 @@ pub mod cloud;
 pub(crate) mod imports;
 pub mod inventory;
 pub mod registry;
+pub(crate) mod unregistered;

@@ -122,6 +122,10 @@ impl ModelRegistry {
         Self { data_dir: Some(dir.into()), ..self }
     }
 
+    pub(crate) fn data_dir(&self) -> Option<&Path> {
+        self.data_dir.as_deref()
+    }
+
     /// Takes the extra files of registered models from this log. Only the first call has an effect.
     pub(crate) fn follow(&self, state: watch::Receiver<Arc<MeshState>>) {
         self.state.get_or_init(|| state);

@@ -132,7 +132,7 @@ async fn find_or_add(
     let aliased = status.models.iter().find(|model| aliased.is_some_and(|aliased| aliased.id == model.id));
     // A node of an older release has one model, and would accept any name for it.
     let is_older = status.extra.selected_model.is_none();
-    let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, |status| status.leader.is_some()));
+    let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
     match (wanted, aliased.or_else(|| matching(Match::Same).next())) {
         (WantedModel::Name(name), _) if !is_older => named(data, name).await,
         (_, Some(model)) => Ok(model.clone()),
@@ -180,6 +180,9 @@ fn announce(model: &ModelInfo, status: &FullStatus) {
         .map(|tokens| format!(", with a KV cache of {tokens} tokens"))
         .unwrap_or_default();
     note(format_args!("Serving {} at {}/v1{kv}", model.name, status.api));
+    if status.selected_summary().is_some_and(|model| model.local) {
+        note("The mesh has no quorum, so it runs on this node alone; see `coel status`.");
+    }
     if let Some(default) = status.extra.model_details.iter().find(|other| other.default && other.id != model.id) {
         note(format_args!("Requests that name no model go to {}; `coel model default` changes that.", default.name));
     }
@@ -209,12 +212,16 @@ fn unknown_model(name: &str) -> Failure {
     Failure::usage(format!("unknown model '{name}': expected {SOURCES}"))
 }
 
+fn takes_imports(status: &FullStatus) -> bool {
+    status.leader.is_some() || status.extra.local
+}
+
 /// The status once the node can tell whether the mesh has a model.
 async fn settled_status(data: &Path) -> Result<FullStatus, Failure> {
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let status = Scope::from(data).status().await?;
-        if !status.models.is_empty() || status.leader.is_some() || Instant::now() > deadline {
+        if !status.models.is_empty() || takes_imports(&status) || Instant::now() > deadline {
             return Ok(status);
         }
         sleep(POLL_PERIOD).await;
@@ -232,7 +239,11 @@ async fn wait_until_ready(
     let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
     loop {
         let status = scope.status().await?;
-        let is_unloaded = |model: &ModelSummary| !matches!(model.state, ModelState::Loading | ModelState::Loaded);
+        let is_unloaded = |model: &ModelSummary| match model.state {
+            // A node may take a model over only on demand.
+            ModelState::Loading => model.local,
+            state => state != ModelState::Loaded,
+        };
         if scope.model.is_some() && status.selected_summary().is_some_and(is_unloaded) {
             match models::ask::<ModelSummary>(scope, ModelRequest::Load { pin: None }).await {
                 Ok(_) => return Ok(scope.status().await?),

@@ -181,7 +181,10 @@ async fn load(
 
 /// Commits the update and waits until it is applied, so that the user's next command sees it.
 async fn commit(view: &MeshView, update: Update) -> Result<(), String> {
-    view.update_for_person(update).await.map_err(|error| error.describe(view))?;
+    match update {
+        Update::Pin { .. } | Update::Alias { model: Some(_), .. } => view.update_or_local(update).await?,
+        _ => view.update_for_person(update).await.map_err(|error| error.describe(view))?,
+    }
     view.until_applied_everywhere().await;
     Ok(())
 }

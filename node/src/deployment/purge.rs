@@ -123,9 +123,10 @@ impl PurgeHandles {
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
         let contents: BTreeSet<_> = weights.chain(layers).collect();
         let manifests: BTreeSet<_> = removed.adapters.iter().copied().chain([BlobId(model.0)]).collect();
-        let used = UsedBlobs::of(log.models.keys().copied(), log, &self.blobs, Some(&self.registry));
+        let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
+        let used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
         if let Some(other) = used.unknown.filter(|_| !contents.is_empty()) {
-            let name = &log.models[&other].registration.name;
+            let name = log.registration(other).map_or_else(|| other.to_string(), |model| model.name.clone());
             return Err(format!("it may share weights with '{name}', whose manifest has not reached this node"));
         }
         for blobs in [contents, manifests] {

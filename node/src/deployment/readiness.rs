@@ -49,7 +49,7 @@ impl ReadinessView {
         let Some(model) = unloaded.filter(|_| self.view.is_member(&state) && !self.is_store_only()) else {
             return self.of_loaded();
         };
-        let leaderless = || self.view.leader().is_none().then(|| self.why_leaderless());
+        let leaderless = || self.lacks_planner().then(|| self.why_leaderless());
         let unknown = || self.view.model_meta(model).is_none().then(|| "fetching the model's files".to_owned());
         let problem = self.view.why_not_loadable(model);
         let waiting_for = leaderless().or_else(unknown).or_else(|| problem.clone());
@@ -103,6 +103,12 @@ impl ReadinessView {
             && self.view.members_of(model).iter().any(|(node, it)| own.share(*node) > Some(0) && it.bytes_assigned == 0)
     }
 
+    /// Whether there is no leader, and this node cannot load the model without one.
+    fn lacks_planner(&self) -> bool {
+        let is_local = |model| self.view.fork(|fork| fork.is_local(model));
+        self.view.leader().is_none() && !self.view.mesh().default.is_some_and(is_local)
+    }
+
     fn why_leaderless(&self) -> String {
         self.view.exclusion().unwrap_or_else(|| {
             let missing = self
@@ -144,7 +150,7 @@ impl ReadinessView {
         if !self.view.is_member(state) {
             return Some("catching up with the placement log".into());
         }
-        let (leaderless, loaded) = (self.view.leader().is_none(), matches!(layers, Layers::Running));
+        let (leaderless, loaded) = (self.lacks_planner(), matches!(layers, Layers::Running));
         let down = self.view.down();
         if leaderless && (state.placement().is_none() || !absent.is_empty() || !loaded) {
             let why = self.why_leaderless();

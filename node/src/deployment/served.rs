@@ -45,6 +45,7 @@ pub(crate) fn start(
     let find = move |id| all.get(id).map(|deployment| deployment.traffic);
     spawn("routing", calls.serve(routing::PROTOCOL, Access::Members, |calls| routing::receive(calls, find)));
     spawn("voters", Box::pin(leader::run_membership(view.clone())));
+    spawn("local mode", Box::pin(deployments.clone().follow_quorum()));
     spawn("residency", Box::pin(residency::run(view.clone())));
     let (gossip, offer, log) = (view.gossip().clone(), view.offer().clone(), view.log().clone());
     spawn("offer", Box::pin(advert::publish(gossip, offer, log, announced)));
@@ -63,9 +64,11 @@ pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
     let plan = async {
         loop {
             let load = view.until_loaded().await;
+            let view = &view.for_planner();
             tokio::select! {
                 biased;
                 () = view.until_unloaded(load) => {}
+                () = view.until_outdated() => {}
                 () = reports::follow(own.clone()) => return,
                 () = routing::follow(&own) => return,
                 () = leader::run_model(view, &deployment.readiness.leader_report) => return,

@@ -48,7 +48,6 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::{ExtraFiles, ModelMeta, ModelRegistry};
 use crate::config::Limits;
 use crate::mesh::disk::Disk;
-use crate::mesh::updates::UpdateError;
 use crate::mesh::{MeshView, OwnOffer};
 use admission::{Application, Known};
 use coel_api::service::ModelInfo;
@@ -116,8 +115,6 @@ pub async fn import(
     }
     let called =
         name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or("give the model a --name")?;
-    // Before hours of cutting what could not be registered.
-    importer.view.quorum_lost().map_or(Ok(()), Err)?;
     let source = dir.display().to_string();
     let turn = importer.imports.begin(&source, |same| progress(&same.what, same.done, same.total)).await?;
     let _tracker = importer.blobs.track();
@@ -167,17 +164,13 @@ async fn register(
     let (fetcher, seen) = (importer.fetcher.clone(), meta.clone());
     let (complete, holds) = run_blocking(move || fetcher.inventory(seen.id, &seen.manifest)).await;
     importer.offer.set_inventory(id, complete, holds);
-    match importer.view.update(Update::RegisterModel { id, model, details }).await {
-        Ok(()) => {
-            info!(%id, name, "registered");
-            importer.registry.keep_copy(id, &logged_files).await;
-            importer.registry.refresh(id).await;
-            importer.view.until_applied_everywhere().await;
-            Ok(ModelInfo { id: id.to_string(), name })
-        }
-        Err(error @ UpdateError::Refused(_)) => Err(error.to_string()),
-        Err(error) => Err(format!("the model could not be registered: {error}")),
-    }
+    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    registered.map_err(|why| format!("the model could not be registered: {why}"))?;
+    info!(%id, name, "registered");
+    importer.registry.keep_copy(id, &logged_files).await;
+    importer.registry.refresh(id).await;
+    importer.view.until_applied_everywhere().await;
+    Ok(ModelInfo { id: id.to_string(), name })
 }
 
 /// A model whose manifest is written, and which is not registered yet.

@@ -38,7 +38,6 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
 
 /// Registers one model, and counts those that are left.
 async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(ModelInfo, usize), String> {
-    importer.view.quorum_lost().map_or(Ok(()), Err)?;
     let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
     let mut found = run_blocking(move || find(&blobs)).await;
     let (is_first, node) = (log.models.is_empty(), importer.view.node());
@@ -74,7 +73,7 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
         warn!("{why}");
     }
-    let registered = importer.view.update(Update::RegisterModel { id, model, details }).await;
+    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
     importer.view.until_applied_everywhere().await;
     info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");

@@ -7,7 +7,7 @@ mod activity;
 mod compat;
 pub(crate) mod direct;
 pub(super) mod heard;
-mod models;
+pub(super) mod models;
 mod own;
 mod publisher;
 

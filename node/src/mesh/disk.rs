@@ -67,9 +67,12 @@ impl Disk {
         self.view.mesh().models.keys().any(|model| Some(*model) != own)
     }
 
-    /// The blobs of the registered models other than `own`. Reads files.
+    /// The blobs of the models other than `own`. Reads files.
     pub fn used_by_others(&self, own: Option<ModelId>) -> UsedBlobs {
-        self.used_by(|_, model| Some(model) != own)
+        // In this order: a model's file goes once the log lists it.
+        let (unregistered, log) = (self.view.unregistered_ids(), self.log());
+        let others = log.models.keys().copied().chain(unregistered).filter(|model| Some(*model) != own);
+        UsedBlobs::of(others, &log, &self.blobs, Some(&self.registry))
     }
 
     /// The blobs of the other models that run on this node. Reads files.

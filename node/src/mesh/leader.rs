@@ -126,14 +126,12 @@ fn describe(view: &MeshView, stages: &Stages) -> String {
 
 /// Puts the causes of the placement change at `epoch` into the log.
 async fn record(view: &MeshView, moves: &[Move], epoch: Epoch) {
-    if moves.is_empty() {
-        return;
-    }
+    let Some(model) = view.mesh().default.filter(|_| !moves.is_empty()) else { return };
     let (mut moves, at_ms) = (moves.to_vec(), now_ms());
     for record in &mut moves {
         (record.epoch, record.at_ms) = (epoch, at_ms);
     }
-    if let Err(error) = view.update(Update::Moves(moves)).await {
+    if let Err(error) = view.update(Update::ModelMoves { model, moves }).await {
         warn!(%error, %epoch, "cannot record the cause of a placement change");
     }
 }
@@ -150,7 +148,7 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
             let labels = view.mesh().labels();
             let paged = paged_bytes.iter().map(|(node, bytes)| format!("{} {}", labels.of(*node), Size(*bytes)));
             let paged = paged.collect::<Vec<_>>().join(", ");
-            let outcome = view.log().propose(command, PROPOSE_DEADLINE).await;
+            let outcome = view.place(command).await;
             if let Ok(Outcome::Epoch(epoch)) = outcome {
                 record(view, moves, epoch).await;
             }

@@ -14,6 +14,7 @@
 //! - [`updates`]: proposes updates through the view.
 //! - `releases`: members that run another release.
 //! - [`quorum`]: whether the voters can agree on anything; pure.
+//! - `local`: loads and imports models without a quorum.
 //! - [`suspicion`]: tells the log when the leader is gone.
 //! - [`welcome`]: the members that let this node in, until the log names them.
 //! - [`exclusion`]: notices that the mesh goes on without this node.
@@ -38,6 +39,7 @@ pub mod exclusion;
 pub mod flips;
 pub mod identity;
 pub mod leader;
+pub(crate) mod local;
 pub mod members;
 mod models;
 pub mod original;

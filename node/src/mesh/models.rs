@@ -175,7 +175,7 @@ impl MeshView {
 
     /// Why the members that are up cannot serve a model beside the pinned ones. `None` also while that is not known.
     pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
-        coel_placement::internal::obstacle(&self.model_inputs(), id)
+        coel_placement::internal::obstacle(&self.inputs_for(id), id)
     }
 
     /// The inputs of a model's planner, in which a live member whose offer is for another load or share has made none yet.
@@ -189,7 +189,7 @@ impl MeshView {
                 (Arc::make_mut(&mut advert.offer).trunk, advert.stage_offer) = (None, None);
             }
         }
-        self.for_planning(self.facts_from(state, adverts))
+        self.localized(self.for_planning(self.facts_from(state, adverts)))
     }
 
     /// Adds what only a planner uses.

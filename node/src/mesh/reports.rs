@@ -176,7 +176,7 @@ pub async fn follow(own: OwnMeasurements) {
     let view = &own.view;
     let mut leader = view.log().leader();
     loop {
-        let leads = view.leader() == Some(view.node());
+        let leads = view.places();
         let pinged = view.round_trips_us();
         // What was true when it led last may be so no more.
         view.set_reports(if leads { gather(&own).await } else { BTreeMap::new() });

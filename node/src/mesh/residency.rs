@@ -1,15 +1,21 @@
 //! Drives the planner that decides which models are loaded, and their shares of each node's memory.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerId};
 use coel_placement::internal::plan_residency;
-use coel_store::internal::mesh_state;
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId};
+use tokio::sync::watch::Receiver;
 use tokio::time::sleep;
 use tracing::info;
 
 use super::MeshView;
+use super::advert::models::ModelAdverts;
 use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelMeta;
 use crate::placement::models::ModelPlanner;
 
 /// The pause after an update that the log did not take, unless it was planned from an outdated residency.
@@ -17,18 +23,21 @@ const RETRY: Duration = Duration::from_millis(250);
 
 /// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its clocks.
 pub(crate) async fn run(view: MeshView) {
-    let (mut planner, log) = (ModelPlanner::default(), view.log());
-    let (mut replicated, mut leader, mut known) = (mesh_state(log), log.leader(), view.registry().subscribe());
-    let (mut own, mut direct, mut peers) =
-        (view.offer().said().subscribe(), view.heard().changes(), view.gossip().peers());
     loop {
-        replicated.mark_unchanged();
-        leader.mark_unchanged();
-        known.mark_unchanged();
-        own.mark_unchanged();
-        direct.mark_unchanged();
-        let (seen, facts) = (gossiped(&view), view.model_inputs());
-        view.heard().retain(|node| facts.state.members.contains_key(node));
+        let view = view.for_planner();
+        tokio::select! {
+            () = view.until_outdated() => {}
+            () = plan(&view) => return,
+        }
+    }
+}
+
+async fn plan(view: &MeshView) {
+    let (mut planner, mut inputs) = (ModelPlanner::default(), Inputs::new(view));
+    loop {
+        inputs.mark_seen(view);
+        let (state, facts) = (view.mesh(), view.residency_inputs());
+        view.heard().retain(|node| state.members.contains_key(node));
         let revision = facts.state.revision;
         let step;
         (planner, step) = run_blocking(move || {
@@ -43,32 +52,65 @@ pub(crate) async fn run(view: MeshView) {
                 Err(error) => {
                     info!(%error, "cannot change which models are loaded; planning again");
                     // A refused entry wakes this loop too, and the same facts would give the same update.
-                    if replicated.borrow().revision == revision {
+                    if view.mesh().revision == revision {
                         sleep(RETRY).await;
                     }
                 }
             }
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
+        tokio::select! {
+            is_running = inputs.changed(view) => if !is_running { return },
+            () = sleep(again_in.unwrap_or_default()), if again_in.is_some() => {}
+        }
+    }
+}
+
+/// Waits for changes of what the residency is planned from.
+pub(crate) struct Inputs {
+    state: Receiver<Arc<MeshState>>,
+    leader: Receiver<Option<NodeId>>,
+    known: Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
+    own: Receiver<Arc<ModelAdverts>>,
+    direct: Receiver<()>,
+    gossiped: Vec<(PeerId, Liveness, u64, u64)>,
+}
+
+impl Inputs {
+    pub fn new(view: &MeshView) -> Self {
+        let (state, leader, known) = (view.watch_mesh(), view.log().leader(), view.registry().subscribe());
+        let (own, direct) = (view.offer().said().subscribe(), view.heard().changes());
+        Self { state, leader, known, own, direct, gossiped: Vec::new() }
+    }
+
+    pub fn mark_seen(&mut self, view: &MeshView) {
+        self.state.mark_unchanged();
+        self.leader.mark_unchanged();
+        self.known.mark_unchanged();
+        self.own.mark_unchanged();
+        self.direct.mark_unchanged();
+        self.gossiped = gossiped(view);
+    }
+
+    /// Returns `false` once the log or the network has stopped.
+    pub async fn changed(&mut self, view: &MeshView) -> bool {
+        let (seen, mut peers) = (&self.gossiped, view.gossip().peers());
         // Gossip also publishes round trips, several times a second.
         let gossip_changed = async {
-            while gossiped(&view) == seen {
+            while gossiped(view) == *seen {
                 peers.changed().await?;
             }
             Ok(())
         };
         let changed = tokio::select! {
-            changed = replicated.changed() => changed,
-            changed = leader.changed() => changed,
-            changed = known.changed() => changed,
-            changed = own.changed() => changed,
-            changed = direct.changed() => changed,
+            changed = self.state.changed() => changed,
+            changed = self.leader.changed() => changed,
+            changed = self.known.changed() => changed,
+            changed = self.own.changed() => changed,
+            changed = self.direct.changed() => changed,
             changed = gossip_changed => changed,
-            () = sleep(again_in.unwrap_or_default()), if again_in.is_some() => Ok(()),
         };
-        if changed.is_err() {
-            return;
-        }
+        changed.is_ok()
     }
 }
 

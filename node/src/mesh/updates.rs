@@ -42,6 +42,29 @@ impl MeshView {
     /// # Errors
     /// [`UpdateError`]; at once if the quorum is lost, or as soon as it is.
     pub async fn update(&self, update: Update) -> Result<(), UpdateError> {
+        if let Some(outcome) = self.plan_locally(&update) {
+            return outcome.map(drop);
+        }
+        // The caller expects to see its update, which a fork would hide.
+        if self.is_forked() {
+            let was_alone = self.fork(|fork| fork.is_alone);
+            tokio::select! {
+                _ = timeout(PROPOSE_DEADLINE, self.until_fork(|fork| fork.state.is_none() || fork.is_alone != was_alone)) => {}
+                _ = self.until_quorum_lost() => {}
+            }
+            if self.is_forked() {
+                return Err(self.no_quorum());
+            }
+        }
+        tokio::select! {
+            biased;
+            committed = self.commit(update) => committed,
+            () = self.until_fork(|fork| fork.is_alone) => Err(self.no_quorum()),
+        }
+    }
+
+    /// Proposes to the log, whatever the view shows.
+    pub(super) async fn commit(&self, update: Update) -> Result<(), UpdateError> {
         if let Some(why) = self.quorum_lost() {
             return Err(ProposalError::NoQuorum { why }.into());
         }
@@ -53,7 +76,7 @@ impl MeshView {
 
     /// Waits until this node has applied everything that is committed by now, or until that fails.
     pub(crate) async fn catch_up(&self) {
-        if self.leader() != Some(self.node()) {
+        if self.leader() != Some(self.node()) && !self.is_local() {
             let _ = timeout(CATCH_UP_MAX, self.update_for_person(Update::Sync)).await;
         }
     }

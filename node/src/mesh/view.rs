@@ -13,12 +13,13 @@ use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
 use coel_placement::internal::PlanFacts;
-use coel_store::internal::{MeshState, mesh_state};
+use coel_store::internal::{MeshState, shown_state};
 use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision};
 use tokio::sync::watch;
 
 use super::advert::heard::Heard;
 use super::advert::{self, OwnOffer};
+use super::local::Local;
 use super::models::Adverts;
 use super::quorum::Quorum;
 use super::releases::{OtherRelease, Releases};
@@ -54,12 +55,15 @@ pub struct MeshView {
     is_placement_held: Arc<AtomicBool>,
     kl_budget: Option<KlBudget>,
     lossy: LossySettings,
+    pub(super) local: Arc<Local>,
+    /// Set in a [planner's view](Self::for_planner).
+    pub(super) era: Option<u64>,
 }
 
 impl MeshView {
     /// The view through these handles.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
-        registry.follow(mesh_state(&log));
+        registry.follow(shown_state(&log));
         let (exclusion, heard, reports, is_placement_held) = Default::default();
         Self {
             releases: Releases::new(gossip.clone()),
@@ -73,6 +77,8 @@ impl MeshView {
             is_placement_held,
             kl_budget: None,
             lossy: LossySettings::default(),
+            local: Arc::default(),
+            era: None,
         }
     }
 
@@ -124,13 +130,13 @@ impl MeshView {
         self.log.node_id()
     }
 
-    /// The agreed state as this node has applied it.
+    /// The agreed state as this node has applied it, or its fork in local mode.
     pub(crate) fn mesh(&self) -> Arc<MeshState> {
         self.watch_mesh().borrow().clone()
     }
 
     pub(crate) fn watch_mesh(&self) -> watch::Receiver<Arc<MeshState>> {
-        mesh_state(&self.log)
+        shown_state(&self.log)
     }
 
     /// Whether a member was admitted, has said nothing since, and is down.
@@ -520,7 +526,7 @@ impl MeshView {
     /// Tells when any of this may have changed.
     pub fn changes(&self) -> Changes {
         Changes {
-            state: mesh_state(&self.log),
+            state: shown_state(&self.log),
             leader: self.log.leader(),
             peers: self.gossip.peers(),
             offer: self.offer.subscribe(),

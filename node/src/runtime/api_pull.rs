@@ -48,7 +48,7 @@ impl ApiPuller {
         let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
         // Apps look for the name that they pulled in the list of models.
         if name != model.name {
-            match self.importer.view.update(Update::Alias { name, model: Some(id) }).await {
+            match self.importer.view.update_or_local(Update::Alias { name, model: Some(id) }).await {
                 Ok(()) => self.importer.view.until_applied_everywhere().await,
                 Err(error) => warn!(%error, "the name that was pulled did not become an alias"),
             }

@@ -94,7 +94,8 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let parts = PartStore::new(blobs.clone(), fetcher.clone());
     let view = MeshView::new(log.clone(), gossip.clone(), offer.clone(), registry.clone())
         .with_kl_budget(config.kl_budget())
-        .with_lossy(config.lossy);
+        .with_lossy(config.lossy)
+        .with_unregistered(&config.data);
     let repairs = RepairHandles {
         view: view.clone(),
         registry: registry.clone(),

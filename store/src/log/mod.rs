@@ -44,6 +44,7 @@ pub use handle::Log;
 pub use raft::network::{Transport, Unreachable};
 pub(crate) use raft::published::{Subscription, View};
 pub use raft::rpc::{RPC_BYTES_MAX, RPC_VERSION, RpcRefusal};
+pub(crate) use raft::shown::Shown;
 pub use raft::state_machine::SNAPSHOT_FORMAT;
 pub use raft::types::ENTRY_FORMAT;
 pub use rollback::standing::{Durable, Progress, Standing};

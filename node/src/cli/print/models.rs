@@ -80,7 +80,9 @@ pub(super) fn state(model: &ModelSummary) -> String {
         }
         _ => String::new(),
     };
-    format!("{}{progress}{}", model.state_in_words(), if model.pinned { ", pinned" } else { "" })
+    let marks = [(model.pinned, ", pinned"), (model.local, ", local"), (model.unregistered, ", unregistered")];
+    let marks: String = marks.into_iter().filter_map(|(applies, mark)| applies.then_some(mark)).collect();
+    format!("{}{progress}{marks}", model.state_in_words())
 }
 
 fn shares(model: &ModelSummary) -> String {

@@ -13,6 +13,7 @@ use super::stock::Stock;
 use super::{Shares, Step};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{UsedBlobs, manifest_of, models_on_disk};
+use crate::catalog::unregistered;
 
 /// One or more models on one node's disk.
 #[derive(Clone)]
@@ -103,13 +104,15 @@ impl Stocks {
 
     /// The blobs of the models that the task does not cover. Reads files.
     pub fn others(&self) -> UsedBlobs {
-        let Stock { blobs, running, .. } = self.any();
+        let Stock { data, blobs, running, .. } = self.any();
+        let unregistered = unregistered::ids(data);
         let live = running.as_ref().map(|running| running.view.unscoped().mesh());
         let (models, log) = match live.or_else(|| self.logged.clone()) {
             Some(log) => (log.models.keys().copied().collect::<Vec<_>>(), log),
             None => (models_on_disk(blobs).into_iter().map(|(id, _)| id).collect(), Arc::default()),
         };
-        let others = models.into_iter().filter(|id| self.models.iter().all(|(stock, _)| stock.model != *id));
+        let others =
+            models.into_iter().chain(unregistered).filter(|id| self.models.iter().all(|(stock, _)| stock.model != *id));
         UsedBlobs::of(others, &log, blobs, None)
     }
 

@@ -31,7 +31,7 @@ impl RequestHandles {
     /// The same once every live member has loaded its part.
     pub(super) fn expected_context(&self, meta: &ModelMeta) -> Option<usize> {
         let grows = |node, tokens| if node == self.view.node() { self.grows_kv } else { tokens == KV_TOKENS };
-        expected_kv_tokens(&self.view.model_inputs(), meta.id, grows)
+        expected_kv_tokens(&self.view.inputs_for(meta.id), meta.id, grows)
     }
 
     /// The most tokens that a request may have, and a hold that keeps this node's KV pool from shrinking under it.

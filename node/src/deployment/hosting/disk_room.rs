@@ -105,7 +105,7 @@ impl HostingHandles {
                 there,
                 complete,
                 importing: importing || adapters.has_unknown || others.unknown.is_some(),
-                under_pressure: under_pressure || others.unknown.is_some(),
+                under_pressure: under_pressure || view.is_forked() || others.unknown.is_some(),
             };
             // A blob that this model shares with an idle one may go if peers have it.
             let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).filter(|_| disk.under_pressure).collect();

@@ -28,6 +28,10 @@ impl Deployments {
             let view = self.view().clone();
             // Another node may just have lifted a pin.
             view.catch_up().await;
+            if view.quorum_lost().is_some() {
+                view.until_inventoried(id).await;
+                view.review_local().await;
+            }
             if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
                 return Err(why);
             }
@@ -75,10 +79,12 @@ impl Deployments {
 
     /// Returns once this node's copy of the log has the wish.
     async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), String> {
-        for update in [Update::Wish { model, wish }, Update::Sync] {
-            self.view().update_for_person(update).await.map_err(|error| error.describe(self.view()))?;
+        let view = self.view();
+        view.update_or_local(Update::Wish { model, wish }).await?;
+        match view.is_local() {
+            true => Ok(()),
+            false => view.update_for_person(Update::Sync).await.map_err(|error| error.describe(view)),
         }
-        Ok(())
     }
 
     /// Waits until the log shows something, for as long as it can advance.
@@ -89,7 +95,7 @@ impl Deployments {
             if let Some(found) = found(&now) {
                 return Ok(found);
             }
-            if let Some(why) = self.view().quorum_lost() {
+            if let Some(why) = self.view().quorum_lost().filter(|_| !self.view().fork(|fork| fork.is_alone)) {
                 return Err(format!("{why}. The command takes effect once enough nodes are back"));
             }
             let is_closed = matches!(timeout(POLL, log.changed()).await, Ok(Err(_)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_api::service::ServiceError;
-use coel_placement::internal::{is_starved, requeue};
+use coel_placement::internal::{adopt_load, is_starved, requeue};
 use coel_store::{ModelId, NodeId, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
@@ -13,6 +13,7 @@ use super::waiting::{Observed, Patience};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
 use crate::deployment::readiness::ReadinessView;
+use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::{MeshView, ModelMember};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 
@@ -123,6 +124,9 @@ impl Admitter {
         let agreed = self.view().mesh();
         let resident = agreed.resident(model).filter(|_| !state.is_retired);
         state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
+        if state.admission.hosted() >= Some(LOCAL_NUMBERS) {
+            adopt_load(&mut state.admission);
+        }
         state.is_removing =
             state.is_retired || !agreed.models.contains_key(&model) || agreed.record(model).wish == Some(Wish::Remove);
     }
@@ -205,7 +209,7 @@ impl Admitter {
                 _ => {}
             }
             if turn == Turn::Admitted && self.view().resident().is_some_and(|resident| resident.drain.is_some()) {
-                let facts = self.view().model_inputs();
+                let facts = self.view().residency_inputs();
                 if run_blocking(move || is_starved(&facts, model)).await {
                     self.with(|state| requeue(&mut state.admission));
                 }
@@ -233,7 +237,9 @@ impl Admitter {
     fn observe(&self, turn: Turn) -> Observed {
         let (view, readiness) = (self.view(), self.0.readiness.of_loaded());
         let members = self.0.model.map(|model| view.members_of(model)).unwrap_or_default();
-        let (no_quorum, is_member_down) = (view.quorum_lost(), !view.down().is_empty());
+        let needs_quorum = self.0.model.is_none_or(|model| !view.fork(|fork| fork.can_load(model)));
+        let no_quorum = view.quorum_lost().filter(|_| needs_quorum);
+        let is_member_down = !view.down().is_empty();
         if turn == Turn::Queued {
             let state = self.0.whole_mesh.mesh();
             // A member that cannot write to the log never reports its drain, even without requests.

@@ -4,12 +4,14 @@
 //! - [`waiting`]: when a request that waits gives up.
 //! - [`supervisor`]: runs each deployment's tasks, and starts and stops its hosting as the log says.
 //! - [`actions`]: an operator's load, unload and removal.
+//! - [`local`]: enters and leaves local mode.
 //! - [`summary`]: what status, the dashboard and the API show of a model.
 //!
 //! The decisions are in [`Admission`](crate::placement::Admission), which is pure.
 
 mod actions;
 mod admitter;
+mod local;
 mod summary;
 mod supervisor;
 mod waiting;

@@ -73,6 +73,10 @@ pub struct ModelSummary {
     pub default: bool,
     /// Whether it is never evicted.
     pub pinned: bool,
+    /// There is no quorum, and this node serves it by itself.
+    pub local: bool,
+    /// It was imported on this node without a quorum, and the mesh does not know it yet.
+    pub unregistered: bool,
     /// Whether it is in memory.
     pub state: ModelState,
     /// What a load is waiting for.
@@ -168,11 +172,11 @@ impl Deployment {
         };
         let of_peer =
             || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
+        let (local, unregistered) = view.fork(|fork| (fork.is_local(id), fork.unregistered(id).is_some()));
+        let no_quorum = || view.quorum_lost().filter(|_| !local);
         let problem = match state {
             ModelState::Unloaded => view.why_not_loadable(id),
-            ModelState::Loading => {
-                view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(|| view.quorum_lost())
-            }
+            ModelState::Loading => view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(no_quorum),
             _ => progress.problem.or_else(of_peer),
         };
         ModelSummary {
@@ -181,6 +185,8 @@ impl Deployment {
             aliases: agreed.aliases.iter().filter(|(_, of)| **of == id).map(|(alias, _)| alias.clone()).collect(),
             default: agreed.default == Some(id),
             pinned: agreed.record(id).pinned,
+            local,
+            unregistered,
             state,
             waiting_for: (state == ModelState::Loading).then(|| self.readiness.of_loaded().waiting_for).flatten(),
             problem,

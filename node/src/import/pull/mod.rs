@@ -81,7 +81,6 @@ pub async fn pull(
     name: Option<String>,
     mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    importer.view.quorum_lost().map_or(Ok(()), Err)?;
     let turn =
         importer.imports.begin(&location.to_string(), |same| progress(&same.what, same.done, same.total)).await?;
     let (importer, _guard) = &importer.guarded();
@@ -344,7 +343,9 @@ impl Lanes {
             return Ok(lanes);
         }
         let location = checkpoint.location().to_string();
-        for (peer, name) in importer.view.members_there() {
+        // In local mode, every part has to be on this disk.
+        let helpers = if importer.view.is_local() { Vec::new() } else { importer.view.members_there() };
+        for (peer, name) in helpers {
             let (gossip, location) = (importer.view.gossip().clone(), location.clone());
             lanes.greetings.push(async move { (name.clone(), greet(&gossip, peer, &name, location).await) }.boxed());
         }

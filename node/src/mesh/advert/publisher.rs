@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coel_gossip::membership::overlay::FULL_MAX;
 use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
-use coel_store::internal::mesh_state;
+use coel_store::internal::{mesh_state, shown_state};
 use coel_store::{Log, ModelId};
 use tokio::time::sleep_until;
 use tracing::warn;
@@ -48,12 +48,12 @@ struct Said {
 }
 
 fn registered(log: &Log) -> Vec<ModelId> {
-    mesh_state(log).borrow().models.keys().copied().collect()
+    shown_state(log).borrow().models.keys().copied().collect()
 }
 
 /// Whether a request could evict a model, because it may be for one that is not loaded.
 fn may_evict(log: &Log) -> bool {
-    let now = mesh_state(log).borrow().clone();
+    let now = shown_state(log).borrow().clone();
     now.models.values().any(|record| record.resident.is_none())
 }
 
@@ -168,7 +168,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
     let (own, log) = (own.whole(), log.unscoped());
     let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
     let (mut changes, mut standing) = (own.any_changes(), log.standing());
-    let (mut state, mut voters) = (mesh_state(&log), log.voters());
+    let (mut state, mut voters) = (shown_state(&log), log.voters());
     let (mut said, mut models) = (Said::new(), Vec::new());
     let mut latest = Latest(&gossip, Facts::default());
     loop {

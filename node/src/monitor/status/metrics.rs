@@ -14,7 +14,7 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics, 
     let (default, all) = (deployments.default(), deployments.all());
     let (view, state) = (&default.view, default.view.mesh());
     let budget_bytes = deployments.granted().map_or(budget_bytes, |limits| limits.memory_bytes);
-    metrics.epoch.set(state.epoch().0 as i64);
+    metrics.epoch.set(view.agreed().epoch().0 as i64);
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
     metrics.coverage.set(default.readiness.now().coverage);
     metrics.memory_bytes.set(deployments.ledger_bytes() as i64);

@@ -73,6 +73,9 @@ pub struct StatusDetails {
     /// Removed models whose weights some members have not yet deleted.
     #[serde(default)]
     pub removals: Vec<RemovalStatus>,
+    /// There is no quorum, and this node loads models by itself.
+    #[serde(default)]
+    pub local: bool,
     /// The models with weights that exist on one disk only.
     #[serde(default)]
     pub(crate) single_copies: Vec<SingleCopy>,

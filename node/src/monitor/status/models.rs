@@ -35,7 +35,8 @@ impl StatusView {
         let state = deployments.view().mesh();
         let info = |id: &ModelId| Some(ModelInfo { id: id.to_string(), name: state.registration(*id)?.name.clone() });
         let (base, extra) = (&mut status.base, &mut status.extra);
-        (base.applied, base.state_hash) = (state.applied.index, state_hash(&state));
+        let agreed = deployments.view().agreed();
+        (base.applied, base.state_hash) = (agreed.applied.index, state_hash(&agreed));
         base.models = state.models.keys().filter_map(info).collect();
         extra.selected_model = selected.model.as_ref().and_then(info);
         extra.model_details = deployments.summaries();

@@ -86,6 +86,7 @@ impl StatusView {
                 selected_model: None,
                 model_details: Vec::new(),
                 removals: Vec::new(),
+                local: self.view.is_local(),
                 single_copies: super::SingleCopy::all(&self.view),
                 context_tokens: BTreeMap::new(),
             },
@@ -137,7 +138,7 @@ impl StatusView {
             // Of the same moment as the hash.
             applied: state.applied.index,
             state_hash: state_hash(&state),
-            epoch: state.epoch().0,
+            epoch: self.view.agreed().epoch().0,
             flips_last_hour: self.metrics.flips.get().cast_unsigned(),
             models: state.models.keys().filter_map(info).collect(),
             model: placement.and_then(|placement| info(&placement.model)),
@@ -184,6 +185,7 @@ impl StatusView {
             .chain(full)
             .chain(standing.filter(|_| exclusion.is_none()))
             .chain(exclusion)
+            .chain(self.view.local_warnings())
             .chain(others)
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))

@@ -20,6 +20,7 @@ pub mod links;
 pub mod network;
 pub mod published;
 pub mod rpc;
+pub mod shown;
 pub mod sled_log;
 pub mod state_machine;
 pub mod types;

@@ -79,7 +79,7 @@ function failure(id, state) {
 }
 
 function modelRow(model, isChosen) {
-  const notes = [model.default && "default", model.pinned && "pinned", ...model.aliases.map((alias) => `alias ${alias}`)];
+  const notes = [model.default && "default", model.pinned && "pinned", model.local && "local", model.unregistered && "unregistered", ...model.aliases.map((alias) => `alias ${alias}`)];
   const name = element("th", { scope: "row" }, element("b", {}, model.name), element("small", {}, notes.filter(Boolean).join(", ")));
   const size = element("td", {}, model.size_bytes ? bytes(model.size_bytes) : "");
   return element("tr", { class: model.state, "aria-current": isChosen || undefined }, name, stateCell(model), size, actionCell(model));

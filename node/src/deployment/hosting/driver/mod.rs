@@ -87,7 +87,7 @@ impl Driver {
         let (view, adapters) = (&self.node.view, self.node.loaded.adapters());
         let stopped = self.engines().into_iter().find(|model| model.engine.is_stopped());
         Surroundings {
-            facts: view.plan_facts(),
+            facts: view.localized(view.plan_facts()),
             log_changes,
             leased_bytes: self.lease.bytes(),
             unleased_bytes: self.lease.unleased_bytes(),

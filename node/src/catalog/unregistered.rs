@@ -1,0 +1,121 @@
+//! Models that were imported without a quorum. Each has a file in the data folder until the log has registered it.
+//!
+//! The file is named after the model's id, so its blobs are kept even if the file is damaged.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use coel_store::internal::MeshState;
+use coel_store::state::apply::NAME_BYTES_MAX;
+use coel_store::{Model, ModelDetails, ModelId, Update, cbor, replace_file};
+use serde::{Deserialize, Serialize};
+
+const PREFIX: &str = "unregistered-";
+const SUFFIX: &str = ".cbor";
+/// Twice the size of a log entry.
+const BYTES_MAX: usize = 8 << 20;
+
+/// A registration that waits for the quorum.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Unregistered {
+    pub id: ModelId,
+    pub model: Model,
+    pub details: ModelDetails,
+    pub aliases: BTreeSet<String>,
+    /// Orders the imports, since the first model of a mesh becomes its default.
+    pub imported_ms: u64,
+}
+
+fn path(data: &Path, id: ModelId) -> PathBuf {
+    data.join(format!("{PREFIX}{id}{SUFFIX}"))
+}
+
+/// The unregistered models of a data folder.
+pub(crate) fn ids(data: &Path) -> Vec<ModelId> {
+    let files = std::fs::read_dir(data).into_iter().flatten().flatten();
+    files
+        .filter_map(|file| file.file_name().to_str()?.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok())
+        .collect()
+}
+
+impl Unregistered {
+    pub fn read(data: &Path, id: ModelId) -> Result<Self, String> {
+        let path = path(data, id);
+        let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));
+        read.map_err(|error| format!("{}: {error}; delete it and run `coel model restore --name NAME`", path.display()))
+    }
+
+    pub fn write(&self, data: &Path) -> Result<(), String> {
+        let path = path(data, self.id);
+        let written = cbor::to_vec(self).map_err(io::Error::other).and_then(|bytes| replace_file(&path, &bytes));
+        written.map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    pub fn delete(data: &Path, id: ModelId) -> Result<(), String> {
+        let path = path(data, id);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!("{}: {error}", path.display())),
+            _ => Ok(()),
+        }
+    }
+
+    /// The name that it has or would get in `state`. One that the mesh has given to another model gets the start of the id appended.
+    pub fn name_in(&self, state: &MeshState) -> String {
+        let mut name = self.model.name.clone();
+        if state.find(&name).is_some() {
+            let suffix = format!("-{}", &self.id.to_string()[..8]);
+            while name.len() + suffix.len() > NAME_BYTES_MAX {
+                name.pop();
+            }
+            name += &suffix;
+        }
+        state.registration(self.id).map_or(name, |known| known.name.clone())
+    }
+
+    /// The updates that add it to `state`. They change no model or name that is there.
+    pub fn updates(&self, state: &MeshState) -> Vec<Update> {
+        let (id, name) = (self.id, self.name_in(state));
+        let register = (!state.models.contains_key(&id)).then(|| {
+            let model = Model { name: name.clone(), ..self.model.clone() };
+            Update::RegisterModel { id, model, details: self.details.clone() }
+        });
+        let names = self.aliases.iter().chain([&self.model.name]);
+        let free = names.filter(|alias| **alias != name && state.find(alias).is_none());
+        register.into_iter().chain(free.map(|alias| Update::Alias { name: alias.clone(), model: Some(id) })).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn imported(id: u8, name: &str) -> Unregistered {
+        let (model, (details, aliases)) = (Model { name: name.into(), ..Model::default() }, Default::default());
+        Unregistered { id: ModelId([id; 32]), model, details, aliases, imported_ms: 0 }
+    }
+
+    #[test]
+    fn the_meshs_names_win() {
+        let (mut state, long) = (MeshState::default(), "é".repeat(NAME_BYTES_MAX / 2));
+        for model in [imported(1, "a"), imported(2, "a"), imported(1, "b"), imported(3, &long), imported(4, &long)] {
+            for update in model.updates(&state) {
+                state.apply_update(&update, None).unwrap();
+            }
+            assert!(model.updates(&state).is_empty(), "a repetition changes nothing");
+        }
+        assert_eq!(["a", "a-02020202", "b"].map(|name| state.find(name).unwrap().0[0]), [1, 2, 1]);
+        assert_eq!(state.models.len(), 4);
+    }
+
+    #[test]
+    fn a_damaged_file_still_names_its_model() {
+        let (folder, model) = (tempfile::tempdir().unwrap(), imported(1, "a"));
+        let data = folder.path();
+        model.write(data).unwrap();
+        assert_eq!(Unregistered::read(data, model.id).unwrap(), model);
+        std::fs::write(path(data, model.id), "x").unwrap();
+        assert!(Unregistered::read(data, model.id).unwrap_err().contains("coel model restore"));
+        assert_eq!(ids(data), [model.id]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Enters local mode when the quorum is lost, and leaves it without unloading the models that are in use.
+
+use std::time::{Duration, Instant};
+
+use coel_store::NodeId;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::{Deployments, Hold};
+use crate::deployment::Deployment;
+use crate::mesh::local::LOCAL_NUMBERS;
+use crate::mesh::residency::Inputs;
+
+/// This long without a leader, while a member is down, counts as no quorum: this node's list of voters may be outdated.
+/// Elections take up to 3 s.
+const LEADERLESS_MAX: Duration = Duration::from_secs(10);
+/// The pause while a decision depends on time, and after a failure to catch up.
+const RETRY: Duration = Duration::from_millis(250);
+/// How long a model stays in memory for the leader to load it.
+const HANDOVER_MAX: Duration = Duration::from_secs(30);
+
+impl Deployments {
+    /// Runs until the node stops.
+    pub async fn follow_quorum(self) {
+        let (view, log) = (self.view(), self.view().log());
+        let (mut inputs, mut voters, mut missed) = (Inputs::new(view), log.voters(), log.missed_leader());
+        let (mut leaderless_since, mut handovers) = (None, JoinSet::new());
+        loop {
+            inputs.mark_seen(view);
+            let (is_lost, is_member_down) = (view.quorum_lost().is_some(), !view.down().is_empty());
+            let is_led = view.leader().is_some_and(|leader| *missed.borrow() != Some(leader)) && !is_lost;
+            leaderless_since = (!is_led && is_member_down).then(|| leaderless_since.unwrap_or_else(Instant::now));
+            let is_overdue = leaderless_since.is_some_and(|since| since.elapsed() >= LEADERLESS_MAX);
+            let is_timed = if is_led {
+                let is_due = view.fork(|fork| fork.lost_at.is_some() || !fork.unregistered.is_empty());
+                is_due && !self.rejoin(&mut handovers).await
+            } else if (is_lost || is_overdue || view.is_local()) && view.is_member(&view.mesh()) {
+                view.review_local().await
+            } else {
+                leaderless_since.is_some()
+            };
+            let was_local = view.is_local();
+            tokio::select! {
+                is_running = inputs.changed(view) => if !is_running { return },
+                Ok(()) = voters.changed() => {}
+                Ok(()) = missed.changed() => {}
+                () = view.until_fork(|fork| fork.lost_at.is_some() != was_local) => {}
+                Some(_) = handovers.join_next() => {}
+                () = sleep(RETRY), if is_timed => {}
+            }
+        }
+    }
+
+    /// Leaves local mode, and returns whether that succeeded. A hold on an unloaded model asks the leader to load it.
+    async fn rejoin(&self, handovers: &mut JoinSet<()>) -> bool {
+        let kept = match self.view().rejoin(|| self.hold_local_loads()).await {
+            Ok(kept) => kept,
+            Err(error) => {
+                debug!(%error, "cannot leave local mode yet");
+                return false;
+            }
+        };
+        for (deployment, hold) in kept {
+            handovers.spawn(async move {
+                let _ = timeout(HANDOVER_MAX, deployment.view.until_loaded()).await;
+                drop(hold);
+            });
+        }
+        true
+    }
+
+    /// Holds the models that this node has loaded by itself, unless a peer has used another model more recently.
+    fn hold_local_loads(&self) -> Vec<(Deployment, Hold)> {
+        let facts = self.view().model_inputs();
+        let hold = |deployment: Deployment| {
+            let model = deployment.model?;
+            facts.state.resident(model).filter(|resident| resident.load >= LOCAL_NUMBERS)?;
+            let idle_ms = facts.nodes.get(&facts.node)?.demand.get(&model)?.idle_ms.unwrap_or(u64::MAX);
+            let is_peer = |node: &NodeId| *node != facts.node;
+            let mut others = facts.nodes.iter().filter(|(node, _)| is_peer(node)).flat_map(|(_, peer)| &peer.demand);
+            if others.any(|(id, demand)| *id != model && demand.idle_ms.is_some_and(|other| other < idle_ms)) {
+                return None;
+            }
+            deployment.admitter.try_hold().map(|hold| (deployment, hold))
+        };
+        self.all().into_iter().filter_map(hold).collect()
+    }
+}

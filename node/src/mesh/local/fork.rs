@@ -1,0 +1,94 @@
+//! What a node without a quorum shows instead of the agreed state. Pure.
+
+use std::time::{Duration, Instant};
+
+use coel_placement::internal::{Cover, Prospects};
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId, Origin, Outcome, Update, UpdateRefusal};
+
+use crate::catalog::unregistered::Unregistered;
+
+/// A fork numbers its loads and drains from here, so that none is taken for one of the log's.
+pub(crate) const LOCAL_NUMBERS: u64 = 1 << 62;
+
+#[derive(Default)]
+pub(crate) struct Fork {
+    /// Since when there has been no quorum.
+    pub lost_at: Option<Instant>,
+    /// Empty while there is a quorum.
+    pub prospects: Prospects,
+    /// The oldest first.
+    pub unregistered: Vec<Unregistered>,
+    /// Warnings about models that were unregistered.
+    pub notices: Vec<String>,
+    /// Unless the node plans alone, this is the agreed state with the unregistered models.
+    pub state: Option<MeshState>,
+    pub is_alone: bool,
+    /// Grows whenever the planners have to start over.
+    pub era: u64,
+}
+
+impl Fork {
+    pub fn lost_for(&self, now: Instant) -> Duration {
+        self.lost_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at))
+    }
+
+    /// Whether this node places `model` by itself.
+    pub fn places(&self, model: ModelId) -> bool {
+        self.is_alone && self.prospects.get(model).is_servable
+    }
+
+    /// Whether a request for `model` is served by this node alone, for want of a quorum.
+    pub fn is_local(&self, model: ModelId) -> bool {
+        let prospect = self.prospects.get(model);
+        prospect.is_servable && (self.is_alone || prospect.cover != Cover::Peers)
+    }
+
+    /// Whether `model` can be loaded although there is no quorum.
+    pub fn can_load(&self, model: ModelId) -> bool {
+        let prospect = self.prospects.get(model);
+        prospect.is_servable || (self.is_alone && prospect.cover == Cover::Peers)
+    }
+
+    pub fn unregistered(&self, model: ModelId) -> Option<&Unregistered> {
+        self.unregistered.iter().find(|it| it.id == model)
+    }
+
+    /// Starts, continues or stops planning alone.
+    pub fn advance(&mut self, agreed: &MeshState, node: NodeId, prospects: Prospects, is_alone: bool) {
+        let (was_forked, was_alone, before) = (self.state.is_some(), self.is_alone, self.prospects.servable());
+        let mut state = self.state.take().filter(|_| was_alone && is_alone).unwrap_or_else(|| agreed.clone());
+        for model in &self.unregistered {
+            for update in model.updates(&state) {
+                // Status explains a refusal.
+                let _ = apply(&mut state, node, &update);
+            }
+        }
+        let servable = prospects.servable();
+        if is_alone {
+            let models = if was_alone { &servable - &before } else { state.models.keys().copied().collect() };
+            models.into_iter().for_each(|model| prospects.take_over(&mut state, node, model));
+        }
+        if is_alone && !was_alone {
+            state.loads = LOCAL_NUMBERS + (self.era << 32);
+            state.revision = state.loads;
+        }
+        let is_forked = is_alone || !self.unregistered.is_empty();
+        self.era += u64::from((is_forked, is_alone) != (was_forked, was_alone) || (is_alone && servable != before));
+        (self.state, self.is_alone, self.prospects) = (is_forked.then_some(state), is_alone, prospects);
+    }
+
+    /// Returns to the agreed state.
+    pub fn end(&mut self) {
+        self.era += u64::from(self.state.take().is_some());
+        (self.lost_at, self.prospects, self.is_alone) = Default::default();
+    }
+}
+
+/// Applies an update as if `node` led. The removals stay as agreed, because they delete files.
+pub(super) fn apply(state: &mut MeshState, node: NodeId, update: &Update) -> Result<Outcome, UpdateRefusal> {
+    let removed = state.removed.clone();
+    let outcome = state.apply_update(update, Some(Origin { author: node, leader: node }));
+    state.removed.retain(|id, removal| removed.get(id) == Some(&*removal));
+    outcome
+}

@@ -1,0 +1,258 @@
+//! Local mode: without a quorum, the view shows a fork of the agreed state in which this node plans by itself.
+//!
+//! Invariants: nothing that was planned in a fork reaches the log, and a fork changes neither members nor settings.
+
+mod fork;
+mod registration;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use coel_placement::internal::{PlanFacts, Prospects, ResidencyFacts};
+use coel_store::internal::{MeshState, mesh_state, show_fork};
+use coel_store::{Command, ModelId, NodeId, Outcome, ProposeError, Update, UpdateRefusal, Wish};
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
+use tracing::info;
+
+pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
+use super::updates::UpdateError;
+use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
+use crate::base::system::run_blocking;
+
+/// What all views of a node share.
+#[derive(Default)]
+pub(super) struct Local {
+    fork: watch::Sender<Fork>,
+    /// Held across each change of mode, and each change of the unregistered models.
+    turn: Mutex<()>,
+}
+
+/// Whether an update is a plan or a report, which mean nothing outside the state that they were made for.
+fn is_planning(update: &Update) -> bool {
+    use Update::{Considered, Deploy, Drained, Fetched, ModelMoves, Prepare, Reside, Running};
+    match update {
+        Update::Command { command, .. } => {
+            matches!(command, Command::Place { .. } | Command::Ready { .. } | Command::NotReady { .. })
+        }
+        Reside(_) | Prepare { .. } | Deploy { .. } | Considered { .. } | ModelMoves { .. } => true,
+        update => matches!(update, Drained { .. } | Fetched { .. } | Running { .. }),
+    }
+}
+
+impl MeshView {
+    /// The log's state, also in local mode.
+    pub(crate) fn agreed(&self) -> Arc<MeshState> {
+        mesh_state(self.log()).borrow().clone()
+    }
+
+    /// Reads the state of local mode.
+    pub(crate) fn fork<T>(&self, read: impl FnOnce(&Fork) -> T) -> T {
+        read(&self.local.fork.borrow())
+    }
+
+    /// Whether the view shows a fork. No last copy of a blob may be deleted on its word.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.fork(|fork| fork.state.is_some())
+    }
+
+    /// Whether this node is in local mode.
+    pub(crate) fn is_local(&self) -> bool {
+        self.fork(|fork| fork.lost_at.is_some())
+    }
+
+    fn change_fork<T>(&self, change: impl FnOnce(&mut Fork) -> T) -> T {
+        let mut result = None;
+        self.local.fork.send_modify(|fork| {
+            result = Some(change(fork));
+            show_fork(self.log(), fork.state.clone());
+        });
+        result.expect("the closure has run")
+    }
+
+    pub(crate) async fn until_fork(&self, holds: impl Fn(&Fork) -> bool) {
+        // The view holds the sender.
+        let _ = self.local.fork.subscribe().wait_for(holds).await;
+    }
+
+    /// A planner's view. Its proposals fail once a fork has begun or ended, and then the planner has to start over.
+    pub(crate) fn for_planner(&self) -> Self {
+        let mut view = self.clone();
+        view.era = Some(self.fork(|fork| fork.era));
+        view
+    }
+
+    /// Resolves once a [planner's view](Self::for_planner) is outdated.
+    pub(crate) async fn until_outdated(&self) {
+        self.until_fork(|fork| Some(fork.era) != self.era).await;
+    }
+
+    /// Whether this node places the view's model.
+    pub(super) fn places(&self) -> bool {
+        self.places_alone() || (!self.is_forked() && self.leader() == Some(self.node()))
+    }
+
+    fn places_alone(&self) -> bool {
+        self.model().is_some_and(|model| self.fork(|fork| fork.places(model)))
+    }
+
+    /// The facts by which the view's model is placed and hosted.
+    pub(crate) fn localized(&self, facts: PlanFacts) -> PlanFacts {
+        match self.model().filter(|_| self.is_forked()) {
+            Some(_) if self.places_alone() => facts.alone(),
+            Some(_) => PlanFacts { leader: None, ..facts },
+            None => facts,
+        }
+    }
+
+    /// The facts by which models are loaded.
+    pub(crate) fn residency_inputs(&self) -> ResidencyFacts {
+        let mut facts = self.model_inputs();
+        self.fork(|fork| {
+            if !fork.is_alone {
+                return ResidencyFacts { leader: facts.leader.filter(|_| fork.state.is_none()), ..facts };
+            }
+            let demand = facts.nodes.values_mut().flat_map(|node| &mut node.demand);
+            demand.filter(|(id, _)| !fork.places(**id)).for_each(|(_, demand)| demand.waiting = 0);
+            facts.alone()
+        })
+    }
+
+    /// The facts by which a request for `model` would be served.
+    pub(crate) fn inputs_for(&self, model: ModelId) -> ResidencyFacts {
+        let mut facts = self.model_inputs();
+        self.fork(|fork| {
+            if !fork.is_local(model) {
+                return facts;
+            }
+            for id in facts.state.residency().into_keys().filter(|_| !fork.is_alone) {
+                fork.prospects.take_over(Arc::make_mut(&mut facts.state), facts.node, id);
+            }
+            facts.alone()
+        })
+    }
+
+    /// Applies a plan or a report to the fork. `None` if the update is for the log.
+    pub(super) fn plan_locally(&self, update: &Update) -> Option<Result<Outcome, UpdateError>> {
+        let is_outdated = |fork: &Fork| self.era.is_some_and(|era| era != fork.era);
+        self.fork(|fork| is_outdated(fork) || (fork.is_alone && is_planning(update))).then(|| {
+            self.change_fork(|fork| if is_outdated(fork) { Err(self.no_quorum()) } else { self.apply_to(fork, update) })
+        })
+    }
+
+    fn apply_to(&self, fork: &mut Fork, update: &Update) -> Result<Outcome, UpdateError> {
+        let state = fork.state.as_mut().filter(|_| fork.is_alone).ok_or_else(|| self.no_quorum())?;
+        fork::apply(state, self.node(), update).map_err(UpdateError::Refused)
+    }
+
+    /// Proposes a placement to the log or to the fork.
+    pub(super) async fn place(&self, command: Command) -> Result<Outcome, UpdateError> {
+        let update = self.model().map(|model| Update::Command { model, command: command.clone() });
+        match update.and_then(|update| self.plan_locally(&update)) {
+            Some(Err(UpdateError::Refused(UpdateRefusal::General(refusal)))) => Ok(Outcome::Refused(refusal)),
+            Some(outcome) => outcome,
+            None => Ok(self.log().propose(command, PROPOSE_DEADLINE).await.map_err(ProposalError::Failed)?),
+        }
+    }
+
+    pub(super) fn no_quorum(&self) -> UpdateError {
+        let leaderless = ProposalError::Failed(ProposeError::NoLeader);
+        self.quorum_lost().map_or(leaderless, |why| ProposalError::NoQuorum { why }).into()
+    }
+
+    /// Enters local mode, or decides anew whether to plan alone. Returns whether that decision may change with time.
+    pub(crate) async fn review_local(&self) -> bool {
+        let _turn = self.local.turn.lock().await;
+        self.review(|_| false).await
+    }
+
+    async fn review(&self, is_asked: impl FnOnce(&Prospects) -> bool) -> bool {
+        let view = self.unscoped();
+        let (agreed, prospects) = run_blocking(move || {
+            let is_loading = |model: ModelId, node: NodeId| {
+                let members = view.members_of(model);
+                members.get(&node).is_some_and(|it| it.bytes_held < it.bytes_assigned && it.problem.is_none())
+            };
+            let agreed = view.agreed();
+            let prospects = Prospects::of(&view.model_inputs(), &agreed, is_loading);
+            (agreed, prospects)
+        })
+        .await;
+        self.change_fork(|fork| {
+            let now = Instant::now();
+            fork.lost_at.get_or_insert(now);
+            let is_alone = is_asked(&prospects) || prospects.plans_alone(fork.is_alone, fork.lost_for(now));
+            match (fork.is_alone, is_alone) {
+                (false, true) => info!("there is no quorum; this node now loads models by itself"),
+                (true, false) => info!("returning to the agreed placement, for a model that needs the live peers"),
+                _ => {}
+            }
+            fork.advance(&agreed, self.node(), prospects, is_alone);
+            !is_alone && fork.prospects.is_timed(fork.lost_for(now))
+        })
+    }
+
+    /// Catches up with the log, registers what was imported meanwhile, and leaves local mode right after calling `last`.
+    pub(crate) async fn rejoin<T>(&self, last: impl FnOnce() -> T) -> Result<T, UpdateError> {
+        let _turn = self.local.turn.lock().await;
+        if self.is_forked() {
+            self.commit(Update::Sync).await?;
+        }
+        self.register_pending().await?;
+        if self.is_forked() {
+            info!("the quorum is back; following the log again");
+        }
+        let result = last();
+        self.change_fork(Fork::end);
+        Ok(result)
+    }
+
+    /// Commits a user's import, load, unload, pin or alias. Without a quorum, it takes effect on this node if it can.
+    pub(crate) async fn update_or_local(&self, update: Update) -> Result<(), String> {
+        loop {
+            if !self.is_local() {
+                let updated = tokio::select! {
+                    updated = self.update(update.clone()) => updated,
+                    () = self.until_fork(|fork| fork.lost_at.is_some()) => continue,
+                };
+                let is_lost = self.quorum_lost().is_some() && self.is_member(&self.mesh());
+                if !(is_lost && matches!(updated, Err(UpdateError::Uncommitted(_)))) {
+                    return updated.map_err(|error| error.describe(self));
+                }
+            }
+            if let Update::Wish { model, wish: Wish::Load } | Update::Pin { model, .. } = update {
+                self.until_inventoried(model).await;
+            }
+            let _turn = self.local.turn.lock().await;
+            if self.is_local() || self.quorum_lost().is_some() {
+                return self.update_locally(update).await;
+            }
+        }
+    }
+
+    /// A node that has just started does not know yet what its disk has.
+    pub(crate) async fn until_inventoried(&self, model: ModelId) {
+        let mut offer = self.offer().for_model(model).subscribe();
+        let _ =
+            timeout(PROPOSE_DEADLINE, offer.wait_for(|offer| offer.holds.is_some() || offer.has_all_of(model))).await;
+    }
+
+    async fn update_locally(&self, update: Update) -> Result<(), String> {
+        let refusal = || self.no_quorum().describe(self);
+        let needed = match update {
+            Update::Wish { model, wish: Wish::Load } | Update::Pin { model, pinned: true } => Some(model),
+            Update::Wish { wish: Wish::Unload, .. } | Update::Pin { .. } => None,
+            Update::Wish { model, wish: Wish::Remove } if !self.unscoped().agreed().models.contains_key(&model) => None,
+            _ => return self.register_locally(update).await,
+        };
+        let is_possible = |prospects: &Prospects| needed.is_none_or(|model| prospects.get(model).is_servable);
+        self.review(is_possible).await;
+        if !self.fork(|fork| is_possible(&fork.prospects)) {
+            return Err(format!("this node cannot serve the model alone, and {}", refusal()));
+        }
+        if let Update::Wish { model, wish: Wish::Remove } = update {
+            self.forget_pending(model).await?;
+        }
+        self.change_fork(|fork| self.apply_to(fork, &update)).map(drop).map_err(|error| error.describe(self))
+    }
+}

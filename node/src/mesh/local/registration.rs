@@ -1,0 +1,141 @@
+//! Imports in local mode, and their registration once the quorum is back.
+
+use std::path::{Path, PathBuf};
+
+use coel_store::{ModelId, Update};
+use tracing::{info, warn};
+
+use super::fork::{Fork, apply};
+use crate::base::system::run_blocking;
+use crate::catalog::unregistered::{self, Unregistered};
+use crate::mesh::updates::UpdateError;
+use crate::mesh::{MeshView, now_ms};
+
+impl MeshView {
+    fn data_dir(&self) -> Result<PathBuf, String> {
+        self.registry().data_dir().map(Path::to_owned).ok_or_else(|| self.no_quorum().describe(self))
+    }
+
+    /// The models whose blobs must stay although the log does not list them. Reads the data folder.
+    pub(crate) fn unregistered_ids(&self) -> Vec<ModelId> {
+        self.registry().data_dir().map(unregistered::ids).unwrap_or_default()
+    }
+
+    /// Shows the models that an earlier run imported in local mode.
+    pub(crate) fn with_unregistered(self, data: &Path) -> Self {
+        self.change_fork(|fork| {
+            for id in unregistered::ids(data) {
+                match Unregistered::read(data, id) {
+                    Ok(model) => fork.unregistered.push(model),
+                    Err(why) => fork.notices.push(why),
+                }
+            }
+            fork.unregistered.sort_by_key(|model| model.imported_ms);
+            self.show_unregistered(fork);
+        });
+        self
+    }
+
+    fn show_unregistered(&self, fork: &mut Fork) {
+        fork.advance(&self.unscoped().agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
+    }
+
+    /// Stores a new model, or a new alias of one. Any other update needs the quorum.
+    pub(super) async fn register_locally(&self, update: Update) -> Result<(), String> {
+        let (whole, refusal) = (self.unscoped(), || self.no_quorum().describe(self));
+        let (shown, agreed) = (whole.mesh(), whole.agreed());
+        let mut next = (*shown).clone();
+        apply(&mut next, self.node(), &update).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+        let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
+        let pending = match &update {
+            // Importing a model again brings its weights to this node.
+            Update::RegisterModel { id, .. } if agreed.models.contains_key(id) => {
+                let is_same = next.record(*id).details.files == agreed.record(*id).details.files;
+                return if is_same { Ok(()) } else { Err(refusal()) };
+            }
+            Update::RegisterModel { id, .. } => {
+                let (aliases, imported_ms) =
+                    stored(*id).map_or(([].into(), now_ms()), |it| (it.aliases, it.imported_ms));
+                let record = next.record(*id);
+                let (model, details) = ((*record.registration).clone(), (*record.details).clone());
+                Unregistered { id: *id, model, details, aliases, imported_ms }
+            }
+            Update::Alias { name, model: Some(id) } if shown.find(name).is_none_or(|named| named == *id) => {
+                let mut pending = stored(*id).ok_or_else(refusal)?;
+                pending.aliases.insert(name.clone());
+                pending
+            }
+            _ => return Err(refusal()),
+        };
+        let data = self.data_dir()?;
+        let pending = run_blocking(move || pending.write(&data).map(|()| pending)).await?;
+        self.change_fork(|fork| {
+            fork.unregistered.retain(|other| other.id != pending.id);
+            fork.unregistered.push(pending);
+            fork.unregistered.sort_by_key(|model| model.imported_ms);
+            // Only a node that plans alone takes it. Otherwise the state is built anew.
+            let _ = self.apply_to(fork, &update);
+            self.show_unregistered(fork);
+        });
+        self.review(|_| false).await;
+        Ok(())
+    }
+
+    pub(super) async fn forget_pending(&self, id: ModelId) -> Result<(), String> {
+        let data = self.data_dir()?;
+        run_blocking(move || Unregistered::delete(&data, id)).await?;
+        self.change_fork(|fork| fork.unregistered.retain(|model| model.id != id));
+        Ok(())
+    }
+
+    /// Proposes the unregistered models. One that the mesh has no room for stays until it has.
+    pub(super) async fn register_pending(&self) -> Result<(), UpdateError> {
+        for pending in self.fork(|fork| fork.unregistered.clone()) {
+            let agreed = self.agreed();
+            let (id, asked, name) = (pending.id, &pending.model.name, pending.name_in(&agreed));
+            if agreed.check_registration(id, &name).is_err() {
+                continue;
+            }
+            for update in pending.updates(&agreed).into_iter().chain([Update::Sync]) {
+                match self.commit(update).await {
+                    Err(UpdateError::Refused(refusal)) => warn!(name, %refusal, "the log refused a local import"),
+                    committed => committed?,
+                }
+            }
+            let agreed = self.agreed();
+            if !agreed.models.contains_key(&id) {
+                return Err(self.no_quorum());
+            }
+            info!(%id, name, "registered a model that was imported without a quorum");
+            let renamed = (agreed.find(asked) != Some(id)).then(|| {
+                format!("the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name")
+            });
+            let undeleted = self.forget_pending(id).await.err();
+            self.change_fork(|fork| {
+                fork.unregistered.retain(|model| model.id != id);
+                fork.notices.extend(renamed.into_iter().chain(undeleted).inspect(|notice| warn!("{notice}")));
+            });
+        }
+        Ok(())
+    }
+
+    /// What status, the dashboard and `coel doctor` say of local mode.
+    pub(crate) fn local_warnings(&self) -> Vec<String> {
+        let agreed = self.unscoped().agreed();
+        let waiting = |model: &Unregistered| {
+            let refusal = agreed.check_registration(model.id, &model.name_in(&agreed)).err();
+            let fate = refusal.map_or("is registered when the quorum returns".to_owned(), |refusal| {
+                format!("cannot be registered yet: {}", UpdateError::Refused(refusal))
+            });
+            format!("'{}' was imported on this node without a quorum, and {fate}", model.model.name)
+        };
+        self.fork(|fork| {
+            let mode = fork.lost_at.filter(|_| !self.offer().get().store_only).map(|_| {
+                "local mode: until the quorum returns, this node loads only models that are whole on its disk and fit its \
+                 memory, and loads, unloads and pins apply to it alone"
+                    .to_owned()
+            });
+            mode.into_iter().chain(fork.unregistered.iter().map(waiting)).chain(fork.notices.iter().cloned()).collect()
+        })
+    }
+}

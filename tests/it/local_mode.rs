@@ -1,0 +1,55 @@
+//! A node whose only voter has crashed, as real processes.
+
+use std::path::Path;
+
+use coel_node::status::Status;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::{NodeSpec, Start};
+use serde_json::{Value, json};
+
+use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, spec, turn, until};
+
+async fn listed(data: &Path, name: &str) -> Value {
+    let models: Vec<Value> = serde_json::from_str(coel_at(data, ["model", "ls", "--json"]).await.printed()).unwrap();
+    models.into_iter().find(|model| model["name"] == name).unwrap()
+}
+
+async fn serves(data: &Path, model: &str) {
+    assert!(coel_at(data, ["run", model, QUESTION, "--temperature", "0"]).await.printed().contains("Paris"));
+}
+
+#[tokio::test]
+async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_later() {
+    let _turn = turn().await;
+    let roomy = |name| NodeSpec { memory_bytes: 256 << 20, ..spec(name) };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(roomy("laptop")).await.unwrap();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![roomy("desk")], &invite).await.unwrap();
+    let (laptop, desk) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
+    coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
+    coel_at(&desk, ["model", "unload", "tiny"]).await.printed();
+
+    mesh.node(0).kill();
+    let is_local = |status: &Status| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
+    let before = until(&mut mesh, 1, "local mode", is_local).await;
+    serves(&desk, "tiny").await;
+    let other = Copy::new();
+    other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
+    coel_at(&desk, ["model", "import", other.dir().to_str().unwrap(), "--name", "new"]).await.printed();
+    coel_at(&desk, ["model", "rm", "tiny"]).await.refused(1, &["laptop cannot be reached"]);
+    let after = mesh.nodes()[1].status().await.unwrap();
+    assert_eq!((after.applied, after.state_hash, after.leader), (before.applied, before.state_hash, None));
+
+    mesh.node(1).stop().await;
+    coel_at(&desk, ["weights", "gc"]).await.printed();
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    serves(&desk, "new").await;
+    let marks = |model: Value| json!([model["local"], model["unregistered"], model["loads"]]);
+    assert_eq!(marks(listed(&desk, "new").await), json!([true, true, 1]));
+
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 1, "the quorum", |status| !is_local(status)).await;
+    serves(&laptop, "new").await;
+    assert_eq!(marks(listed(&desk, "new").await), json!([false, false, 1]), "it is not loaded a second time");
+}
