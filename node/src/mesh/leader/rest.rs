@@ -37,7 +37,7 @@ impl Rest {
 
 /// Whether they differ at most in the values of measurements, which always drift.
 fn are_alike(one: &PlanFacts, other: &PlanFacts) -> bool {
-    Arc::ptr_eq(&one.state, &other.state)
+    (Arc::ptr_eq(&one.state, &other.state) || one.state == other.state)
         && (one.leader, &one.members, one.model.is_some()) == (other.leader, &other.members, other.model.is_some())
         && (&one.incompatible, &one.stopped, &one.allowances)
             == (&other.incompatible, &other.stopped, &other.allowances)
