@@ -276,6 +276,8 @@ enum Model {
     Template(template::Template),
     /// Show or set a model's expert precision. By default it uses the highest that fits.
     Precision(settings::Precision),
+    /// Show or set the context length that a model gets before precision and replicas.
+    Context(settings::Context),
     /// Show or set how many nodes hold each part of a model, in memory and on disk.
     Replicas(settings::Replicas),
     /// Show a checkpoint's size at each precision, and how much of it fits a node.
@@ -427,6 +429,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Model(Model::Alias(alias)) => block_on(alias.run()),
         Command::Model(Model::Template(template)) => block_on(template.run()),
         Command::Model(Model::Precision(precision)) => block_on(precision.run()),
+        Command::Model(Model::Context(context)) => block_on(context.run()),
         Command::Model(Model::Replicas(replicas)) => block_on(replicas.run()),
         Command::Model(Model::Inspect(inspect)) => inspect.run(),
         Command::Model(Model::Slice(slice)) => slice.run(),

@@ -7,6 +7,7 @@ use clap::Args;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::input::text;
+use coel_placement::internal::{MachineSettings, plan_machines};
 use coel_store::{Bounds, Precision, Split};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -50,9 +51,9 @@ pub struct Plan {
 
 /// The part of a plan's JSON that describes stages and routes.
 #[derive(Debug, Serialize, Deserialize)]
-struct Stages {
+pub(super) struct Stages {
     #[serde(default)]
-    pipeline: PipelinePlan,
+    pub pipeline: PipelinePlan,
 }
 
 /// What the file of `--nodes` holds.
@@ -139,7 +140,7 @@ impl Plan {
             }
             return print::placement_details(&mut std::io::stdout(), &plan.base.extra, plan.layers == 0);
         };
-        let mut machines = read_nodes(file).map_err(Failure::usage)?;
+        let (mut machines, grows_kv) = read_nodes(file).map_err(Failure::usage)?;
         if !self.client.output.json {
             print::label_machines(&mut machines);
         }
@@ -152,7 +153,8 @@ impl Plan {
         }
         let source_type = sizes.spec().quantization();
         let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
-        let planned = Proposal::for_machines_with_stages(model, &sizes, &machines, trace.as_ref(), answers, split);
+        let settings = MachineSettings { split, context_floor: 0, grows_kv };
+        let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
         if self.client.output.json {
             let plan = Extended { base: proposal, extra: Stages { pipeline } };
@@ -160,13 +162,14 @@ impl Plan {
         }
         show(&proposal, &pipeline)?;
         print::source_type(&mut std::io::stdout(), source_type)?;
-        for Machine { name, limits, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
-            let precision = sizes.trunk_precision(limits, limits.disk_bytes, machines.len());
+        for Machine { name, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
             let (mut out, shown) = (std::io::stdout(), single_line(name));
-            if proposal.homes.iter().all(|home| home.name != *name) {
-                writeln!(out, "{shown} is too small for the trunk, and would forward its requests.")?;
-            } else if sizes.is_dense() && precision != Precision::Exact {
-                writeln!(out, "{shown} would hold it at {precision}.")?;
+            match proposal.homes.iter().zip(&pipeline.trunks).find(|(home, _)| home.name == *name) {
+                None => writeln!(out, "{shown} is too small for the trunk, and would forward its requests.")?,
+                Some((_, trunk)) if sizes.is_dense() && *trunk != Precision::Exact => {
+                    writeln!(out, "{shown} would hold it at {trunk}.")?
+                }
+                Some(_) => {}
             }
         }
         Ok(())
@@ -174,16 +177,24 @@ impl Plan {
 }
 
 fn show(proposal: &Proposal, pipeline: &PipelinePlan) -> Result<(), Failure> {
-    if pipeline.stages.is_empty() { print::proposal(proposal) } else { print::staged_proposal(proposal, pipeline) }
+    if pipeline.stages.is_empty() { print::proposal(proposal) } else { print::staged_proposal(proposal, pipeline) }?;
+    let context = pipeline.context_tokens.map(|tokens| match &pipeline.context_advice {
+        Some(advice) => format!("A context of {tokens} tokens is reserved. {advice}"),
+        None => format!("A context of {tokens} tokens is reserved, which is the model's limit."),
+    });
+    for line in context.iter().chain(&pipeline.tradeoff) {
+        writeln!(super::console::stdout(), "{}", single_line(line))?;
+    }
+    Ok(())
 }
 
-/// The machines of a file.
-fn read_nodes(file: &Path) -> Result<Vec<Machine>, String> {
+/// The machines of a file, and whether each leaves the size of its KV cache to the plan.
+fn read_nodes(file: &Path) -> Result<(Vec<Machine>, Vec<bool>), String> {
     let text = text::read_at_most(file, toml_file::BYTES_MAX).map_err(|error| error.to_string())?;
     machines(&text).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-fn machines(text: &str) -> Result<Vec<Machine>, String> {
+fn machines(text: &str) -> Result<(Vec<Machine>, Vec<bool>), String> {
     let Nodes { node: tables } = Document::new(text)?.deserialize()?;
     let count: u64 = tables.iter().map(|table| table.count).sum();
     if !(1..=MACHINES_MAX).contains(&count) {
@@ -198,7 +209,8 @@ fn machines(text: &str) -> Result<Vec<Machine>, String> {
             _ => Machine { name: format!("{}-{number}", one.name), ..one.clone() },
         }));
     }
-    Ok(machines)
+    let grows_kv = tables.iter().flat_map(|table| (0..table.count).map(|_| table.kv_tokens.is_none()));
+    Ok((machines, grows_kv.collect()))
 }
 
 impl NodeTable {
@@ -231,6 +243,10 @@ impl NodeTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn machines(text: &str) -> Result<Vec<Machine>, String> {
+        super::machines(text).map(|(machines, _)| machines)
+    }
 
     #[test]
     fn values_have_the_spellings_of_flags() {

@@ -1,4 +1,4 @@
-//! `coel model precision` and `coel model replicas`, which show or change settings in the mesh's log.
+//! `coel model precision`, `context` and `replicas`, which show or change settings in the mesh's log.
 
 use std::io::Write;
 
@@ -8,9 +8,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::console::note;
+use super::plan::Stages;
 use super::{ClientArgs, Failure, ScopedArgs, print};
+use crate::config::spelling;
 use crate::control::settings::{MeshSettings, SettingsRequest};
-use crate::control::{Request, Scope, ask_settings};
+use crate::control::{Request, Scope, ask_plan, ask_settings};
 use crate::monitor::status::Status;
 
 /// The arguments of `coel model precision`.
@@ -69,6 +71,55 @@ impl Precision {
             if !frozen {
                 note("Not frozen: within these bounds, precision follows traffic and available memory.");
             }
+        }
+        Ok(())
+    }
+}
+
+/// The arguments of `coel model context`.
+#[derive(Debug, clap::Args)]
+pub struct Context {
+    /// The least number of tokens, such as 65536 or 64k, or `auto`.
+    ///
+    /// `auto` reserves 32768 tokens, as far as the model and a quarter of the memory allow. A node's --kv-tokens and precision
+    /// bounds take priority.
+    #[arg(value_name = "N", value_parser = context_floor, allow_negative_numbers = true)]
+    floor: Option<Floor>,
+    #[command(flatten)]
+    client: ScopedArgs,
+}
+
+/// Tokens, or 0 for `auto`.
+#[derive(Debug, Clone, Copy)]
+struct Floor(u32);
+
+fn context_floor(text: &str) -> Result<Floor, String> {
+    if text.eq_ignore_ascii_case("auto") {
+        return Ok(Floor(0));
+    }
+    spelling::tokens(text)?.try_into().map(Floor).map_err(|_| "no model has a context that long".into())
+}
+
+impl Context {
+    pub async fn run(self) -> Result<(), Failure> {
+        let scope = self.client.scope();
+        let request = self.floor.map_or(SettingsRequest::Settings, |Floor(tokens)| SettingsRequest::Context { tokens });
+        let floor = Some(send(scope, request).await?.context_floor as usize).filter(|tokens| *tokens > 0);
+        // The setting stands even if there is no plan at the moment.
+        let plan: Option<Stages> = ask_plan(scope, &Request::Plan { trace: None, answers: None }, None).await.ok();
+        let plan = plan.map(|plan| plan.pipeline).unwrap_or_default();
+        if self.client.output.json {
+            print::json(&json!({ "floor": floor, "context_tokens": plan.context_tokens }))?;
+        } else {
+            writeln!(std::io::stdout(), "{}", floor.map_or("auto".into(), |tokens| tokens.to_string()))?;
+        }
+        match plan.context_tokens {
+            Some(tokens) if Some(tokens) < floor => {
+                let advice = plan.context_advice.unwrap_or_default();
+                note(format_args!("Warning: the nodes that are up can reserve only {tokens} tokens. {advice}"));
+            }
+            Some(tokens) if !self.client.output.json => note(format_args!("The plan reserves {tokens} tokens.")),
+            _ => {}
         }
         Ok(())
     }

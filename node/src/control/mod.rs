@@ -483,6 +483,7 @@ mod tests {
             SettingsRequest::Settings,
             SettingsRequest::Replicas { count: 3 },
             SettingsRequest::Freeze { frozen: true },
+            SettingsRequest::Context { tokens: 8192 },
         ] {
             let line = serde_json::to_string(&request).unwrap();
             assert_eq!(Incoming::parse(&line).unwrap(), Incoming::Settings(request));

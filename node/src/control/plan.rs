@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::tools::trace::RouteTrace;
-use coel_placement::internal::PlanFacts;
+use coel_placement::internal::{MachineSettings, PlanFacts, plan_machines};
 use coel_store::{NodeId, Split};
 use serde_json::{Value, json};
 
@@ -61,19 +61,15 @@ fn if_loaded_alone(
         let (bytes_s, ping_us) = (speed.map(|speed| speed.bytes_s as f64), round_trips_us.get(&node).copied());
         Some((node, Machine { name: member.name.clone(), limits, bytes_s, ping_us, link_bytes_s: None }))
     });
-    let (mut ids, machines): (Vec<_>, Vec<_>) = machines.unzip();
+    let (ids, machines): (Vec<_>, Vec<_>) = machines.unzip();
     if machines.is_empty() {
         return Err("no node that is up offers memory".into());
     }
     let (answers, split) = (answers.unwrap_or(1.0), split.unwrap_or(view.mesh().settings.split));
-    let (mut proposal, mut pipeline) =
-        Proposal::for_machines_with_stages(name, &model.sizes, &machines, trace, answers, split)?;
-    // The plan numbers its machines from 1. Without stages, it may have skipped those that cannot hold the trunk.
-    if pipeline.stages.is_empty() && proposal.homes.len() < ids.len() {
-        let mut homes = proposal.homes.iter().peekable();
-        let mut is_home = machines.iter().map(|machine| homes.next_if(|home| home.name == machine.name).is_some());
-        ids.retain(|_| is_home.next() == Some(true));
-    }
+    let grows_kv = ids.iter().map(|node| inputs.nodes[node].budget.is_some_and(|budget| budget.grows_kv)).collect();
+    let settings = MachineSettings { split, context_floor: facts.context_floor(), grows_kv };
+    let (mut proposal, mut pipeline) = plan_machines(name, &model.sizes, &machines, trace, answers, &settings)?;
+    // The plan numbers its machines from 1.
     let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);
     proposal.homes.iter_mut().for_each(|home| home.node = id(home.node));
     for hosts in proposal.replicas.values_mut() {

@@ -29,11 +29,13 @@ pub enum SettingsRequest {
     Replicas { count: u8 },
     /// Freezes or unfreezes the precision assignment.
     Freeze { frozen: bool },
+    /// Sets the floor on a model's context; 0 removes it.
+    Context { tokens: u32 },
 }
 
 impl SettingsRequest {
     /// The values of the `do` tag.
-    pub(super) const TAGS: [&str; 3] = ["settings", "replicas", "freeze"];
+    pub(super) const TAGS: [&str; 4] = ["settings", "replicas", "freeze", "context"];
 }
 
 /// The settings that a [`SettingsRequest`] reads.
@@ -46,6 +48,9 @@ pub struct MeshSettings {
     pub nodes: usize,
     /// Whether the precision assignment is frozen.
     pub frozen: bool,
+    /// The floor on the model's context in tokens, or 0.
+    #[serde(default)]
+    pub context_floor: u32,
 }
 
 pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<MeshSettings, String> {
@@ -64,6 +69,17 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
             commit(view, Update::Freeze(frozen), |now| now.precision().frozen.is_some() == frozen).await?;
             settings.frozen = frozen;
         }
+        SettingsRequest::Context { tokens } => {
+            let model = view.mesh().default.ok_or("no model is registered; import or pull one first")?;
+            let meta = view.model_meta(model).ok_or("this node does not know the model yet; try again in a moment")?;
+            let limit = meta.config.max_position_embeddings;
+            if tokens as usize > limit {
+                return Err(format!("the model supports a context of at most {limit} tokens, not {tokens}"));
+            }
+            commit(view, Update::Context { model, tokens }, |now| now.deployment(model).context_floor == tokens)
+                .await?;
+            settings.context_floor = tokens;
+        }
     }
     Ok(settings)
 }
@@ -77,6 +93,7 @@ fn current(view: &MeshView) -> MeshSettings {
         replicas: state.settings.replicas(),
         nodes: hosts.count(),
         frozen: state.precision().frozen.is_some(),
+        context_floor: state.default_record().deployment.context_floor,
     }
 }
 

@@ -78,7 +78,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let limits = *limits;
     let (metrics, imports, answers) = (Arc::new(Metrics::default()), Imports::default(), AnswerGate::default());
     let offer = OwnOffer::new(&limits);
-    offer.set_devices(config.devices().len());
+    offer.set_devices(config.devices().len(), config.kv_tokens_is_default());
     if config.store_only {
         offer.set_store_only();
     } else {

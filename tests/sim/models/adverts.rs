@@ -99,7 +99,7 @@ impl Driver {
                 let (offering, (is_complete, holds)) = (it.offering.clone(), it.inventory.clone());
                 let offer = Offer {
                     memory_bytes: offering.as_ref().map_or(limits.memory_bytes, |it| it.memory_bytes),
-                    kv_tokens: limits.kv_tokens as u64,
+                    kv_tokens: offering.as_ref().map_or(limits, |it| it.granted).kv_tokens as u64,
                     kv: Some(limits.kv),
                     trunk: offering.as_ref().and_then(|it| it.trunk),
                     complete_models: Vec::from_iter(is_complete.then_some(id)),
@@ -150,7 +150,7 @@ impl Driver {
         for (id, member) in members.members {
             let mut node = NodeFacts::new(member.liveness, None);
             if let Some((advert, said)) = self.advert_of(id) {
-                node.budget = Some(NodeBudget::new(&catalog::limits(advert.budget_bytes), 1));
+                node.budget.insert(NodeBudget::new(&catalog::limits(advert.budget_bytes), 1)).grows_kv = true;
                 (node.allowance, node.stopped) =
                     (advert.allowance, advert.is_stopping && member.liveness == Liveness::Down);
                 node.demand = advert.demand.iter().map(|(id, demand)| (*id, demand.aged(self.now() - said))).collect();

@@ -182,7 +182,7 @@ fn dense_proposal(proposal: &Proposal) -> Result<(), Failure> {
     writeln!(out, "{}", table(&["node", "free memory", "decode tokens/s", "prefill tokens/s"], 1, rows))?;
     writeln!(
         out,
-        "The model is dense: each node holds all of it and serves its own requests. Speeds are predicted for one request per node."
+        "The model is dense: each node holds all of it, and requests go to the best copy. Speeds are predicted for one request per node."
     )?;
     alternatives_and_problem(&mut out, proposal)
 }

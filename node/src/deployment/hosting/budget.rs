@@ -6,6 +6,7 @@ use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
 use coel_model::serve::device::Device;
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::serve::setup::ExecutorKind;
+use coel_placement::internal::context_target;
 use coel_store::{Precision, Split};
 
 use crate::budget::ModelSizes;
@@ -180,11 +181,17 @@ impl Request {
 
     /// The budget for a model on `gpu`, or on the CPU. It may be too small; see [`ModelSizes::check_memory`].
     pub fn budget(&self, sizes: &ModelSizes, gpu: Option<GpuMemory>) -> Budget {
-        self.budget_within(sizes, gpu, None)
+        self.budget_within(sizes, gpu, None, 0)
     }
 
-    /// The same for a model that has only a `portion` of the device.
-    pub(super) fn budget_within(&self, sizes: &ModelSizes, gpu: Option<GpuMemory>, portion: Option<Portion>) -> Budget {
+    /// The same for a model that has only a `portion` of the device, and a `floor` on its context.
+    pub(super) fn budget_within(
+        &self,
+        sizes: &ModelSizes,
+        gpu: Option<GpuMemory>,
+        portion: Option<Portion>,
+        floor: usize,
+    ) -> Budget {
         let limits = portion.map_or_else(|| self.limits_on(gpu), |portion| self.limits_within(gpu, portion));
         let overhead = gpu.filter(|_| limits.vram_bytes.is_some()).map_or(0, |gpu| gpu.overhead);
         let with = |limits, kv_tokens| Budget {
@@ -202,9 +209,13 @@ impl Request {
                 }
             }
         }
+        let mut reserving = budget.net();
+        if self.kv_tokens_is_default {
+            reserving.kv_tokens = context_target(sizes, &reserving, floor);
+        }
         if self.limits.offload_bytes.is_none()
             && let Some(vram) = limits.vram_bytes
-            && !gains_from_offload(sizes, &budget.net(), self.devices)
+            && !gains_from_offload(sizes, &reserving, self.devices)
         {
             budget.granted = on_gpu(budget.granted, vram, None);
         }
@@ -248,7 +259,7 @@ fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
         <= limits.fixed_budget().1
 }
 
-/// Offload reserves the GPU's whole budget at once and keeps the KV cache small, so it is not turned on without need.
+/// Offload reserves the GPU's whole budget at once, so it is not turned on without need.
 fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool {
     let together = on_gpu(*limits, limits.fixed_budget().1.saturating_mul(devices), None);
     let least = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());

@@ -33,7 +33,7 @@ struct Node {
     whole: Arc<Part>,
     models: Mutex<Models>,
     limits: Limits,
-    devices: OnceLock<usize>,
+    devices: OnceLock<(usize, bool)>,
     api: OnceLock<ApiAddress>,
     /// Notified when any part's offer changes.
     offers: watch::Sender<()>,
@@ -175,9 +175,10 @@ impl OwnOffer {
         &self.node.said
     }
 
-    /// Sets the number of devices that share the node's memory. Call it before [`publish`](super::publish).
-    pub(crate) fn set_devices(&self, count: usize) {
-        self.node.devices.get_or_init(|| count);
+    /// Sets the number of devices that share the node's memory, and whether plans may enlarge their KV pools. Call it
+    /// before [`publish`](super::publish).
+    pub(crate) fn set_devices(&self, count: usize, grows_kv: bool) {
+        self.node.devices.get_or_init(|| (count, grows_kv));
     }
 
     /// The memory that the node's models share.
@@ -185,7 +186,10 @@ impl OwnOffer {
         if self.node.whole.offer.borrow().store_only {
             return NodeBudget::default();
         }
-        NodeBudget::new(&self.node.limits, self.node.devices.get().copied().unwrap_or(1))
+        let (devices, grows_kv) = self.node.devices.get().copied().unwrap_or((1, false));
+        let mut budget = NodeBudget::new(&self.node.limits, devices);
+        budget.grows_kv = grows_kv;
+        budget
     }
 
     /// What outside load leaves of the offer, now and as it changes.

@@ -31,6 +31,10 @@ pub struct DeploymentStatus {
     pub route: Vec<HopStatus>,
     /// The smallest KV pool on that route, in tokens.
     pub kv_tokens: Option<u64>,
+    /// The most tokens of a request on any route.
+    pub context_tokens: Option<usize>,
+    /// What would raise that; `None` at the model's limit.
+    pub context_advice: Option<String>,
     /// The layout that nodes are downloading while this one serves.
     pub pending: Option<PendingStatus>,
 }
@@ -137,6 +141,9 @@ impl DeploymentStatus {
         let (state, facts) = (view.mesh(), view.plan_facts());
         let split = facts.state.settings.split;
         let Some(model) = state.default else { return Self { split, ..Self::default() } };
+        let limit = view.model_meta(model).map(|meta| meta.config.max_position_embeddings);
+        let context_tokens = stages::kv_tokens_max(view, loaded, model).min(limit);
+        let context_advice = context_tokens.and_then(|tokens| facts.context_advice(tokens));
         let facts = Facts {
             state: &state,
             deployment: facts.state.deployment(model),
@@ -145,7 +152,13 @@ impl DeploymentStatus {
             down: view.down(),
         };
         let layers = view.model_meta(model).map_or(0, |meta| meta.config.num_hidden_layers);
-        Self { split, layers, ..facts.status(stages::route(view, loaded, model).ok().as_ref()) }
+        Self {
+            split,
+            layers,
+            context_tokens,
+            context_advice,
+            ..facts.status(stages::route(view, loaded, model).ok().as_ref())
+        }
     }
 
     /// The stages of one node.

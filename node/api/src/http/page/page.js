@@ -36,6 +36,8 @@ function show() {
   if (idle) say("", [idle]);
   else say(mesh.ready ? "good" : "bad", health());
   renew(find("#warnings"), ...words.warnings.map((warning) => element("li", {}, ...prose(warning))));
+  const { context_tokens: tokens, context_advice: advice } = mesh.deployment;
+  renew(find("#context"), ...(tokens ? prose(`The context is ${tokens} tokens${advice ? `. ${advice}` : ", the model's limit."}`) : []));
   showRoute(mesh, selected);
   showMachines(mesh, selected, select);
   showExperts(mesh, selected);

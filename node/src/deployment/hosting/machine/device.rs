@@ -76,8 +76,12 @@ impl<'a> DeviceView<'a> {
             let runs = |role: &Role| matches!(role, Role::Stage(layers) if layers.contains(&expert.layer.into()));
             machine.roles.iter().position(runs).unwrap_or(0) == usize::from(index)
         });
-        let (is_gpu, limits) =
+        let (is_gpu, mut limits) =
             (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
+        if is_gpu {
+            // Its pool could not grow back, so experts never get the reserved memory.
+            limits.kv_tokens = machine.planned_kv_tokens(model, index, &engine.role);
+        }
         Some(Self { machine, model, engines, engine, index, is_gpu, limits, is_placed, assigned })
     }
 
@@ -138,6 +142,15 @@ impl<'a> DeviceView<'a> {
     /// The memory for experts, without memory pressure.
     pub fn expert_room(&self) -> u64 {
         self.engine.sizes.expert_room(&self.limits, self.engine.trunk)
+    }
+
+    /// The memory for changing the precision of an expert, during which both of its forms are loaded.
+    pub fn exchanged_bytes(&self) -> u64 {
+        let EngineState { sizes, held, .. } = self.engine;
+        let exchanged = self.assigned.iter().filter_map(|(expert, to)| {
+            Some(sizes.expert_bytes(*expert, *held.get(expert).filter(|from| *from != to)?.min(to)))
+        });
+        exchanged.max().unwrap_or(0)
     }
 
     /// The most that experts take on the way from those held to those assigned, once the others are dropped.

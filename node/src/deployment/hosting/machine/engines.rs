@@ -54,11 +54,17 @@ impl Machine {
         sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
     }
 
-    /// Whether the engines run other layers than the log asks for, or one of them is lost.
+    /// Whether the engines run other layers than the log asks for, one of them is lost, or a GPU lacks its reserved context.
     pub(super) fn is_restart_due(&self) -> bool {
         let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
         started.is_some_and(|(model, survey)| {
-            self.around.lost_engine.is_some() || self.wanted_roles(model, survey) != self.roles
+            let is_short = |(&index, &pool): (&u8, &usize)| {
+                let stage = self.roles.get(usize::from(index)).filter(|role| matches!(role, Role::Stage(_)));
+                stage.is_some_and(|role| pool < self.planned_kv_tokens(model, index, role))
+            };
+            self.around.lost_engine.is_some()
+                || self.gpu_pools.iter().any(is_short)
+                || self.wanted_roles(model, survey) != self.roles
         })
     }
 
@@ -103,12 +109,13 @@ impl Machine {
         let trunk = self.planned_trunk(model, index, role).unwrap_or(Precision::Exact);
         // The pool starts with what the layers' experts cannot need. A GPU grows it only now, and only within a budget of its own.
         let is_bounded = !is_gpu(device) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
+        let reserved = self.planned_kv_tokens(model, index, role);
         let kv_tokens = match role {
             Role::NoLayers => 0,
             _ if self.grows_kv() && is_bounded => {
-                own.grown_kv_tokens(&limits, trunk, own.experts_bytes(limits.experts.highest()))
+                own.grown_kv_tokens(&limits, trunk, own.experts_bytes(limits.experts.highest())).max(reserved)
             }
-            _ => own.kv_tokens(limits.kv_tokens),
+            _ => reserved,
         };
         // The first device also holds the node's experts of other layers.
         let sizes = Arc::new(if index == 0 { model.sizes.of_host(layers) } else { own });
@@ -117,7 +124,7 @@ impl Machine {
         }
         // This is allocated at once. With the unused ends of slabs, experts take less than twice their size.
         let gpu_expert_bytes = limits.offload_bytes.filter(|_| !sizes.experts().is_empty()).map(|_| {
-            let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk);
+            let fixed_bytes = sizes.fixed_bytes_with(reserved, limits.kv, trunk);
             limits.fixed_budget().1.saturating_sub(fixed_bytes).min(2 * sizes.experts_bytes(Precision::Exact))
         });
         let (role, reuses_speed) = (role.clone(), !survey.is_offered);
@@ -192,6 +199,7 @@ impl Machine {
         if budget.granted.offload_bytes.is_none() && lowered != *budget {
             warn!(vram = %Size(lowered.granted.memory_bytes), "the GPU ran out of memory; lowering its budget");
             (*budget, survey.is_offered) = (lowered, false);
+            survey.kv_tokens = survey.kv_tokens.max(kv_tokens);
             self.gpu_bytes_max.insert(engine.index, lowered.granted.memory_bytes);
             self.actions.push_back(Action::SetBudgets(survey.budgets.clone()));
             self.offer(&model);

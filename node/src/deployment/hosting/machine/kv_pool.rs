@@ -1,17 +1,50 @@
 //! Sizes the KV pool of a node that was not given `--kv-tokens`.
 //!
-//! The placement counts on the configured minimum, and the pool takes what the placement leaves. It shrinks before weights are
-//! loaded into that memory, so it never costs precision or a replica.
+//! Plans leave room for the reserved context, and the pool also takes what else they leave. It shrinks before weights are loaded
+//! into that memory, and reaches a longer reservation once the experts have made room.
 
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
+use coel_store::Slot;
 
-use super::{Action, DeviceView, EngineState, Machine, Role, victims};
+use super::super::budget::Budget;
+use super::{Action, DeviceView, EngineState, Machine, Role, Survey, victims};
+use crate::config::Limits;
+use crate::placement::ModelFacts;
 
 impl Machine {
     /// burn's pool is sized with its budget, because its working memory depends on the size.
     pub(super) fn grows_kv(&self) -> bool {
         self.setup.request.kv_tokens_is_default && self.setup.request.executor == ExecutorKind::Tuned
+    }
+
+    /// The pool that the whole role reserves within `budget`.
+    pub(super) fn whole_kv_tokens(&self, budget: &Budget) -> usize {
+        match self.grows_kv() {
+            true => self.around.facts.reserved_kv_tokens(&budget.net(), self.split(), self.gone()),
+            false => budget.granted.kv_tokens,
+        }
+    }
+
+    /// Whether settings and members still call for the context of `survey`.
+    pub(super) fn is_context_current(&self, survey: &Survey) -> bool {
+        survey.context_floor == self.around.facts.context_floor()
+            && (survey.whole.is_err() || survey.kv_tokens == self.whole_kv_tokens(&survey.budgets[0]))
+    }
+
+    /// The pool that the mesh plans with for `role` on a device. A stage's reservation may predate a smaller budget.
+    pub(super) fn planned_kv_tokens(&self, model: &ModelFacts, index: u8, role: &Role) -> usize {
+        let (facts, limits) = (&self.around.facts, self.budget(index).net());
+        let stage = facts.state.deployment(model.id).stages.get(&Slot::new(facts.node, index));
+        let reserved = match (role, stage) {
+            (Role::Whole, _) => self.survey.as_ref().map(|survey| survey.kv_tokens),
+            (Role::Stage(layers), Some(stage)) if self.grows_kv() && stage.reserved_tokens > 0 => {
+                let (sizes, tokens) = (model.sizes.of_range(layers.clone()), stage.reserved_tokens as usize);
+                (sizes.fixed_bytes_with(tokens, limits.kv, stage.trunk) <= limits.fixed_budget().1).then_some(tokens)
+            }
+            _ => None,
+        };
+        model.sizes.kv_tokens(reserved.unwrap_or(0).max(limits.kv_tokens))
     }
 }
 
@@ -25,13 +58,21 @@ impl DeviceView<'_> {
             return vec![Action::SetKvPool(self.index, None)];
         }
         let (trunk, expert_bytes) = (self.engine.trunk.max(self.wanted_trunk()), self.peak_expert_bytes());
+        let reserved = machine.planned_kv_tokens(self.model, self.index, role);
+        let holds_reserved = |limits: &Limits| {
+            sizes.fixed_bytes_with(reserved, limits.kv, trunk) + expert_bytes + self.exchanged_bytes()
+                <= sizes.memory_bytes(limits, trunk)
+        };
         // Paging under pressure is temporary, and a smaller pool would fail long requests.
         let fitting = |limits| match self.engine.cache_bytes == 0 || machine.is_shedding() {
+            true if holds_reserved(&limits) => sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved),
             true => sizes.grown_kv_tokens(&limits, trunk, expert_bytes),
             false => sizes.kv_tokens(self.limits.kv_tokens),
         };
         // An allowance bounds growth, and never shrinks the pool. Adapters do.
         let (most, allowed) = (fitting(self.beside_adapters(self.limits)), fitting(self.allowed()));
+        // Under offload a larger trunk needs the GPU's own memory.
+        let most = if self.limits.offload_bytes.is_some() { most.min(reserved) } else { most };
         if *now > most {
             let wait = (!self.blocks_requests() && !machine.limit().critical)
                 .then_some(Action::AwaitLongRequests(self.index, most));

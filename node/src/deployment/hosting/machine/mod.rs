@@ -102,6 +102,8 @@ pub struct Machine {
     last_trunk: Option<LastTrunk>,
     /// The role of each device; empty while there are no engines.
     roles: Vec<Role>,
+    /// The KV pool of each GPU. It cannot grow.
+    gpu_pools: BTreeMap<u8, usize>,
     /// The GPUs that ran out of memory, and the most that each is taken to have.
     gpu_bytes_max: BTreeMap<u8, u64>,
     /// The GPU was given up for the CPU.
@@ -138,6 +140,7 @@ impl Machine {
             offered: None,
             last_trunk,
             roles: Vec::new(),
+            gpu_pools: BTreeMap::new(),
             gpu_bytes_max: BTreeMap::new(),
             is_on_cpu: false,
             given_up: None,
@@ -235,7 +238,11 @@ impl Machine {
                 }
             }
             Action::Withdraw => (self.offered, self.survey) = (None, None),
-            Action::StopEngines => self.roles.clear(),
+            Action::Start(start) if super::is_gpu(start.device) => {
+                _ = self.gpu_pools.insert(start.index, start.kv_tokens)
+            }
+            Action::SetKvPool(index, Some(tokens)) => _ = self.gpu_pools.entry(*index).and_modify(|it| *it = *tokens),
+            Action::StopEngines => (self.roles, self.gpu_pools) = Default::default(),
             _ => {}
         }
     }

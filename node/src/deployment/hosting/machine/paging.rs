@@ -51,12 +51,7 @@ impl DeviceView<'_> {
 
     /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within it.
     fn room_if_over_budget(&self) -> Option<u64> {
-        let EngineState { sizes, held, paged, .. } = self.engine;
-        // Both forms of an expert are in memory during an exchange.
-        let exchanged = self.assigned.iter().filter_map(|(expert, to)| {
-            Some(sizes.expert_bytes(*expert, *held.get(expert).filter(|from| *from != to)?.min(to)))
-        });
-        let room = self.expert_room().saturating_sub(exchanged.max().unwrap_or(0));
+        let (paged, room) = (&self.engine.paged, self.expert_room().saturating_sub(self.exchanged_bytes()));
         // A GPU that has run out of memory has none for a cache either.
         let can_begin =
             self.expert_room() >= self.paging_bytes_min() && !self.machine.gpu_bytes_max.contains_key(&self.index);

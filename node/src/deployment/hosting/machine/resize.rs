@@ -70,7 +70,9 @@ impl Machine {
     pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
         match &self.survey {
-            Some(survey) if survey.allotment == self.allotment => self.do_first([Step::Shrink]),
+            Some(survey) if survey.allotment == self.allotment && self.is_context_current(survey) => {
+                self.do_first([Step::Shrink])
+            }
             Some(_) if all_serve && self.allotment.share != Some(0) => self.actions.push_back(self.probe()),
             _ => self.retire(engines),
         }
@@ -85,6 +87,9 @@ impl Machine {
             if engine.role == Role::Whole {
                 survey.whole = Ok(trunk);
             }
+        }
+        if !self.grows_kv() {
+            survey.kv_tokens = survey.budgets[0].granted.kv_tokens;
         }
         if survey.allotment.bytes != old.allotment.bytes {
             info!(model = self.name(), share = %Size(survey.allotment.bytes), "its share of this node has changed");
@@ -106,7 +111,16 @@ impl Machine {
         }
         if is_gpu(survey.devices[usize::from(*index)]) || self.setup.request.executor != ExecutorKind::Tuned {
             let (mut bytes, fixed) = (engine.peak_bytes, sizes.fixed_bytes_with(*pool, now.granted.kv, *trunk));
-            if *pool > sizes.kv_tokens(now.granted.kv_tokens) {
+            let old = self.survey.as_ref()?;
+            let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
+            if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
+                // The pool cannot grow, and what it no longer reserves is promised to experts.
+                let before = std::mem::replace(&mut reserved, sizes.kv_tokens(survey.kv_tokens));
+                if reserved != before && (reserved > *pool || before == *pool) {
+                    return None;
+                }
+            }
+            if *pool > reserved {
                 // The leader does not count a grown pool, so it must leave room for whatever may be assigned.
                 bytes = bytes.max(fixed + sizes.experts_bytes(now.granted.experts.highest()));
             }
@@ -123,7 +137,13 @@ impl Machine {
         let least = paged.min(engine.bytes_of(&engine.held));
         // A trunk that still fits stays for now. A smaller one is made from the files of the present one.
         let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + least <= memory_bytes;
-        Some((next, [*trunk, best].into_iter().find(fits)?))
+        // The reserved context was chosen beside the best one.
+        let kept = if survey.kv_tokens > kv_tokens && survey.allotment == self.survey.as_ref()?.allotment {
+            best.min(*trunk)
+        } else {
+            *trunk
+        };
+        Some((next, [kept, best].into_iter().find(fits)?))
     }
 
     /// Frees memory down to the budgets, without a download.

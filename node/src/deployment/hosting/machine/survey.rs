@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::budget::gpu::GpuMemory;
+use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
 use coel_model::serve::device::{Device, DeviceError};
 use coel_store::{Precision, Split};
 use tracing::{info, warn};
@@ -26,6 +26,9 @@ pub(super) struct Survey {
     pub budgets: Vec<Budget>,
     /// The precision at which the first device would hold the whole trunk, or why it cannot.
     pub whole: Result<Precision, String>,
+    /// The KV pool that it would reserve beside that trunk, and the floor that this was chosen for.
+    pub kv_tokens: usize,
+    pub context_floor: usize,
     /// What was first measured of each device.
     pub speeds: BTreeMap<u8, DeviceOffer>,
     pub is_offered: bool,
@@ -121,6 +124,7 @@ impl Machine {
     ) -> Result<Survey, (Fault, String)> {
         let (sizes, allotment) = (&model.sizes, self.allotment.clone());
         let (mut budgets, mut whole) = (Vec::<Budget>::new(), Err(String::new()));
+        let (context_floor, mut reserved) = (self.around.facts.context_floor(), 0);
         // What running engines have taken is only estimated, so their budgets must not grow beyond the first measurement.
         let is_bounded = allotment.share.is_some() || !engines.is_empty();
         for ((index, &(device, gpu)), &(asked, limits)) in (0..).zip(devices).zip(&self.setup.devices) {
@@ -131,18 +135,30 @@ impl Machine {
             }
             let portion = Portion { device: limits, share_bytes: allotment.bytes, node_bytes: self.node_bytes() };
             let portion = is_bounded.then_some(portion);
-            let mut budget = request.budget_within(sizes, gpu, portion);
+            let mut budget = request.budget_within(sizes, gpu, portion, context_floor);
             if index == 0 {
+                if request.kv_tokens_is_default && !self.grows_kv() && request.devices == 1 {
+                    budget = self.with_reserved_scratch(budget, |kv_tokens| {
+                        let limits = Limits { kv_tokens, ..request.limits };
+                        Request { limits, kv_tokens_is_default: false, ..request }.budget_within(sizes, gpu, portion, 0)
+                    });
+                }
+                reserved = self.whole_kv_tokens(&budget);
                 let shortage = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu));
                 whole = match shortage.map(|missing| DeviceError::Missing { device, missing }.to_string()) {
                     Some(why) if request.gives_up_gpu(sizes, self.split()) => return Err((Fault::Device, why)),
                     Some(why) => Err(why),
-                    None => self.whole_trunk(model, &budget),
+                    None => self.whole_trunk(model, &budget, reserved),
                 };
             }
             if whole.is_err() {
                 // A shorter context did not make the whole trunk fit, and a stage needs less.
-                budget = Request { kv_tokens_is_default: false, ..request }.budget_within(sizes, gpu, portion);
+                budget = Request { kv_tokens_is_default: false, ..request }.budget_within(
+                    sizes,
+                    gpu,
+                    portion,
+                    context_floor,
+                );
             }
             let offload = sizes.check_offload(&budget.net(), whole.clone().unwrap_or(Precision::Q4));
             offload.map_err(|short| (Fault::Lasting, short.to_string()))?;
@@ -153,11 +169,23 @@ impl Machine {
             *why = format!("beside other models it has {} of this node: {why}", Size(share));
         }
         let devices = devices.iter().map(|(device, _)| *device).collect();
-        Ok(Survey { allotment, devices, budgets, whole, speeds: BTreeMap::new(), is_offered: false })
+        let (kv_tokens, speeds) =
+            (if whole.is_ok() { reserved } else { budgets[0].granted.kv_tokens }, BTreeMap::new());
+        Ok(Survey { allotment, devices, budgets, whole, kv_tokens, context_floor, speeds, is_offered: false })
     }
 
-    /// The precision of the whole trunk within `budget`, or why it does not fit.
-    fn whole_trunk(&self, model: &ModelFacts, budget: &Budget) -> Result<Precision, String> {
+    /// burn's `budget`, or one `with` a longer context that is still reserved beside the working memory that it needs.
+    fn with_reserved_scratch(&self, budget: Budget, with: impl Fn(usize) -> Budget) -> Budget {
+        let reserved = |beside: &Budget| {
+            let limits = Limits { kv_tokens: budget.granted.kv_tokens, ..beside.net() };
+            self.around.facts.reserved_kv_tokens(&limits, Split::Auto, self.gone())
+        };
+        let longer = shorter_contexts(reserved(&budget)).take_while(|tokens| *tokens > budget.granted.kv_tokens);
+        longer.map(with).find(|longer| reserved(longer) >= longer.granted.kv_tokens).unwrap_or(budget)
+    }
+
+    /// The precision of the whole trunk within `budget` and beside a pool of `kv_tokens`, or why it does not fit.
+    fn whole_trunk(&self, model: &ModelFacts, budget: &Budget, kv_tokens: usize) -> Result<Precision, String> {
         let (Surroundings { facts, .. }, sizes, limits) = (&self.around, &model.sizes, budget.net());
         let explain = |short| if self.split() == Split::Experts { sizes.explain(&short) } else { short.to_string() };
         let ((flag, fixed_bytes_max), disk_bytes) = (limits.fixed_budget(), self.disk_bytes(model));
@@ -168,11 +196,12 @@ impl Machine {
         // The kept placement was planned beside the last trunk. Other models may have taken the disk space for it since.
         let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
             *shares == self.allotment.shares
+                && kv_tokens == limits.kv_tokens
                 && sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= fixed_bytes_max
                 && (disk_bytes.is_none() || disk_bytes == limits.disk_bytes || self.offered.is_some())
         });
-        let limits = Limits { disk_bytes: disk_bytes.or(limits.disk_bytes), ..limits };
-        let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.trunk_precision(&limits, self.gone()));
+        let limits = Limits { disk_bytes: disk_bytes.or(limits.disk_bytes), kv_tokens, ..limits };
+        let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.own_trunk(&limits, self.split(), self.gone()));
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
@@ -195,7 +224,10 @@ impl Machine {
         let nothing = Limits { memory_bytes: 0, vram_bytes: None, offload_bytes: None, ..self.setup.request.limits };
         let (devices, budgets) = self.setup.devices.iter().map(|(device, _)| (*device, Budget::from(nothing))).unzip();
         let (allotment, whole, speeds) = (self.allotment.clone(), Err(String::new()), BTreeMap::new());
-        let offer = self.offering(model, &Survey { allotment, devices, budgets, whole, speeds, is_offered: true });
+        let kv_tokens = nothing.kv_tokens;
+        let survey =
+            Survey { allotment, devices, budgets, whole, kv_tokens, context_floor: 0, speeds, is_offered: true };
+        let offer = self.offering(model, &survey);
         if !matches!(&offer, Action::Offer(offer) if self.offered.as_ref() == Some(offer)) {
             self.actions.extend([Action::SetBudgets(vec![nothing.into()]), offer]);
         }
@@ -211,10 +243,12 @@ impl Machine {
         });
         let mut stages = StageOffer::default();
         (stages.devices, stages.trunk) = (devices.collect(), model.sizes.trunk_bounds(&self.setup.request.limits));
+        let granted = survey.budgets[0].granted;
+        stages.kv_tokens_min = self.grows_kv().then_some(granted.kv_tokens as u32);
         Action::Offer(Box::new(Offering {
             load: survey.allotment.load,
             share: survey.allotment.share,
-            granted: survey.budgets[0].granted,
+            granted: Limits { kv_tokens: survey.kv_tokens, ..granted },
             memory_bytes: survey.memory_bytes(model),
             trunk: survey.whole.clone().ok(),
             // A disk budget has no room for a second trunk, and a GPU's memory is divided once.

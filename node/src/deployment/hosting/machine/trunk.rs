@@ -10,7 +10,7 @@ use coel_placement::internal::best_trunk;
 use coel_store::{NodeId, Precision, Slot};
 
 use super::{Action, DeviceView, EngineState, Machine, Offering, Role, Surroundings};
-use crate::budget::Offer;
+use crate::budget::{Limits, Offer};
 use crate::placement::ModelFacts;
 
 impl Machine {
@@ -75,13 +75,15 @@ impl DeviceView<'_> {
     /// In other roles than the whole one the trunk is only offered, so that the leader can compare both ways to split the model.
     pub fn reconsider_trunk(&self, direction: Ordering) -> Option<Vec<Action>> {
         let (machine, Surroundings { facts, .. }) = (self.machine, &self.machine.around);
-        let Offering { trunk, is_trunk_fixed, .. } = *machine.offered.as_ref()?;
+        let Offering { trunk, is_trunk_fixed, granted, .. } = *machine.offered.as_ref()?;
         let (offered, is_whole) = (trunk?, self.engine.role == Role::Whole);
         let may_grow = self.is_placed && !machine.is_shedding() && machine.fault.is_none();
         if self.index > 0 || !facts.knows_offers(machine.gone()) || (direction.is_gt() && !may_grow) {
             return None;
         }
-        let suited = if is_trunk_fixed { offered } else { facts.trunk_precision(&self.limits, machine.gone())? };
+        let limits = Limits { kv_tokens: granted.kv_tokens, ..self.limits };
+        let suited =
+            if is_trunk_fixed { offered } else { facts.own_trunk(&limits, machine.split(), machine.gone())? };
         let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
         let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
         Some(is_whole.then_some(Action::FetchTrunk(0, wanted)).into_iter().chain(machine.offer_trunk(wanted)).collect())
