@@ -5,5 +5,6 @@ pub(crate) mod devices;
 pub(crate) mod disks;
 pub(crate) mod governor;
 pub(crate) mod inputs;
+pub(crate) mod reservation;
 pub(crate) mod since;
 pub(crate) mod trunks;

@@ -7,6 +7,7 @@ pub use crate::leader::unavailable::unavailable;
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
+pub use crate::proposal::machines::{MachineSettings, plan_machines};
 
 use std::time::Instant;
 
@@ -14,6 +15,7 @@ use coel_common::trace::RouteTrace;
 use coel_store::internal::MeshState;
 use coel_store::{Split, Update};
 
+use crate::budget::{Limits, ModelSizes};
 use crate::models::{ModelPlanner, Step};
 use crate::{Decisions, Effect, Leader, PipelinePlan, Proposal, RoutingBase, RoutingTracker, RoutingWindow};
 
@@ -38,6 +40,11 @@ pub fn proposal(
     split: Option<Split>,
 ) -> Result<(Proposal, PipelinePlan), String> {
     Proposal::plan(facts, trace, answers, split)
+}
+
+/// The context that comes before precision on a device with these limits.
+pub fn context_target(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
+    sizes.context_in(limits.fixed_budget().1, limits.kv, floor).max(limits.kv_tokens)
 }
 
 pub fn routing_base(state: &MeshState) -> Option<RoutingBase> {

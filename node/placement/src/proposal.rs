@@ -6,6 +6,7 @@ pub(crate) mod alternatives;
 pub(crate) mod machines;
 pub(crate) mod pipeline;
 mod prefill;
+mod quality;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use crate::facts::inputs::{PlanFacts, evidence, why_unobtainable};
 use crate::plan::{Current, assignment, fetch_bytes};
 use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
-use crate::stages::Mode;
+use crate::stages::{Mode, SETTLED_GAIN};
 use crate::usage::traffic::Traffic;
 
 /// How much longer than the others a node takes to answer that is called slow.
@@ -132,44 +133,52 @@ impl Proposal {
     ) -> Result<(Self, PipelinePlan), String> {
         let (_, model) = facts.served().ok_or(NO_MODEL)?;
         let split = split.unwrap_or(facts.state.settings.split);
-        let whole = || Self::without_stages(facts, trace, answers).map(|whole| (whole, PipelinePlan::whole(split)));
-        if !facts.has_stages() || split == Split::Experts {
-            return whole();
+        let whole = |copies: &BTreeSet<NodeId>| Self::without_stages(facts, trace, answers, copies);
+        let pooled = BTreeSet::new();
+        if !facts.has_stages() {
+            return Ok((whole(&pooled)?, PipelinePlan::whole(split)));
         }
         trace.map(|trace| traffic_of(trace, &model.sizes)).transpose()?;
         let resources = facts.resources(model, &facts.down(), facts.state.precision().bounds).ok_or(NO_BUDGETS)?;
         let loss = facts.expected_loss();
         let mut input = facts.stage_input(model, &resources, &loss, &facts.reports);
-        input.split = split;
-        match input.clone().levelled().decide_under(&facts.pressure(&resources.devices)).map(|decision| decision.mode) {
-            Ok(Mode::Whole) => whole(),
-            Ok(Mode::Staged(plan)) => {
-                let stages = facts.state.deployment(model.id).stages.clone();
-                let replicas = facts.state.placement_of(model.id).map(|placed| assignment(&placed.replicas));
-                let name = |node| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
-                let deployed = Layout::new(stages, replicas.unwrap_or_default());
-                let (mut staged, pipeline) = pipeline::describe(&input, &plan, &deployed, name);
-                if deployed.stages.is_empty() {
-                    for today in whole()?.0.homes {
-                        staged
-                            .homes
-                            .iter_mut()
-                            .filter(|home| home.node == today.node)
-                            .for_each(|home| home.now = today.now);
-                    }
-                }
-                Ok((staged, pipeline))
-            }
+        (input.split, input.gain_min) = (split, SETTLED_GAIN);
+        let decision = match input.decide_under(&facts.pressure(&resources.devices)) {
+            Ok(decision) => decision,
             Err(no_chain) => {
-                let (whole, pipeline) = whole()?;
+                let whole = whole(&pooled)?;
                 let problem = whole.problem.filter(|_| !whole.homes.is_empty());
                 let problem = problem.or_else(|| Some(facts.explain(model, no_chain.to_string())));
-                Ok((Self { problem, ..whole }, pipeline))
+                return Ok((Self { problem, ..whole }, PipelinePlan::whole(split)));
             }
-        }
+        };
+        let name = |node| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
+        let described = match &decision.mode {
+            Mode::Whole(copies) => (whole(copies)?, PipelinePlan::whole(split)),
+            Mode::Staged(plan) => {
+                let stages = facts.state.deployment(model.id).stages.clone();
+                let replicas = facts.state.placement_of(model.id).map(|placed| assignment(&placed.replicas));
+                let deployed = Layout::new(stages, replicas.unwrap_or_default());
+                let (mut staged, pipeline) = pipeline::describe(&input, plan, &deployed, name);
+                if deployed.stages.is_empty() {
+                    for today in whole(&input.complete)?.homes {
+                        let same = staged.homes.iter_mut().filter(|home| home.node == today.node);
+                        same.for_each(|home| home.now = today.now);
+                    }
+                }
+                (staged, pipeline)
+            }
+        };
+        let labels = facts.state.labels();
+        Ok(quality::annotate(described, &input, &decision, |node| labels.of(node).to_string()))
     }
 
-    fn without_stages(facts: &PlanFacts, trace: Option<&RouteTrace>, answers: Option<f64>) -> Result<Self, String> {
+    fn without_stages(
+        facts: &PlanFacts,
+        trace: Option<&RouteTrace>,
+        answers: Option<f64>,
+        copies: &BTreeSet<NodeId>,
+    ) -> Result<Self, String> {
         let (registered, model) = facts.served().ok_or(NO_MODEL)?;
         let gone = facts.down();
         let candidates = facts.candidates(model, &gone, facts.state.precision().bounds).ok_or(NO_BUDGETS)?;
@@ -203,6 +212,7 @@ impl Proposal {
             homes: &homes,
             preference: facts.state.precision().preference,
             replicas: facts.state.settings.replicas(),
+            copies,
         };
         let mut proposal = Self::under_load(&input, &facts.loads(model, &candidates), name, judged_by);
         let measured = homes.keys().filter_map(|&node| {

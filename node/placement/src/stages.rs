@@ -1,9 +1,9 @@
 //! The stage planner: whether to split a model by layers, and which device runs which range.
 //!
-//! [`StageInput::decide`] compares every node running all layers ([`whole`]) with chains of stages ([`chain`]) and their
-//! [`replicas`]. Quality comes first ([`capacity`]), then the predicted time of a typical request ([`timing`]), with
-//! hysteresis in favor of what is deployed ([`choice`]). The search works on totals per layer. Only the winner's experts are
-//! planned one by one ([`layout`]).
+//! [`StageInput::decide`] compares nodes that serve alone ([`whole`]) with chains of stages ([`chain`]) and their [`replicas`].
+//! Each of these [`contenders`] stands on the highest rung of the quality [`ladder`] that it reaches. The deployed layout is one
+//! of them, and no worse one replaces it ([`choice`]). The search works on totals per layer. Only the winner's experts are planned
+//! one by one ([`layout`]).
 //!
 //! Invariants, checked over random meshes: no device exceeds its memory or disk; the stages tile all layers; a replica holds
 //! what its stage holds; the same input gives the same layout; planning again from a layout returns it.
@@ -11,6 +11,8 @@
 mod capacity;
 mod chain;
 mod choice;
+mod contenders;
+mod ladder;
 mod layout;
 mod load;
 mod replicas;
@@ -23,13 +25,15 @@ use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, NodeId, Precision, Preference, Slot, Split, Stages};
 
 pub(crate) use self::capacity::nearest;
-pub(crate) use self::choice::{Decision, GAIN_MIN, Mode};
+pub(crate) use self::choice::{Decision, GAIN_MIN, Mode, SETTLED_GAIN, SLOWDOWN_MAX};
+pub(crate) use self::contenders::Merit;
 pub(crate) use self::layout::{Forecast, StagedPlan};
 pub(crate) use self::load::Pressure;
 use crate::budget::{ExpertSizes, ModelSizes};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::speed::Speeds;
 use crate::experts::loss::ExpectedLoss;
+use crate::experts::planner::REPLICAS_DEFAULT;
 
 /// A device that may run a stage, with its budgets.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,7 +46,9 @@ pub(crate) struct Device {
     pub disk_bytes: Option<u64>,
     /// Whether it may page experts from disk.
     pub pages: bool,
+    /// Its smallest KV pool, and whether a plan may reserve a larger one.
     pub kv_tokens: usize,
+    pub grows_kv: bool,
     pub kv: KvPrecision,
     pub trunk: Bounds,
     /// The expert precisions that both the node and the mesh accept.
@@ -75,17 +81,45 @@ pub(crate) struct StageInput<'a> {
     pub replicas: usize,
     /// The deployed stages and then the pending ones, if they are worth keeping. No stages stand for the whole mode.
     pub incumbents: Vec<Stages>,
-    /// How many times as fast a layout must be to replace an incumbent of the same quality.
+    /// The nodes that are assigned every expert, if the whole mode is deployed.
+    pub complete: BTreeSet<NodeId>,
+    /// The context that comes before any precision.
+    pub context_floor: usize,
+    /// How many times as fast a layout must be to replace an incumbent of the same quality. At 1 there is no hysteresis.
     pub gain_min: f64,
     /// An incumbent that still fits stays, whatever another layout would gain.
     pub is_held: bool,
 }
 
-impl StageInput<'_> {
-    /// The same for decisions that must last: measurements that differ by no more than noise count as equal.
-    pub fn levelled(mut self) -> Self {
-        DeviceSpeed::level(&mut self.speeds);
-        Self { links: self.links.levelled(), ..self }
+impl<'a> StageInput<'a> {
+    /// A mesh with default settings, in which nothing is measured or deployed.
+    pub fn new(sizes: &'a ModelSizes, experts: &'a ExpertSizes, loss: &'a ExpectedLoss, devices: Vec<Device>) -> Self {
+        Self {
+            sizes,
+            experts,
+            loss,
+            trunk_max: vec![Precision::Exact; sizes.spec().layers().len()],
+            speeds: vec![DeviceSpeed::assumed(None); devices.len()],
+            devices,
+            links: Speeds::default(),
+            written: BTreeMap::new(),
+            sources: BTreeSet::new(),
+            split: Split::Auto,
+            preference: Preference::Exact,
+            replicas: REPLICAS_DEFAULT,
+            incumbents: Vec::new(),
+            complete: BTreeSet::new(),
+            context_floor: 0,
+            gain_min: GAIN_MIN,
+            is_held: false,
+        }
+    }
+
+    /// The same with only some of the nodes.
+    pub fn only(&self, stays: impl Fn(NodeId) -> bool) -> Self {
+        let all = self.devices.iter().cloned().zip(self.speeds.iter().copied());
+        let (devices, speeds) = all.filter(|(device, _)| stays(device.slot.node)).unzip();
+        Self { devices, speeds, ..self.clone() }
     }
 }
 

@@ -31,7 +31,7 @@ impl LayerSums {
 }
 
 /// The trunk of a model, by layer. Arrays are in the order of [`Precision::ALL`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct LayerSizes {
     layers: [LayerSums; 3],
     embeddings: [u64; 3],

@@ -7,6 +7,7 @@
 //! know which node holds what, nor what is free at the moment.
 
 mod checks;
+mod context;
 pub(crate) mod layers;
 mod limits;
 mod offer;
@@ -52,7 +53,7 @@ pub const LOADS_MAX: usize = 4;
 /// does not take all memory.
 const KV_TOKENS_GROWN: RangeInclusive<usize> = 32_768..=131_072;
 /// It grows in steps, so that small changes of the placement do not resize it.
-const KV_TOKENS_STEP: usize = 4096;
+pub(crate) const KV_TOKENS_STEP: usize = 4096;
 
 /// Name of the trunk part that is the embedding table (`coel_weights::parts`). It stays in the machine's memory, also with a GPU.
 const EMBEDDINGS: &str = "embeddings";

@@ -13,6 +13,9 @@ pub struct StageOffer {
     pub devices: Vec<DeviceOffer>,
     /// The precisions at which it accepts a stage's trunk.
     pub trunk: Bounds,
+    /// Its smallest KV pool, if plans may reserve a larger one. `None` if the pool has the size in its offer.
+    #[serde(default)]
+    pub kv_tokens_min: Option<u32>,
 }
 
 /// What one device can give a stage.

@@ -3,7 +3,7 @@
 use coel_store::Precision;
 use coel_weights::config::LayerSpec;
 
-use super::speed::{BYTES_S, level};
+use super::speed::BYTES_S;
 use crate::budget::speed_report::SpeedReport;
 
 /// The typical request: prompt tokens, and generated tokens.
@@ -76,19 +76,6 @@ impl DeviceSpeed {
                 let worked = ratios.iter().map(|other| other[index]).filter(|ratio| *ratio != 1.0);
                 *figure *= (worked.clone().map(f64::ln).sum::<f64>() / worked.count().max(1) as f64).exp();
             }
-        }
-    }
-
-    /// Replaces speeds that differ by no more than measurement noise with their median.
-    pub fn level(speeds: &mut [Self]) {
-        let mut level_by = |figure: &dyn Fn(&mut Self) -> &mut f64| {
-            for (index, value) in level(speeds.iter_mut().map(|speed| *figure(speed)).enumerate().collect()) {
-                *figure(&mut speeds[index]) = value;
-            }
-        };
-        for precision in 0..Precision::ALL.len() {
-            level_by(&|speed| &mut speed.byte_s[precision]);
-            level_by(&|speed| &mut speed.mac_s[precision]);
         }
     }
 }

@@ -13,6 +13,8 @@ use crate::usage::traffic::Traffic;
 
 /// Fewer tokens than this are no news.
 const WRITTEN: f64 = 1000.0;
+/// A speed that has changed by less than this factor is no news.
+const SPEED_NEWS: f64 = 1.25;
 /// What any device reads in a second. What a peer says beyond that is not believed.
 const PLAUSIBLE_BYTES_S: RangeInclusive<u64> = 1_000_000..=100_000_000_000_000;
 
@@ -98,6 +100,7 @@ impl SpeedReport {
     }
 
     fn is_like(self, other: Self) -> bool {
-        are_alike(self.bytes_s as f64, other.bytes_s as f64) && are_alike(self.rows_s as f64, other.rows_s as f64)
+        let is_near = |a: u64, b: u64| a.max(b) as f64 <= SPEED_NEWS * a.min(b) as f64;
+        is_near(self.bytes_s, other.bytes_s) && is_near(self.rows_s, other.rows_s)
     }
 }

@@ -25,7 +25,7 @@ pub(crate) const DISK_BYTES_S: f64 = 2e9;
 /// What a call takes however near the host is: packing, waking threads, unpacking. This where it was not measured, and at least so much.
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
-/// Figures of machines that are busy differ by as much from one moment to the next. What differs less counts as equal.
+/// Figures of machines that are busy differ by as much from one moment to the next.
 const ALIKE: f64 = 2.0;
 
 /// How fast nodes read experts and reach one another.
@@ -159,8 +159,7 @@ impl Speeds {
         add_like(&mut self.link_bytes_s, node, like, f64::max);
     }
 
-    /// The same for decisions that shall last. Equal machines do not measure the same, nor does one machine twice: figures that are alike
-    /// count as equal.
+    /// The same without the differences that noise can cause. A small gain that vanishes with them is no reason to move.
     pub(crate) fn levelled(&self) -> Self {
         Self {
             bytes_s: level(self.bytes_s.clone()),
@@ -283,7 +282,7 @@ pub(crate) fn are_alike(a: f64, b: f64) -> bool {
 }
 
 /// The figures, with one in place of those that are alike.
-pub(crate) fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
+fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
     let mut sorted: Vec<_> = figures.into_iter().collect();
     sorted.sort_by(|(_, a), (_, b)| a.total_cmp(b));
     level_sorted(&mut sorted);

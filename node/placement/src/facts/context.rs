@@ -58,7 +58,9 @@ impl PlanFacts {
             loads.busy.extend(allowance.busy.then_some(full.node));
             let offer = self.members.get(&full.node).and_then(|member| member.offer.as_deref());
             let Some((offer, memory_bytes)) = offer.zip(allowance.memory_bytes) else { continue };
-            let (offer, has_all) = (Offer { memory_bytes, ..offer.clone() }, offer.has_all_of(model.id));
+            // A KV pool takes memory only as it is written, so a reservation displaces no experts here.
+            let kv_tokens = self.kv_tokens_min(full.node, offer);
+            let (offer, has_all) = (Offer { memory_bytes, kv_tokens, ..offer.clone() }, offer.has_all_of(model.id));
             let room =
                 candidate(&model.sizes, full.node, &offer, has_all, self.state.precision().bounds).expert_bytes_max;
             if room < full.expert_bytes_max {

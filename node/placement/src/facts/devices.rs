@@ -7,12 +7,12 @@ use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
 
 use super::inputs::{Liveness, MemberFacts, ModelFacts, PlanFacts, candidate};
 use crate::budget::trunk_sources::best_trunk;
-use crate::budget::{ExpertSizes, ModelSizes, Offer, StageOffer};
+use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::report::HomeReport;
 use crate::cost::speed::{Speeds, round_trip_s};
 use crate::experts::loss::ExpectedLoss;
-use crate::stages::{Device, GAIN_MIN, Pressure, StageInput};
+use crate::stages::{Device, Pressure, StageInput};
 
 /// What a layout must respect: budgets, and the weights that can be obtained. Measurements are not part of it.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,13 +44,29 @@ pub(crate) fn devices_of(
             (weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
         }),
         pages: offer.disk_bytes.is_some(),
-        kv_tokens: offer.kv_tokens as usize,
+        kv_tokens: stage_offer.kv_tokens_min.map_or(offer.kv_tokens, u64::from) as usize,
+        grows_kv: stage_offer.kv_tokens_min.is_some(),
         kv: offer.kv.unwrap_or(KvPrecision::F32),
         trunk: stage_offer.trunk,
         accepts: sizes.expert_bounds(offer.accepts, precisions),
         whole_trunk: offer.trunk.filter(|_| index == 0),
     });
     each.collect()
+}
+
+/// The device of a node that has only one, with these limits. It holds the whole trunk at `trunk`.
+pub(crate) fn sole_device(
+    sizes: &ModelSizes,
+    (node, limits): (NodeId, &Limits),
+    trunk: Option<Precision>,
+    has_all: bool,
+    precisions: Bounds,
+) -> Device {
+    let offer = Offer { trunk, ..sizes.offer(limits, Precision::Exact) };
+    let (memory_bytes, fixed_bytes_max) = (offer.memory_bytes, limits.fixed_budget().1);
+    let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
+    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), kv_tokens_min: None };
+    devices_of(sizes, node, (&offer, &stage_offer), has_all, precisions).remove(0)
 }
 
 impl PlanFacts {
@@ -130,22 +146,22 @@ impl PlanFacts {
         });
         DeviceSpeed::extrapolate(&mut speeds, &at_start);
         let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
+        let deployment = self.state.deployment(model.id);
+        let whole = self.state.placement_of(model.id).filter(|_| !deployment.is_staged());
+        let is_complete = |node: &NodeId| whole.is_some_and(|it| it.of(*node).count() == model.sizes.experts().len());
         StageInput {
-            sizes: &model.sizes,
-            experts: &resources.experts,
-            loss,
             trunk_max: resources.trunk_max.clone(),
             speeds,
-            devices: resources.devices.clone(),
             links,
             written: reports.iter().map(|(&node, report)| (node, f64::from(report.written))).collect(),
+            complete: nodes.iter().copied().filter(is_complete).collect(),
+            context_floor: deployment.context_floor as usize,
             sources: nodes.into_iter().filter(has_all).collect(),
             split: self.state.settings.split,
             preference: self.state.precision().preference,
             replicas: self.state.settings.replicas(),
             incumbents: self.incumbents(model),
-            gain_min: GAIN_MIN,
-            is_held: false,
+            ..StageInput::new(&model.sizes, &resources.experts, loss, resources.devices.clone())
         }
     }
 
@@ -185,11 +201,10 @@ impl PlanFacts {
         })
     }
 
-    /// The deployed and the pending stages. A placement without stages counts only if it is sound.
+    /// The deployed and the pending stages.
     fn incumbents(&self, model: &ModelFacts) -> Vec<Stages> {
-        let deployment = self.state.deployment(model.id);
-        let deployed = Some(&deployment.stages).filter(|_| deployment.is_staged() || self.is_whole_sound(model));
-        deployed.into_iter().chain(deployment.pending.iter().map(|pending| &pending.layout.stages)).cloned().collect()
+        let Deployment { stages, pending, .. } = self.state.deployment(model.id);
+        [stages].into_iter().chain(pending.iter().map(|pending| &pending.layout.stages)).cloned().collect()
     }
 
     /// The outside load on these devices.

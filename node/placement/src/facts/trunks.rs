@@ -223,18 +223,19 @@ impl PlanFacts {
         self.members.get(&node)?.offer.as_deref()
     }
 
-    fn members_with_trunks(&self, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    pub(super) fn members_with_trunks(&self, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let staying = self.state.members.iter().filter(|(node, member)| !member.leaving && !gone.contains(node));
         staying.map(|(&node, _)| node).filter(|node| self.offer(*node).is_none_or(|offer| !offer.store_only)).collect()
     }
 
-    /// The same facts once every node that can has shrunk its trunk to make room for experts, though not below `floor`.
+    /// The same facts once every node that can has made room for experts: it has its smallest KV pool, and its trunk down to `floor`.
     pub(crate) fn with_trunks_down_to(&self, floor: Precision) -> Self {
         let mut facts = self.clone();
         let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
         for (node, offer) in facts.members.iter_mut().filter_map(|(node, member)| Some((node, member.offer.as_mut()?)))
         {
             let smallest = self.trunk_accepts.get(node).map(|accepts| accepts.lowest().max(floor)).filter(exists);
+            Arc::make_mut(offer).kv_tokens = self.kv_tokens_min(*node, offer);
             Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.map_or(now, |smallest| smallest.min(now)));
         }
         facts

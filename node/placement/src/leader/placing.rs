@@ -49,9 +49,10 @@ impl Leader {
         let leaving = facts.state.members.iter().filter(|(_, member)| member.leaving).map(|(&node, _)| node);
         let settings = Settings::of(&facts.state);
         let routing = facts.state.record(model.id).routing.as_deref().cloned();
+        let (experts, copies) = (facts.experts(model, &absent), self.staging.copies.clone());
         let inputs = PlanInputs {
             loads: facts.loads(model, &candidates),
-            goal: Goal { model: model.id, experts: facts.experts(model, &absent), candidates, routing, settings },
+            goal: Goal { model: model.id, experts, candidates, copies, routing, settings },
             leaving: leaving.chain(unavailable.gone.iter().copied()).collect(),
             awaited: unavailable.waited_for,
             placement: facts.state.placement_of(model.id).cloned(),
@@ -182,6 +183,7 @@ impl Leader {
             homes: &homes,
             preference: settings.preference,
             replicas: settings.replicas,
+            copies: &goal.copies,
         };
         // While load has displaced replicas, the plan for the full budgets continues from its predecessor.
         let displaced = previous.as_ref().filter(|target| {

@@ -21,7 +21,7 @@ use crate::facts::devices::Resources;
 use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
 use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
-use crate::stages::{GAIN_MIN, Mode, Pressure, StagedPlan};
+use crate::stages::{GAIN_MIN, Mode, Pressure, SETTLED_GAIN, StagedPlan};
 
 /// After layers have moved, they stay this long unless a layout is [`LARGE_GAIN`] times as fast.
 const SETTLE_FOR: Duration = Duration::from_secs(600);
@@ -77,6 +77,8 @@ struct Target {
 pub(super) struct Staging {
     target: Option<Target>,
     pub rollout: Rollout,
+    /// The nodes that serve alone while there are no stages.
+    pub copies: BTreeSet<NodeId>,
     /// The deployed stages, and since when this leader has seen them.
     deployed: Option<(Stages, Instant)>,
     /// When measurements moved layers, within the last hour.
@@ -102,6 +104,7 @@ impl Staging {
         let Some((_, model)) = facts.served() else { return Step::Experts };
         let deployment = facts.state.deployment(model.id);
         if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
+            self.copies.clear();
             (self.target, self.was_forbidden) = (None, facts.state.settings.split == Split::Experts);
             return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
         }
@@ -144,7 +147,7 @@ impl Staging {
             if !goal.nodes().is_disjoint(&facts.down()) {
                 return Step::Wait;
             }
-            let mut input = facts.stage_input(model, &goal.resources, &loss, reports).levelled();
+            let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
             input.incumbents.extend(former.cloned());
             // Outside load moves layers where it binds, and its end moves them back. Any other change of it is no reason to.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
@@ -178,11 +181,14 @@ impl Staging {
             };
             let aim = match decision.map(|decision| decision.mode) {
                 Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
-                Ok(Mode::Whole) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
-                Ok(Mode::Whole) if deployment.is_staged() => {
-                    without_stages(facts, model, &goal, &absent, reports, can_wait)
+                Ok(Mode::Whole(_)) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
+                Ok(Mode::Whole(copies)) if deployment.is_staged() => {
+                    without_stages(facts, model, &goal, &absent, &copies, reports, can_wait)
                 }
-                Ok(Mode::Whole) => Aim::Experts,
+                Ok(Mode::Whole(copies)) => {
+                    self.copies = copies;
+                    Aim::Experts
+                }
                 // The expert planner says what is missing, and keeps a partial placement true.
                 Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
                 Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
@@ -208,7 +214,7 @@ impl Staging {
         match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
             age if age < hold => f64::INFINITY,
             age if age < SETTLE_FOR => LARGE_GAIN,
-            _ => GAIN_MIN,
+            _ => SETTLED_GAIN,
         }
     }
 }
@@ -219,6 +225,7 @@ fn without_stages(
     model: &ModelFacts,
     goal: &Goal,
     absent: &BTreeSet<NodeId>,
+    copies: &BTreeSet<NodeId>,
     reports: &BTreeMap<NodeId, HomeReport>,
     can_wait: bool,
 ) -> Aim {
@@ -237,6 +244,7 @@ fn without_stages(
         homes: &homes,
         preference: goal.settings.preference,
         replicas: goal.settings.replicas,
+        copies,
     };
     match input.plan() {
         Ok(full) => {

@@ -18,6 +18,8 @@ pub(super) struct Goal {
     pub model: ModelId,
     pub experts: ExpertSizes,
     pub candidates: Vec<Candidate>,
+    /// The nodes that serve alone.
+    pub copies: BTreeSet<NodeId>,
     /// Popularity blended with live counts.
     pub routing: Option<Vec<Vec<u32>>>,
     pub settings: Settings,
@@ -30,6 +32,7 @@ pub(super) struct Settings {
     pub preference: Preference,
     pub precisions: coel_store::Bounds,
     pub replicas: usize,
+    pub context_floor: u32,
     pub frozen: Option<BTreeMap<ExpertId, Precision>>,
 }
 
@@ -40,6 +43,7 @@ impl Settings {
             preference: state.precision().preference,
             precisions: state.precision().bounds,
             replicas: state.settings.replicas(),
+            context_floor: state.default_record().deployment.context_floor,
             frozen: state.precision().frozen.clone(),
         }
     }

@@ -78,10 +78,11 @@ fn can_replace_from_disk(facts: &PlanFacts) -> bool {
     let Some((registered, model)) = facts.served() else { return false };
     let (down, without_share, sizes) = (facts.down(), facts.without_share(), &model.sizes);
     let live = facts.state.members.iter().filter(|(node, _)| !down.contains(node));
+    let shrunk = facts.with_trunks_down_to(Precision::Q4);
     let offers = live.clone().map(|(node, _)| facts.offer(*node)).collect();
     let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: registered.source.is_some(), offers };
     let hosts = live.filter(|(node, member)| !member.leaving && !without_share.contains(node));
-    let hosts = hosts.map(|(node, _)| facts.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only));
+    let hosts = hosts.map(|(node, _)| shrunk.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only));
     let fraction_held = |offer: &Offer| {
         let lowest =
             sizes.expert_bounds(offer.accepts, facts.state.precision().bounds).unwrap_or(offer.accepts).lowest();

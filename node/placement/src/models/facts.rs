@@ -170,7 +170,8 @@ impl ResidencyFacts {
         let (precisions, hosts) = (precisions.unwrap_or(settings.bounds), self.hosts(Some(model), rooms));
         let complete = hosts.iter().filter(|(_, host)| host.is_complete).map(|(node, _)| *node).collect();
         let experts = frozen::restrict(sizes.experts().clone(), frozen, precisions);
-        let needs = Needs::new(sizes, experts, precisions, state.settings.split, hosts);
+        let floor = state.deployment(model).context_floor as usize;
+        let needs = Needs::new(sizes, experts, precisions, state.settings.split, floor, hosts);
         let shares = state.resident(model).map(|resident| {
             let share = |(&node, room): (&NodeId, &Room)| (node, resident.share(node).unwrap_or(room.memory_bytes));
             rooms.iter().map(share).filter(|(_, bytes)| *bytes > 0).collect::<Shares>()
@@ -205,7 +206,13 @@ fn placed(
         let all_bytes = held.iter().map(|(_, bytes)| bytes).sum();
         let stages = deployment.stages_of(node).map(|(_, stage)| {
             let bytes = held.iter().filter(|(expert, _)| stage.layers.contains(&expert.layer)).map(|(_, bytes)| bytes);
-            needs.share_for(node, &(stage.layers.start.into()..stage.layers.end.into()), stage.trunk, bytes.sum())
+            needs.share_for(
+                node,
+                &(stage.layers.start.into()..stage.layers.end.into()),
+                stage.trunk,
+                bytes.sum(),
+                level,
+            )
         });
         let bytes = match stages.max() {
             Some(bytes) => bytes,
@@ -215,7 +222,7 @@ fn placed(
             None if held.is_empty() => return None,
             None => {
                 let layers = if deployment.is_staged() { 0..0 } else { needs.all() };
-                needs.share_for(node, &layers, needs.trunk(node, level), all_bytes)
+                needs.share_for(node, &layers, needs.trunk(node, level), all_bytes, level)
             }
         };
         Some((node, bytes))

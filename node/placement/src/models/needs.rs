@@ -4,33 +4,31 @@
 //! that the model's own planner finds whatever speeds and latencies it measures. [`Needs::is_servable`] runs that planner.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use coel_store::{Bounds, NodeId, Precision, Preference, Split};
+use coel_store::{Bounds, NodeId, Precision, Split};
 
 use super::node_budget::NodeBudget;
 use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
 use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
-use crate::cost::device::DeviceSpeed;
-use crate::cost::speed::Speeds;
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::exchange_bytes;
 use crate::facts::devices::devices_of;
-use crate::stages::{GAIN_MIN, StageInput, nearest};
+use crate::stages::{StageInput, nearest};
 use crate::usage::popularity::Popularity;
 
 /// A step of the quality ladder that the stage planner climbs: an index into [`LADDER`].
 pub(super) type Level = usize;
-/// The lowest accepted precisions.
+/// The lowest accepted precisions, with the smallest KV cache. Every other level includes its reserved context.
 pub(super) const FLOOR: Level = 0;
 /// The highest.
 pub(super) const BEST: Level = LADDER.len() - 1;
 
 /// The precisions of trunk and experts at each level. A node takes the nearest that it accepts.
-const LADDER: [(Precision, Precision); 5] = {
+const LADDER: [(Precision, Precision); 6] = {
     use Precision::{Exact, Q4, Q8};
-    [(Q4, Q4), (Q8, Q4), (Q8, Q8), (Exact, Q8), (Exact, Exact)]
+    [(Q4, Q4), (Q4, Q4), (Q8, Q4), (Q8, Q8), (Exact, Q8), (Exact, Exact)]
 };
 
 /// Memory and disk of one node.
@@ -67,7 +65,8 @@ impl Host {
 /// The sizes of the model on one node. Arrays are in the order of [`Precision::ALL`], by the precision that is aimed at.
 struct OnNode {
     host: Host,
-    pool: PoolSizes,
+    /// By level.
+    pools: [PoolSizes; LADDER.len()],
     trunk: [Precision; 3],
     /// `None` if the node does not accept every expert.
     experts: Option<[LayerSums; 3]>,
@@ -106,9 +105,11 @@ impl<'a> Needs<'a> {
         experts: ExpertSizes,
         precisions: Bounds,
         split: Split,
+        context_floor: usize,
         hosts: impl IntoIterator<Item = (NodeId, Host)>,
     ) -> Self {
         let layers = LayerSizes::new(sizes);
+        let weights = LADDER.map(|(trunk, experts)| sizes.trunk_bytes(trunk) + sizes.experts_bytes(experts));
         let sized = |host: Host| {
             let limits = host.budget.limits(0);
             let (accepts, bounds) = (sizes.expert_bounds(limits.experts, precisions), sizes.trunk_bounds(&limits));
@@ -127,8 +128,12 @@ impl<'a> Needs<'a> {
                 }
             }
             let sums = [0, 1, 2].map(|aim| LayerSums::new(by_layer.iter().map(|layer| layer[aim])));
-            let pool = layers.pool(sizes.kv_tokens(limits.kv_tokens), limits.kv);
-            OnNode { host, pool, trunk, experts: is_accepted.then_some(sums), largest_bytes }
+            let pools = std::array::from_fn(|level| {
+                let reserves = host.budget.grows_kv && level > FLOOR;
+                let tokens = if reserves { sizes.context_beside(weights[level], limits.kv, context_floor) } else { 0 };
+                layers.pool(sizes.kv_tokens(limits.kv_tokens.max(tokens)), limits.kv)
+            });
+            OnNode { host, pools, trunk, experts: is_accepted.then_some(sums), largest_bytes }
         };
         let offload_fixed_bytes = sizes.offload_fixed_bytes(Precision::Exact);
         Self {
@@ -172,11 +177,19 @@ impl<'a> Needs<'a> {
         holds(room.memory_bytes).then(|| least(room.memory_bytes, holds))
     }
 
-    /// The smallest share with which a device of `node` holds `layers` with their `trunk`, and `expert_bytes`. The whole
-    /// budget if none does.
-    pub fn share_for(&self, node: NodeId, layers: &Range<usize>, trunk: Precision, expert_bytes: u64) -> u64 {
+    /// The smallest share with which a device of `node` holds `layers` with their `trunk`, `expert_bytes` and the context of
+    /// `level`. The whole budget if none does.
+    pub fn share_for(
+        &self,
+        node: NodeId,
+        layers: &Range<usize>,
+        trunk: Precision,
+        expert_bytes: u64,
+        level: Level,
+    ) -> u64 {
         let Some(sized) = self.nodes.get(&node).filter(|_| layers.end <= self.layers.count()) else { return 0 };
-        let fixed = if layers.is_empty() { self.layers.buffer_bytes } else { self.fixed_bytes(sized, layers, trunk) };
+        let fixed =
+            if layers.is_empty() { self.layers.buffer_bytes } else { self.fixed_bytes(sized, layers, trunk, level) };
         least(sized.host.budget.memory_bytes, |memory_bytes| {
             self.device(node, Room { memory_bytes, disk_bytes: None }).is_some_and(|device| {
                 fixed <= device.fixed_bytes_max && fixed + expert_bytes + self.largest_bytes <= device.memory_bytes
@@ -193,7 +206,7 @@ impl<'a> Needs<'a> {
     /// accepts its precisions.
     pub fn memory_bytes(&self, level: Level) -> Option<u64> {
         let on = |sized: &OnNode| {
-            let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LADDER[level].0 as usize]);
+            let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LADDER[level].0 as usize], level);
             Some(
                 fixed
                     .saturating_add(self.expert_bytes(sized, &self.all(), level)?)
@@ -231,35 +244,19 @@ impl<'a> Needs<'a> {
             let Host { budget, is_complete, .. } = sized.host;
             let room = Room { disk_bytes: sized.host.disk_bytes(*room), ..*room };
             let (limits, trunk) = (budget.limits(room.memory_bytes), sized.trunk[0]);
-            let is_whole = self.fixed_bytes(sized, &self.all(), trunk) <= device.fixed_bytes_max
+            let is_whole = self.fixed_bytes(sized, &self.all(), trunk, FLOOR) <= device.fixed_bytes_max
                 && (is_complete || room.disk_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes));
             let offer =
                 Offer { disk_bytes: room.disk_bytes, trunk: is_whole.then_some(trunk), ..sizes.offer(&limits, trunk) };
             let Device { memory_bytes, fixed_bytes_max, .. } = device;
             let devices =
                 vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }; budget.device_count()];
-            let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits) };
+            let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits), kv_tokens_min: None };
             Some(devices_of(sizes, node, (&offer, &stage_offer), is_complete, self.precisions))
         });
-        let devices: Vec<_> = each.flatten().collect();
-        let input = StageInput {
-            sizes,
-            experts: &self.experts,
-            loss: &ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()),
-            trunk_max: vec![Precision::Exact; self.layers.count()],
-            speeds: vec![DeviceSpeed::assumed(None); devices.len()],
-            devices,
-            links: Speeds::measured([], &BTreeMap::new()),
-            written: BTreeMap::new(),
-            sources: BTreeSet::new(),
-            split: self.split,
-            preference: Preference::Exact,
-            replicas: 1,
-            incumbents: Vec::new(),
-            gain_min: GAIN_MIN,
-            is_held: false,
-        };
-        input.is_servable()
+        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
+        let input = StageInput::new(sizes, &self.experts, &loss, each.flatten().collect());
+        StageInput { split: self.split, replicas: 1, ..input }.is_servable()
     }
 
     pub fn all(&self) -> Range<usize> {
@@ -280,9 +277,10 @@ impl<'a> Needs<'a> {
         let may_be_whole = self.split != Split::Layers
             || self.layers.count() < 2
             || nodes.iter().filter(|device| self.can_take_part(device)).count() < 2;
+        let may_pool = self.split == Split::Experts || (self.split == Split::Auto && [FLOOR, BEST].contains(&level));
         (may_be_whole && nodes.iter().any(|device| self.fits(device, &self.all(), level)))
             || (self.split != Split::Experts && self.holds_stages(nodes, level))
-            || (self.split != Split::Layers && self.holds_experts(nodes, level))
+            || (may_pool && self.holds_experts(nodes, level))
     }
 
     /// Each device of `node` as its survey would offer it; `None` if it would not start.
@@ -302,8 +300,9 @@ impl<'a> Needs<'a> {
         Some(Device { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
     }
 
-    fn fixed_bytes(&self, sized: &OnNode, layers: &Range<usize>, trunk: Precision) -> u64 {
-        (self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes).saturating_add(sized.pool.bytes(layers))
+    fn fixed_bytes(&self, sized: &OnNode, layers: &Range<usize>, trunk: Precision, level: Level) -> u64 {
+        (self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes)
+            .saturating_add(sized.pools[level].bytes(layers))
     }
 
     /// The experts of `layers`, and the room for exchanging one.
@@ -315,8 +314,8 @@ impl<'a> Needs<'a> {
     /// What trunk, KV cache and buffers of `layers` leave for experts.
     fn expert_room(&self, device: &Device<'_>, layers: &Range<usize>, level: Level) -> Option<u64> {
         let trunk = device.sized.trunk[LADDER[level].0 as usize];
-        let fixed =
-            Some(self.fixed_bytes(device.sized, layers, trunk)).filter(|bytes| *bytes <= device.fixed_bytes_max)?;
+        let fixed = Some(self.fixed_bytes(device.sized, layers, trunk, level))
+            .filter(|bytes| *bytes <= device.fixed_bytes_max)?;
         let on_disk = device.disk_bytes.checked_sub(self.layers.trunk_bytes(layers, trunk))?;
         Some(on_disk.min(device.memory_bytes - fixed))
     }

@@ -24,7 +24,9 @@ pub struct NodeBudget {
     pub disk_bytes: Option<u64>,
     /// The smallest KV cache that it gives a model.
     pub kv_tokens: u64,
-    /// How that is stored.
+    /// Whether plans may reserve a larger one.
+    pub grows_kv: bool,
+    /// How it is stored.
     pub kv: KvPrecision,
     /// The precisions at which it accepts experts.
     pub experts: Bounds,
@@ -37,7 +39,18 @@ impl NodeBudget {
     pub fn new(limits: &Limits, devices: usize) -> Self {
         let Limits { memory_bytes, vram_bytes, offload_bytes, disk_bytes, kv_tokens, kv, experts, trunk } = *limits;
         let (devices, kv_tokens) = (devices.min(Slot::DEVICES_MAX) as u8, kv_tokens as u64);
-        Self { memory_bytes, vram_bytes, offload_bytes, devices, disk_bytes, kv_tokens, kv, experts, trunk }
+        Self {
+            memory_bytes,
+            vram_bytes,
+            offload_bytes,
+            devices,
+            disk_bytes,
+            kv_tokens,
+            grows_kv: false,
+            kv,
+            experts,
+            trunk,
+        }
     }
 
     /// The limits of each device for a model with a share of `share_bytes`. GPU and host memory shrink in proportion.

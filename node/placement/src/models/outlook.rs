@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{ModelId, NodeId, Precision};
+use coel_store::{ModelId, NodeId, Split, Stage};
 
 use super::facts::ResidencyFacts;
 use super::shortage::Unloadable;
 use crate::budget::Limits;
+use crate::experts::loss::ExpectedLoss;
+use crate::facts::devices::sole_device;
+use crate::stages::{Device, StageInput};
 
 /// Why the members that are up cannot serve `model`, loaded or not: the machines or the bytes that are missing. `None` also
 /// while that is not known.
@@ -34,7 +37,7 @@ pub fn is_starved(facts: &ResidencyFacts, model: ModelId) -> bool {
     })
 }
 
-/// The KV pool that a request on this node would get if `model` were loaded alone, in the layout that it last had. `grows` says
+/// The KV pool of the largest route if `model` were loaded alone, in the layout that it last had. `grows` says
 /// of a member and its smallest pool whether that was left to the default.
 pub fn expected_kv_tokens(
     facts: &ResidencyFacts,
@@ -42,21 +45,38 @@ pub fn expected_kv_tokens(
     grows: impl Fn(NodeId, usize) -> bool,
 ) -> Option<usize> {
     let (sizes, placement) = (facts.sizes.get(&model)?, facts.state.placement_of(model));
-    let pool = |node: NodeId, layers, trunk: Option<Precision>| {
-        let limits = facts.nodes.get(&node)?.budget?.limits(u64::MAX);
-        let (limits, sizes) =
-            (Limits { memory_bytes: limits.fixed_budget().1, offload_bytes: None, ..limits }, sizes.of_range(layers));
+    let (deployment, count) = (facts.state.deployment(model), sizes.spec().layers().len());
+    let (bounds, loss) =
+        (facts.state.record(model).precision.bounds, ExpectedLoss::of_record(facts.state.record(model)));
+    let alone = |node: NodeId, limits: &Limits| {
+        let device = Device { grows_kv: true, ..sole_device(sizes, (node, limits), None, true, bounds) };
+        let input = StageInput::new(sizes, sizes.experts(), &loss, vec![device]);
+        StageInput { context_floor: deployment.context_floor as usize, ..input }.home_kv_tokens(0)
+    };
+    let rooms = facts.rooms();
+    let pool = |node: NodeId, stage: Option<&Stage>| {
+        let all = facts.nodes.get(&node).filter(|_| rooms.contains_key(&node))?.budget?.limits(u64::MAX);
+        let limits = Limits { memory_bytes: all.fixed_budget().1, offload_bytes: None, ..all };
+        let sizes = sizes.of_range(stage.map_or(0..count, |it| it.layers.start.into()..it.layers.end.into()));
         sizes.check_memory("", &limits).ok()?;
+        if !grows(node, limits.kv_tokens) {
+            return Some(sizes.kv_tokens(limits.kv_tokens));
+        }
+        let reserved = stage.map_or_else(|| alone(node, &all), |it| it.reserved_tokens as usize);
         let placed = placement.map(|placed| placed.of(node).map(|(it, at)| sizes.expert_bytes(it, at.precision)).sum());
         let experts = placed.unwrap_or_else(|| sizes.experts_bytes(limits.experts.highest()));
-        let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, None, facts.rooms().len()));
-        let grown = grows(node, limits.kv_tokens).then(|| sizes.grown_kv_tokens(&limits, trunk, experts));
-        Some(grown.unwrap_or_else(|| sizes.kv_tokens(limits.kv_tokens)))
+        let nodes = if facts.state.settings.split == Split::Experts { rooms.len() } else { 1 };
+        let whole = || sizes.trunk_precision(&Limits { kv_tokens: reserved, ..limits }, None, nodes);
+        Some(sizes.grown_kv_tokens(&limits, stage.map_or_else(whole, |it| it.trunk), experts).max(reserved))
     };
-    let stages = facts.state.deployment(model).stages.iter();
-    let stages = stages.filter(|(_, stage)| usize::from(stage.layers.end) <= sizes.spec().layers().len());
-    let staged =
-        stages.filter_map(|(slot, it)| pool(slot.node, it.layers.start.into()..it.layers.end.into(), Some(it.trunk)));
-    let whole = |node| pool(node, 0..sizes.spec().layers().len(), None);
-    staged.min().or_else(|| whole(facts.node)).or_else(|| facts.rooms().into_keys().filter_map(whole).min())
+    let mut stages: Vec<_> = deployment.stages.iter().filter(|(_, it)| usize::from(it.layers.end) <= count).collect();
+    stages.sort_by_key(|(_, stage)| stage.layers.start);
+    // The largest pool of the routes up to each layer.
+    let mut largest = vec![None; count + 1];
+    largest[0] = Some(usize::MAX);
+    for (slot, stage) in stages {
+        let [start, end] = [stage.layers.start, stage.layers.end].map(usize::from);
+        largest[end] = largest[end].max(largest[start].min(pool(slot.node, Some(stage))));
+    }
+    largest[count].or_else(|| rooms.keys().filter_map(|node| pool(*node, None)).max())
 }

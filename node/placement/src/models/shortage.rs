@@ -120,7 +120,7 @@ impl ResidencyFacts {
         let rooms = self.rooms();
         let mut hosts = self.hosts(None, &rooms);
         hosts.iter_mut().for_each(|(node, host)| host.is_complete = Some(*node) == source);
-        let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.state.settings.split, hosts);
+        let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.state.settings.split, 0, hosts);
         self.check_beside(name, &Tenant::new(needs), &[], &rooms)
     }
 

@@ -235,7 +235,7 @@ impl Mesh {
         for (&node, own) in &self.facts.nodes {
             let Some(limits) = self.limits(node, model) else { continue };
             let view = PlanFacts { node, ..unsurveyed.clone() };
-            let trunk = view.trunk_precision(&limits, &view.down()).filter(|trunk| {
+            let trunk = view.own_trunk(&limits, view.state.settings.split, &view.down()).filter(|trunk| {
                 let quota = limits.disk_bytes.filter(|_| !own.complete.contains(&model));
                 sizes.check_memory("", &limits).is_ok()
                     && quota.is_none_or(|bytes| sizes.check_disk("", bytes, *trunk).is_ok())
@@ -248,7 +248,10 @@ impl Mesh {
                 DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() };
                 own.budget.unwrap().device_count()
             ];
-            facts.stage_offers.insert(node, Arc::new(StageOffer { devices, trunk: sizes.trunk_bounds(&limits) }));
+            facts.stage_offers.insert(
+                node,
+                Arc::new(StageOffer { devices, trunk: sizes.trunk_bounds(&limits), kv_tokens_min: None }),
+            );
             facts.round_trips_us.insert(node, 100 + 900 * (node.0 as u32 % 3));
         }
         facts

@@ -120,6 +120,7 @@ mod tests {
                 accepts: Bounds::AUTO,
             };
             let input = PlannerInput {
+                copies: &Default::default(),
                 experts: &experts,
                 candidates: &[room],
                 current: &Current::new(),
@@ -153,6 +154,7 @@ mod tests {
         let room = |node| Candidate { node, expert_bytes_max: 320 << 20, page_bytes_max: 0, accepts: Bounds::AUTO };
         let faster = |round_trip_s| {
             let mut input = PlannerInput {
+                copies: &Default::default(),
                 experts: &experts,
                 candidates: &[a, b].map(room),
                 current: &Current::new(),

@@ -5,11 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_common::trace::RouteTrace;
-use coel_store::{Bounds, Layout, NodeId, Precision, Preference, Split};
+use coel_store::{Bounds, Layout, NodeId, Precision, Preference, Split, Stages};
 
 use super::pipeline::{PipelinePlan, describe};
+use super::quality::annotate;
 use super::{JudgedBy, Proposal, traffic_of};
-use crate::budget::{DeviceOffer, Limits, ModelSizes, Offer, StageOffer};
+use crate::budget::{Limits, ModelSizes, Offer};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::Load;
@@ -17,14 +18,26 @@ use crate::cost::speed::{Speeds, round_trip_s};
 use crate::cost::tradeoffs::Outlook;
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::REPLICAS_DEFAULT;
-use crate::facts::devices::devices_of;
+use crate::facts::devices::sole_device;
 use crate::facts::inputs::candidate;
 use crate::facts::trunks::{Choices, choose};
 use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
-use crate::stages::{GAIN_MIN, Mode, StageInput};
+use crate::stages::{Device, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
+
+/// Of a longer list of machines, only the last ones are taken to join one by one.
+const JOINS_MAX: usize = 8;
+
+/// How described machines are planned.
+#[derive(Debug, Clone, Default)]
+pub struct MachineSettings {
+    pub split: Split,
+    pub context_floor: usize,
+    /// For each machine, whether a plan may reserve a larger KV pool than its limits give.
+    pub grows_kv: Vec<bool>,
+}
 
 /// A machine as somebody describes it.
 #[derive(Debug, Clone)]
@@ -54,9 +67,7 @@ impl Proposal {
         trace: Option<&RouteTrace>,
         answers: f64,
     ) -> Result<Self, String> {
-        let judged_by = if trace.is_some() { JudgedBy::Trace } else { JudgedBy::Chance };
-        let name = |node: NodeId| machines[node.0 as usize - 1].name.clone();
-        with_input(model, sizes, machines, trace, answers, |input| Self::from_input(input, name, |_| judged_by))
+        whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers)
     }
 
     /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a machine that is
@@ -72,54 +83,83 @@ impl Proposal {
         answers: f64,
         split: Split,
     ) -> Result<(Self, PipelinePlan), String> {
-        let whole = |machines: &[Machine]| {
-            Self::for_machines(model, sizes, machines, trace, answers).map(|whole| (whole, PipelinePlan::whole(split)))
-        };
-        if split == Split::Experts {
-            return whole(machines);
-        }
-        trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
-        let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-        let loss = ExpectedLoss::new(popularity, Vec::new());
-        let nodes: BTreeMap<NodeId, &Machine> = (1..).map(NodeId).zip(machines).collect();
-        let has_trunk =
-            |machine: &Machine| machine.check(model, sizes, sizes.trunk_bounds(&machine.limits).lowest()).is_ok();
-        let homes: Vec<Machine> = machines.iter().filter(|machine| has_trunk(machine)).cloned().collect();
-        let mut trunks = trunks(sizes, &loss, &homes).into_iter();
-        let devices = nodes.iter().flat_map(|(&node, machine)| {
-            let (limits, trunk) = (&machine.limits, has_trunk(machine).then(|| trunks.next()).flatten());
-            let offer = Offer { trunk, ..sizes.offer(limits, trunk.unwrap_or(Precision::Exact)) };
-            let device = DeviceOffer {
-                memory_bytes: offer.memory_bytes,
-                fixed_bytes_max: limits.fixed_budget().1,
-                ..DeviceOffer::default()
-            };
-            let stage_offer = StageOffer { devices: vec![device], trunk: sizes.trunk_bounds(limits) };
-            devices_of(sizes, node, (&offer, &stage_offer), false, Bounds::AUTO)
-        });
-        let input = StageInput {
-            sizes,
-            experts: sizes.experts(),
-            loss: &loss,
-            trunk_max: vec![Precision::Exact; sizes.spec().layers().len()],
-            devices: devices.collect(),
-            speeds: machines.iter().map(|machine| DeviceSpeed::assumed(machine.bytes_s)).collect(),
-            links: speeds(&nodes),
-            written: BTreeMap::new(),
-            sources: BTreeSet::new(),
-            split,
-            preference: Preference::Exact,
-            replicas: REPLICAS_DEFAULT,
-            incumbents: Vec::new(),
-            gain_min: GAIN_MIN,
-            is_held: false,
-        };
-        match input.clone().levelled().decide().map(|decision| decision.mode) {
-            Ok(Mode::Staged(plan)) => Ok(describe(&input, &plan, &Layout::default(), |node| nodes[&node].name.clone())),
-            Err(no_chain) if homes.is_empty() => Err(no_chain.to_string() + &sizes.quantized_remedy()),
-            _ => whole(&homes),
-        }
+        plan_machines(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
     }
+}
+
+/// Plans for machines that join in the order of the list, so that none of them makes the plan of the earlier ones worse.
+///
+/// # Errors
+/// As for [`Proposal::for_machines_with_stages`].
+pub fn plan_machines(
+    model: &str,
+    sizes: &ModelSizes,
+    machines: &[Machine],
+    trace: Option<&RouteTrace>,
+    answers: f64,
+    settings: &MachineSettings,
+) -> Result<(Proposal, PipelinePlan), String> {
+    trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
+    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
+    let (loss, nodes, split) = (ExpectedLoss::new(popularity, Vec::new()), numbered(machines), settings.split);
+    let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
+        let trunk = Some(sizes.trunk_bounds(&machine.limits).lowest());
+        let trunk = trunk.filter(|trunk| machine.check(model, sizes, *trunk).is_ok());
+        let device = sole_device(sizes, (node, &machine.limits), trunk, false, Bounds::AUTO);
+        Device { grows_kv: settings.grows_kv.get(index) == Some(&true), ..device }
+    });
+    let mut input = StageInput {
+        speeds: machines.iter().map(|machine| DeviceSpeed::assumed(machine.bytes_s)).collect(),
+        links: speeds(&nodes),
+        sources: nodes.keys().copied().collect(),
+        split,
+        context_floor: settings.context_floor,
+        gain_min: 1.0,
+        ..StageInput::new(sizes, sizes.experts(), &loss, devices.collect())
+    };
+    for &next in nodes.keys().skip(machines.len().saturating_sub(JOINS_MAX)) {
+        (input.incumbents, input.complete) = match input.only(|node| node < next).decide().map(|it| it.mode) {
+            Ok(Mode::Staged(plan)) => (vec![plan.stages], BTreeSet::new()),
+            Ok(Mode::Whole(copies)) => (vec![Stages::new()], copies),
+            Err(_) => Default::default(),
+        };
+    }
+    let without_stages = |copies: &BTreeSet<NodeId>| {
+        let mut homes = nodes.clone();
+        (0..).zip(homes.values_mut()).for_each(|(index, home)| home.limits.kv_tokens = input.home_kv_tokens(index));
+        homes.retain(|node, _| split == Split::Experts || input.devices[node.0 as usize - 1].whole_trunk.is_some());
+        let trunks = trunks(sizes, &loss, &homes, copies);
+        let pipeline = PipelinePlan { trunks, ..PipelinePlan::whole(split) };
+        whole(model, sizes, &homes, copies, trace, answers).map(|whole| (whole, pipeline))
+    };
+    let decision = match input.decide() {
+        Ok(decision) => decision,
+        Err(_) if input.devices.iter().any(|it| it.whole_trunk.is_some()) => return without_stages(&BTreeSet::new()),
+        Err(no_chain) => return Err(no_chain.to_string() + &sizes.quantized_remedy()),
+    };
+    let name = |node| nodes[&node].name.clone();
+    let described = match &decision.mode {
+        Mode::Staged(plan) => describe(&input, plan, &Layout::default(), name),
+        Mode::Whole(copies) => without_stages(copies)?,
+    };
+    Ok(annotate(described, &input, &decision, name))
+}
+
+fn numbered(machines: &[Machine]) -> BTreeMap<NodeId, Machine> {
+    (1..).map(NodeId).zip(machines.iter().cloned()).collect()
+}
+
+fn whole(
+    model: &str,
+    sizes: &ModelSizes,
+    nodes: &BTreeMap<NodeId, Machine>,
+    copies: &BTreeSet<NodeId>,
+    trace: Option<&RouteTrace>,
+    answers: f64,
+) -> Result<Proposal, String> {
+    let judged_by = if trace.is_some() { JudgedBy::Trace } else { JudgedBy::Chance };
+    let name = |node: NodeId| nodes[&node].name.clone();
+    with_input(model, sizes, nodes, copies, trace, answers, |input| Proposal::from_input(input, name, |_| judged_by))
 }
 
 impl Outlook {
@@ -128,25 +168,25 @@ impl Outlook {
     /// # Errors
     /// As [`Proposal::for_machines`].
     pub fn for_machines(model: &str, sizes: &ModelSizes, machines: &[Machine]) -> Result<Self, String> {
-        with_input(model, sizes, machines, None, 1.0, |input| input.outlook())
+        with_input(model, sizes, &numbered(machines), &BTreeSet::new(), None, 1.0, |input| input.outlook())
     }
 }
 
-/// Plans from what there would be with these machines; they are numbered from 1.
+/// Plans from what there would be with these machines, of which the `copies` serve alone.
 fn with_input<T>(
     model: &str,
     sizes: &ModelSizes,
-    machines: &[Machine],
+    nodes: &BTreeMap<NodeId, Machine>,
+    copies: &BTreeSet<NodeId>,
     trace: Option<&RouteTrace>,
     answers: f64,
     plan: impl FnOnce(&PlannerInput<'_>) -> T,
 ) -> Result<T, String> {
     let traffic = trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
-    let nodes: BTreeMap<NodeId, &Machine> = (1..).map(NodeId).zip(machines).collect();
     let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
     let loss = ExpectedLoss::new(popularity.clone(), Vec::new());
-    let trunks = trunks(sizes, &loss, machines);
-    let too_small = machines.iter().zip(&trunks).filter_map(|(machine, trunk)| {
+    let trunks = trunks(sizes, &loss, nodes, copies);
+    let too_small = nodes.values().zip(&trunks).filter_map(|(machine, trunk)| {
         let error = machine.check(model, sizes, *trunk).err()?;
         Some(format!("{}: {}", machine.name, sizes.explain(&error)))
     });
@@ -166,7 +206,7 @@ fn with_input<T>(
         load: Load { trunk_bytes: homes.clone(), ..Load::default() }
             .with_answers(answers, &nodes.keys().copied().collect::<Vec<_>>()),
         popularity,
-        speeds: speeds(&nodes).of_model(sizes),
+        speeds: speeds(nodes).of_model(sizes),
     };
     Ok(plan(&PlannerInput {
         experts: sizes.experts(),
@@ -177,14 +217,21 @@ fn with_input<T>(
         homes: &homes,
         preference: Preference::Exact,
         replicas: REPLICAS_DEFAULT,
+        copies,
     }))
 }
 
 /// The precision at which each machine would hold the whole trunk.
-fn trunks(sizes: &ModelSizes, loss: &ExpectedLoss, machines: &[Machine]) -> Vec<Precision> {
-    let choices =
-        |Machine { limits, .. }: &Machine| Choices::new(sizes, limits, limits.disk_bytes, machines.len(), Bounds::AUTO);
-    choose(sizes, loss, &machines.iter().map(choices).collect::<Vec<_>>())
+fn trunks(
+    sizes: &ModelSizes,
+    loss: &ExpectedLoss,
+    nodes: &BTreeMap<NodeId, Machine>,
+    copies: &BTreeSet<NodeId>,
+) -> Vec<Precision> {
+    let choices = |limits: &Limits, count| Choices::new(sizes, limits, limits.disk_bytes, count, Bounds::AUTO);
+    let pooled = choose(sizes, loss, &Vec::from_iter(nodes.values().map(|it| choices(&it.limits, nodes.len()))));
+    let alone = |node| copies.contains(node).then(|| choose(sizes, loss, &[choices(&nodes[node].limits, 1)])[0]);
+    nodes.keys().zip(pooled).map(|(node, pooled)| alone(node).unwrap_or(pooled)).collect()
 }
 
 impl Machine {
@@ -195,7 +242,7 @@ impl Machine {
 }
 
 /// Between two machines, the one that is farther away counts, and the slower link.
-fn speeds(nodes: &BTreeMap<NodeId, &Machine>) -> Speeds {
+fn speeds(nodes: &BTreeMap<NodeId, Machine>) -> Speeds {
     let bytes_s = nodes.iter().filter_map(|(&node, machine)| Some((node, machine.bytes_s?)));
     let (mut round_trips_s, mut link_bytes_s) = (BTreeMap::new(), BTreeMap::new());
     for (&a, one) in nodes {

@@ -25,6 +25,14 @@ pub struct PipelinePlan {
     pub stages: Vec<StagePlan>,
     /// One for each node that takes requests.
     pub routes: Vec<RoutePlan>,
+    /// For described machines without stages, the precision of the trunk on each of [`Proposal::homes`].
+    pub trunks: Vec<Precision>,
+    /// The context that the plan reserves. KV caches may grow beyond it into free memory.
+    pub context_tokens: Option<usize>,
+    /// What would raise it; `None` at the model's limit.
+    pub context_advice: Option<String>,
+    /// The decode speed that the plan gives up for precision or context, if that is more than 5 %.
+    pub tradeoff: Option<String>,
 }
 
 /// A range of layers on one device.
@@ -159,14 +167,14 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
         };
         let new = stage.layers.clone().filter(|layer| !has(layer)).count();
         fetched += sizes.trunk_bytes(stage.trunk) * new as u64 / stage.layers.len() as u64;
-        fixed += sizes.fixed_bytes_with(device.kv_tokens, device.kv, stage.trunk);
+        fixed += sizes.fixed_bytes_with(device.kv_tokens.max(stage.reserved_tokens as usize), device.kv, stage.trunk);
     }
     (fetched, fixed)
 }
 
 /// What more memory on the smallest node, another node like the median one, and Q4 experts would bring. They are estimates,
 /// so each is given as a change of the `planned` outlook.
-fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alternative> {
+pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alternative> {
     let mut by_size: Vec<usize> = (0..input.devices.len()).collect();
     by_size.sort_by_key(|&index| input.devices[index].memory_bytes);
     let (Some(&smallest), false) = (by_size.first(), input.experts.is_empty()) else { return Vec::new() };

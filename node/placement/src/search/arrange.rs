@@ -26,6 +26,8 @@ use crate::usage::written::weights;
 
 /// Share of its time that some home must gain.
 pub(super) const GAIN_MIN: f64 = 0.05;
+/// How many times as fast the mesh must become if the gain rests on small differences between measurements.
+const SPEED_GAIN: f64 = 1.2;
 /// Steps in which a plan must be reached. Each frees room for the next.
 const STEPS_MAX: usize = 16;
 /// Most that slower homes may lose when a complete placement is replaced, as a share of what faster homes gain. Passing layers
@@ -181,7 +183,7 @@ impl<'a> Board<'a> {
         let mut one = Held { experts: 1.0, ..Held::default() };
         one.bytes[precision as usize] = board.mean_bytes();
         let held = board.nodes.iter().map(|&node| (node, one)).collect();
-        board.speeds = evidence.speeds.of_held(&held).levelled();
+        board.speeds = evidence.speeds.of_held(&held);
         board
     }
 
@@ -243,7 +245,13 @@ impl<'a> Board<'a> {
             let lost_s: Vec<f64> = stay_s.iter().zip(&moved_s).map(|(stay, moved)| (moved - stay).max(0.0)).collect();
             let lost_s = self.total_s(&lost_s);
             let is_trade = stay_fetch_s == 0.0 && lost_s > LOSS_MAX * (stay_total_s - total_s + lost_s);
-            (gains && total_s < stay_total_s && is_repaid && !is_trade).then_some((total_s, moved))
+            let is_noise = || {
+                let [stay_s, moved_s] = [stay, &moved].map(|kept| self.token_s_at(&self.speeds.levelled(), kept));
+                let gains = stay_s.iter().zip(&moved_s).any(|(stay, moved)| *moved < stay * (1.0 - GAIN_MIN));
+                let is_sure = gains && self.total_s(&moved_s) < self.total_s(&stay_s);
+                stay_fetch_s == 0.0 && total_s * SPEED_GAIN > stay_total_s && !is_sure
+            };
+            (gains && total_s < stay_total_s && is_repaid && !is_trade && !is_noise()).then_some((total_s, moved))
         });
         let mut worthwhile: Vec<_> = worthwhile.collect();
         worthwhile.sort_by(|(a, _), (b, _)| a.total_cmp(b));
@@ -375,9 +383,13 @@ impl<'a> Board<'a> {
 
     /// Seconds of a token at each home.
     fn token_s(&self, kept: &Kept) -> Vec<f64> {
+        self.token_s_at(&self.speeds, kept)
+    }
+
+    fn token_s_at(&self, speeds: &Speeds, kept: &Kept) -> Vec<f64> {
         let routes: Vec<_> = self.routes.iter().map(Vec::as_slice).collect();
         let chosen = self.evidence.assumed.experts_per_token();
-        let (speeds, nodes, bytes) = (&self.speeds, &self.nodes, self.mean_bytes());
+        let (nodes, bytes) = (&self.nodes, self.mean_bytes());
         let decoding = Decoding { speeds, nodes, kept, routes: &routes, chosen, bytes };
         token_s(&decoding, &self.evidence.load, |_| ())
     }

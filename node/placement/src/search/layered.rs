@@ -10,7 +10,6 @@ use coel_store::{ExpertId, NodeId, Precision, Replica};
 
 use super::arrange::{GAIN_MIN, is_reachable};
 use super::outlook::PlannerInput;
-use crate::cost::evidence::Evidence;
 use crate::cost::tradeoffs::{HORIZON_S, REPAID};
 use crate::experts::planner::{exchange_bytes, plan_in_place};
 use crate::plan::{Candidate, Current, Plan};
@@ -34,11 +33,9 @@ impl PlannerInput<'_> {
         if self.loss.saves(&spread, &layered, LOSS_MAX) {
             return spread;
         }
-        let evidence = Evidence { speeds: self.evidence.speeds.levelled(), ..self.evidence.clone() };
-        let input = PlannerInput { evidence: &evidence, ..*self };
         let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
-        let saved = 1.0 - input.outlook_of(&spread).tokens_s / input.outlook_of(&layered).tokens_s;
-        let is_repaid = HORIZON_S * saved > REPAID * (input.fetch_s(&layered, &nodes) - input.fetch_s(&spread, &nodes));
+        let saved = 1.0 - self.outlook_of(&spread).tokens_s / self.outlook_of(&layered).tokens_s;
+        let is_repaid = HORIZON_S * saved > REPAID * (self.fetch_s(&layered, &nodes) - self.fetch_s(&spread, &nodes));
         // Where nothing has to move for it, a tie goes to the plan with fewer calls.
         let is_free = self.current.values().all(BTreeMap::is_empty) || layered.replicas == self.placed();
         let is_worth_it = if is_free && whole_layers(&layered) > whole_layers(&spread) {

@@ -3,7 +3,7 @@
 //! Owns [`PlannerInput`], all that a plan is made from. Proposals, alternatives and
 //! meshes that do not exist yet are planned and judged here alike.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{Assignment, Bounds, NodeId, Precision, Preference};
 
@@ -32,6 +32,8 @@ pub(crate) struct PlannerInput<'a> {
     pub preference: Preference,
     /// The mesh's replication setting. 1 is exact; a higher number is a minimum where memory allows.
     pub replicas: usize,
+    /// The nodes that serve alone, and so hold every expert.
+    pub copies: &'a BTreeSet<NodeId>,
 }
 
 impl PlannerInput<'_> {
@@ -65,10 +67,28 @@ impl PlannerInput<'_> {
     }
 
     fn plan_for(&self, candidates: &[Candidate]) -> Result<Plan, Box<Shortfall>> {
+        if let Some(plan) = self.with_copies(candidates) {
+            return Ok(plan);
+        }
         let covered = plan_replicated(self.experts, candidates, self.current, self.loss, self.replicas)?;
         let arranged =
             arrange_replicated(covered, self.experts, candidates, self.current, self.evidence, self.replicas);
         Ok(self.without_slow(self.with_whole_layers(arranged, candidates), candidates))
+    }
+
+    /// Each copy as its node would hold it alone, and spare replicas on the others. `None` without a copy that fits.
+    fn with_copies(&self, candidates: &[Candidate]) -> Option<Plan> {
+        let (mut plan, mut others) = (Plan::default(), Vec::new());
+        for host in candidates {
+            let alone = || plan_replicated(self.experts, std::slice::from_ref(host), self.current, self.loss, 1).ok();
+            let Some(own) = self.copies.contains(&host.node).then(alone).flatten() else {
+                others.push(host);
+                continue;
+            };
+            own.replicas.into_iter().for_each(|(expert, held)| plan.replicas.entry(expert).or_default().extend(held));
+            plan.paged_bytes.extend(own.paged_bytes);
+        }
+        (others.len() < candidates.len()).then(|| self.with_spares(plan, others.into_iter()))
     }
 
     /// The plan, or one with fewer bits that is clearly faster. What is placed counts as faster than it is, so that little changes do not move

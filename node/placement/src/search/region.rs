@@ -11,7 +11,6 @@ use coel_store::{NodeId, Preference};
 
 use super::arrange::is_reachable;
 use super::outlook::PlannerInput;
-use crate::cost::evidence::Evidence;
 use crate::cost::tradeoffs::{HORIZON_S, REPAID, WORTH, WORTH_BITS};
 use crate::experts::planner::{exchange_bytes, plan_replicated};
 use crate::plan::{Candidate, Plan, fetch_bytes};
@@ -41,10 +40,8 @@ impl PlannerInput<'_> {
         if !all.paged_bytes.is_empty() || all.uniform_precision().is_some_and(|precision| Some(precision) == highest) {
             return all;
         }
-        let evidence = Evidence { speeds: self.evidence.speeds.levelled(), ..self.evidence.clone() };
-        let input = PlannerInput { evidence: &evidence, ..*self };
         let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
-        let (speeds, bytes) = (input.speeds_with(&all.replicas), self.bytes_of_one(&all));
+        let (speeds, bytes) = (self.speeds_with(&all.replicas), self.bytes_of_one(&all));
         let answers_s: Vec<f64> = nodes.iter().map(|&node| speeds.answer_s(node, &nodes, bytes)).collect();
         let keeps = exchange_bytes(self.experts);
         let least: u64 = self.experts.values().filter_map(|sizes| sizes.bytes(sizes.sensible().next()?)).sum();
@@ -76,13 +73,13 @@ impl PlannerInput<'_> {
             };
             let needed = if self.are_out(&slow) { (needed * STAYS_OUT).max(1.0) } else { needed };
             let hosts: Vec<NodeId> = nodes.iter().copied().filter(|node| !slow.contains(node)).collect();
-            Some((input.outlook_of(&plan).tokens_s, needed, hosts, plan))
+            Some((self.outlook_of(&plan).tokens_s, needed, hosts, plan))
         });
-        let now = input.outlook_of(&all).tokens_s;
+        let now = self.outlook_of(&all).tokens_s;
         let better = regions.filter(|(tokens_s, needed, hosts, plan)| {
             let saved_s = HORIZON_S * (1.0 - now / tokens_s);
             *tokens_s > needed * now
-                && saved_s > REPAID * (input.fetch_s(plan, hosts) - input.fetch_s(&all, hosts))
+                && saved_s > REPAID * (self.fetch_s(plan, hosts) - self.fetch_s(&all, hosts))
                 && is_reachable(plan, self.current, candidates, self.experts)
         });
         better.max_by(|(a, ..), (b, ..)| a.total_cmp(b)).map_or(all, |(.., plan)| plan)
@@ -98,7 +95,7 @@ impl PlannerInput<'_> {
 
     /// The plan with the replicas that it lacks on the `spare` nodes: what they have already, then the most popular. They are as exact
     /// as the first, since a node computes itself what it has.
-    fn with_spares<'c>(&self, mut plan: Plan, spare: impl Iterator<Item = &'c Candidate>) -> Plan {
+    pub(super) fn with_spares<'c>(&self, mut plan: Plan, spare: impl Iterator<Item = &'c Candidate>) -> Plan {
         let keeps = exchange_bytes(self.experts);
         let mut room: Vec<(&Candidate, u64)> =
             spare.map(|host| (host, host.expert_bytes_max.saturating_sub(keeps))).collect();
@@ -143,6 +140,7 @@ mod tests {
     use coel_store::{Assignment, Bounds, ExpertId, Precision, Replica};
 
     use super::*;
+    use crate::Evidence;
     use crate::budget::{ExpertSizes, SizeByPrecision};
     use crate::{Current, ExpectedLoss, Load, Popularity, Speeds, Traffic};
 
@@ -179,6 +177,7 @@ mod tests {
             accepts: Bounds::AUTO,
         });
         let input = PlannerInput {
+            copies: &Default::default(),
             experts: &experts,
             candidates: &candidates.collect::<Vec<_>>(),
             current,

@@ -1,7 +1,6 @@
 //! Which ranges of layers fit a device, and at which quality.
 //!
-//! Quality is a ladder that follows the loss saved per byte: the trunk goes from Q4 to Q8, then the experts do, then the trunk
-//! becomes exact, then the experts do. A device takes the nearest precisions that it accepts.
+//! A device takes the precisions nearest to a [`Level`] that it accepts.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,7 +30,7 @@ pub(super) enum Overflow {
     Disk,
 }
 
-/// A step of the quality ladder.
+/// The precisions that a chain aims at, and the devices that it may use.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Level {
     pub trunk: Precision,
@@ -39,25 +38,16 @@ pub(super) struct Level {
     pub overflow: Overflow,
     /// Only devices that accept the best precisions of the mesh take part.
     pub is_strict: bool,
+    /// Devices whose KV pool is shorter take no part.
+    pub tokens_min: usize,
 }
 
 impl Level {
-    pub const BEST: Self = Self { is_strict: true, ..Self::new(Precision::Exact, FILL_MAX) };
+    pub const BEST: Self = Self::new(Precision::Exact, FILL_MAX);
     pub const LOWEST: Self = Self::new(Precision::Q4, 0.0);
 
     pub const fn new(trunk: Precision, fill: f64) -> Self {
-        Self { trunk, fill, overflow: Overflow::Nowhere, is_strict: false }
-    }
-
-    pub const fn spilling(self, overflow: Overflow) -> Self {
-        Self { overflow, ..self }
-    }
-
-    /// The levels that keep all experts in the memory of their stage, the best first.
-    pub fn ladder() -> impl Iterator<Item = Self> {
-        let exact = (4..=8).rev().map(|quarters| Self::new(Precision::Exact, f64::from(quarters) / 4.0));
-        let q8 = (0..=8).rev().map(|eighths| Self::new(Precision::Q8, f64::from(eighths) / 8.0));
-        [Self::BEST].into_iter().chain(exact).chain(q8).chain([Self::LOWEST])
+        Self { trunk, fill, overflow: Overflow::Nowhere, is_strict: false, tokens_min: 0 }
     }
 }
 
@@ -101,6 +91,7 @@ impl Mix {
 }
 
 /// The experts as a device with given bounds holds them at each whole `fill`: `[fill][precision]`.
+#[derive(Clone)]
 struct ExpertSums {
     bytes: [[LayerSums; 3]; 3],
     count: [[LayerSums; 3]; 3],
@@ -138,6 +129,7 @@ pub(crate) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: P
 }
 
 /// A [`StageInput`] with its totals per layer.
+#[derive(Clone)]
 pub(super) struct Planner<'a> {
     pub input: &'a StageInput<'a>,
     pub layers: LayerSizes,
@@ -146,10 +138,11 @@ pub(super) struct Planner<'a> {
     pub decode_attention: LayerSums,
     /// The first device of each node, with the share of requests that arrive there.
     pub entries: Vec<(usize, f64)>,
-    /// The expert precisions of each device, within the ceiling that this planner was made for.
+    /// The expert precisions of each device.
     pub accepts: Vec<Option<Bounds>>,
     pub exchange_bytes: u64,
-    pools: Vec<PoolSizes>,
+    /// The KV pool of each device, in tokens and in bytes.
+    pools: Vec<(usize, PoolSizes)>,
     /// The trunk precisions that each device accepts and the model has, ascending.
     trunks: Vec<Vec<Precision>>,
     /// Layers whose trunk cannot be obtained at each precision.
@@ -162,12 +155,11 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Plans experts at no more than `ceiling`, on devices that accept that.
-    pub fn new(input: &'a StageInput<'a>, ceiling: Precision) -> Self {
+    /// Every device has its smallest KV pool.
+    pub fn new(input: &'a StageInput<'a>) -> Self {
         let (sizes, devices) = (input.sizes, &input.devices);
         let layers = LayerSizes::new(sizes);
-        let capped = |own: Bounds| Bounds::new(own.lowest(), own.highest().min(ceiling)).unwrap_or(own);
-        let accepts: Vec<_> = devices.iter().map(|device| device.accepts.map(capped)).collect();
+        let accepts: Vec<_> = devices.iter().map(|device| device.accepts).collect();
         let mut distinct = Vec::new();
         let index_of = |bounds: &Option<Bounds>| {
             distinct.iter().position(|known| known == bounds).unwrap_or_else(|| {
@@ -191,7 +183,7 @@ impl<'a> Planner<'a> {
             entries: first.into_values().zip(shares).collect(),
             accepts,
             exchange_bytes: exchange_bytes(input.experts),
-            pools: devices.iter().map(|device| layers.pool(sizes.kv_tokens(device.kv_tokens), device.kv)).collect(),
+            pools: devices.iter().map(|device| pool(input, &layers, device, 0)).collect(),
             trunks: devices.iter().map(trunks).collect(),
             unobtainable: Precision::ALL
                 .map(|trunk| LayerSums::new(input.trunk_max.iter().map(|max| u64::from(*max < trunk)))),
@@ -212,6 +204,23 @@ impl<'a> Planner<'a> {
         };
         planner.least_loss = (0..devices.len()).map(least_loss).collect();
         planner
+    }
+
+    /// Gives a device a KV pool of at least `tokens`, unless its size is set.
+    pub fn reserve(&mut self, device: usize, tokens: usize) {
+        self.pools[device] = pool(self.input, &self.layers, &self.input.devices[device], tokens);
+    }
+
+    /// The same planner with that on every device.
+    pub fn reserving(&self, tokens: usize) -> Self {
+        let mut planner = self.clone();
+        self.devices().for_each(|device| planner.reserve(device, tokens));
+        planner
+    }
+
+    /// The context that a device's KV pool allows.
+    pub fn context(&self, device: usize) -> usize {
+        self.pools[device].0.min(self.input.sizes.context_limit())
     }
 
     /// All layers.
@@ -242,7 +251,7 @@ impl<'a> Planner<'a> {
 
     /// Whether a device takes part at this level.
     pub fn admits(&self, device: usize, level: Level) -> bool {
-        !level.is_strict || self.is_best(self.least_loss[device])
+        (!level.is_strict || self.is_best(self.least_loss[device])) && self.context(device) >= level.tokens_min
     }
 
     /// Whether a device accepts every expert of these layers at some precision.
@@ -260,7 +269,7 @@ impl<'a> Planner<'a> {
     /// Bytes of a stage's trunk, KV pool and buffers.
     pub fn fixed_bytes(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> u64 {
         let weights = self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes;
-        weights.saturating_add(self.pools[device].bytes(layers))
+        weights.saturating_add(self.pools[device].1.bytes(layers))
     }
 
     /// What a stage leaves for experts; `None` if it does not fit even without them.
@@ -320,25 +329,6 @@ impl<'a> Planner<'a> {
         fits.then_some(Fitted { device, layers, trunk, fill: level.fill, excess })
     }
 
-    /// The stage at the best quality at which its memory holds all its experts.
-    pub fn settle(&self, device: usize, layers: Range<usize>) -> Option<Fitted> {
-        let levels =
-            [Level::new(Precision::Exact, FILL_MAX), Level::new(Precision::Exact, 1.0), Level::new(Precision::Q8, 0.0)];
-        let mut fitting =
-            levels.into_iter().chain([Level::LOWEST]).filter_map(|level| self.fit(device, layers.clone(), level));
-        let mut stage = fitting.next()?;
-        let usable = self.room(device, &layers, stage.trunk)?.memory_bytes.saturating_sub(self.exchange_bytes) as f64;
-        while stage.fill < FILL_MAX {
-            let [low, high] = [0.0, 1.0].map(|more| self.mix(device, &layers, stage.fill + more).total_bytes());
-            if usable < high {
-                stage.fill += ((usable - low) / (high - low)).max(0.0);
-                break;
-            }
-            stage.fill += 1.0;
-        }
-        Some(stage)
-    }
-
     /// The end of the longest range from `start` that fits a device; `start` if none does.
     pub fn reach(&self, device: usize, start: usize, level: Level) -> usize {
         let (mut fitting, mut too_long) = (start, self.layers.count());
@@ -378,6 +368,11 @@ impl<'a> Planner<'a> {
         };
         TRUNK_SENSITIVITY * relative_loss(trunk) * read(layers) / active
     }
+}
+
+fn pool(input: &StageInput<'_>, layers: &LayerSizes, device: &Device, reserved: usize) -> (usize, PoolSizes) {
+    let tokens = input.sizes.kv_tokens(device.kv_tokens.max(if device.grows_kv { reserved } else { 0 }));
+    (tokens, layers.pool(tokens, device.kv))
 }
 
 fn relative_loss(precision: Precision) -> f64 {

@@ -18,6 +18,8 @@ const PREFIXES_KEPT: usize = 4;
 pub(super) struct Search<'a> {
     planner: &'a Planner<'a>,
     level: Level,
+    /// The seconds that it minimizes.
+    pub objective: fn(&Timing) -> f64,
     /// The end of the longest range that fits, `[device][start]`.
     reach: Vec<Vec<usize>>,
     /// The most layers that each device holds.
@@ -32,7 +34,7 @@ impl<'a> Search<'a> {
         };
         let reach: Vec<Vec<usize>> = planner.devices().map(reach).collect();
         let longest = |ends: &Vec<usize>| ends.iter().enumerate().map(|(start, end)| end - start).max().unwrap_or(0);
-        Self { planner, level, capacity: reach.iter().map(longest).collect(), reach }
+        Self { planner, level, objective: Timing::contended_s, capacity: reach.iter().map(longest).collect(), reach }
     }
 
     /// Promising chains of at least `stages_min` stages.
@@ -172,7 +174,7 @@ impl<'a> Search<'a> {
                 let ends = (start + 1).max(layers.saturating_sub(later))..=self.reach[device][start];
                 for stage in ends.filter_map(|end| planner.fit(device, start..end, self.level)) {
                     let (timing, best) = (before.with(planner.work(&stage, &[])), &mut row[stage.layers.end]);
-                    if best.is_none_or(|(best, _)| timing.contended_s() < best.contended_s()) {
+                    if best.is_none_or(|(best, _)| (self.objective)(&timing) < (self.objective)(&best)) {
                         *best = Some((timing, start));
                     }
                 }
@@ -190,7 +192,7 @@ impl<'a> Search<'a> {
     }
 
     fn cost(&self, chain: &[Fitted]) -> f64 {
-        self.planner.chain_timing(chain).contended_s()
+        (self.objective)(&self.planner.chain_timing(chain))
     }
 
     fn fastest(&self, chains: impl Iterator<Item = Vec<Fitted>>) -> Option<Vec<Fitted>> {

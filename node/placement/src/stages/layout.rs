@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, FILL_MAX, Fitted, Planner, Room};
-use super::choice::Design;
+use super::capacity::{EPSILON, FILL_MAX, Fitted, Planner, Room, nearest};
+use super::contenders::Chain;
 use super::timing::{Timing, Work};
 use crate::budget::ExpertSizes;
 use crate::experts::planner::plan_replicated;
@@ -48,8 +48,17 @@ impl Planner<'_> {
         Some(Candidate { node, expert_bytes_max: room.memory_bytes, page_bytes_max, accepts })
     }
 
-    pub fn realize(&self, design: &Design) -> Option<StagedPlan> {
-        let Design { stages, chain_len, spill } = design;
+    /// The bytes of `experts` as a device holds them at `fill`.
+    fn bytes_at(&self, device: usize, experts: &ExpertSizes, fill: f64) -> u64 {
+        let [low, high] = [fill.floor(), fill.ceil()].map(|fill| {
+            let held = |sizes| nearest(sizes, self.accepts[device], Precision::ALL[fill as usize]);
+            experts.values().filter_map(|sizes| sizes.bytes(held(*sizes)?)).sum::<u64>() as f64
+        });
+        (low + fill.fract() * (high - low)) as u64
+    }
+
+    pub fn realize(&self, chain: &Chain) -> Option<StagedPlan> {
+        let Chain { stages, len: chain_len, spill } = chain;
         let mut held: Vec<(usize, Room, ExpertSizes)> = Vec::new();
         for Fitted { device, layers, trunk, .. } in &stages[..*chain_len] {
             let own = self.experts_in(layers).filter(|(expert, _)| !spill.hosts.contains_key(expert));
@@ -64,11 +73,13 @@ impl Planner<'_> {
         }
         let (mut plan, mut candidates) = (Plan::default(), Vec::new());
         for (device, room, experts) in held.into_iter().filter(|(.., experts)| !experts.is_empty()) {
-            let candidate = [self.candidate(device, room, spill.pages)?];
-            let own = plan_replicated(&experts, &candidate, &Current::new(), self.input.loss, 1).ok()?;
+            let candidate = self.candidate(device, room, spill.pages)?;
+            let at_rung = self.bytes_at(device, &experts, stages[0].fill) + self.exchange_bytes;
+            let capped = Candidate { expert_bytes_max: room.memory_bytes.min(at_rung), ..candidate.clone() };
+            let own = plan_replicated(&experts, &[capped], &Current::new(), self.input.loss, 1).ok()?;
             plan.replicas.extend(own.replicas);
             own.paged_bytes.into_iter().for_each(|(node, bytes)| *plan.paged_bytes.entry(node).or_default() += bytes);
-            candidates.extend(candidate);
+            candidates.push(candidate);
         }
         for Fitted { device, layers, trunk, .. } in &stages[*chain_len..] {
             for (expert, _) in self.experts_in(layers) {
@@ -78,7 +89,12 @@ impl Planner<'_> {
             candidates.extend(self.candidate(*device, self.room(*device, layers, *trunk)?, false));
         }
         let stage = |Fitted { device, layers, trunk, .. }: &Fitted| {
-            (self.input.devices[*device].slot, Stage::new(layers.start as u16..layers.end as u16, *trunk))
+            let budget = &self.input.devices[*device];
+            let mut stage = Stage::new(layers.start as u16..layers.end as u16, *trunk);
+            if self.context(*device) > self.input.sizes.kv_tokens(budget.kv_tokens) {
+                stage.reserved_tokens = self.context(*device) as u32;
+            }
+            (budget.slot, stage)
         };
         Some(StagedPlan { stages: stages.iter().map(stage).collect(), experts: plan, candidates: by_node(candidates) })
     }
@@ -99,7 +115,7 @@ fn by_node(devices: Vec<Candidate>) -> Vec<Candidate> {
 impl StageInput<'_> {
     /// The fastest route of each node through `layout`. Nodes without a route are missing.
     pub fn forecast(&self, layout: &Layout) -> BTreeMap<NodeId, Forecast> {
-        let planner = Planner::new(self, Precision::Exact);
+        let planner = Planner::new(self);
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout));
         let (stages, peers): (Vec<_>, Vec<_>) = observed.unzip();
         let works: Vec<_> = stages.iter().zip(&peers).map(|(stage, peers)| planner.work(stage, peers)).collect();
@@ -121,7 +137,7 @@ impl StageInput<'_> {
 
     /// Whether `layout` has a route whose stages fit their devices.
     pub fn serves(&self, layout: &Layout) -> bool {
-        let planner = Planner::new(self, Precision::Exact);
+        let planner = Planner::new(self);
         let fits = |(stage, peers): &(Fitted, Vec<(usize, f64)>)| {
             self.devices[stage.device].pages
                 || stage.excess <= peers.iter().map(|(_, share)| share).sum::<f64>() + EPSILON
@@ -133,7 +149,7 @@ impl StageInput<'_> {
 
     /// A layout in which idle devices also run the stages of absent nodes, as far as layers have no other stage.
     pub fn cover(&self, deployed: &Layout) -> Layout {
-        let (planner, mut layout) = (Planner::new(self, Precision::Exact), deployed.clone());
+        let (planner, mut layout) = (Planner::new(self), deployed.clone());
         let is_present = |node: NodeId| self.devices.iter().any(|device| device.slot.node == node);
         for (lost, stage) in deployed.stages.iter().filter(|(slot, _)| !is_present(slot.node)) {
             let runs = |layer: u16| {

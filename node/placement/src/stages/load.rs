@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::NodeId;
 
 use super::StageInput;
+use super::capacity::Planner;
 use super::choice::{Decision, GAIN_MIN, LOSS_ALIKE, Mode, NoChain};
 use super::layout::StagedPlan;
 
@@ -28,26 +29,21 @@ impl StageInput<'_> {
     /// # Errors
     /// [`NoChain`].
     pub fn decide_under(&self, pressure: &Pressure) -> Result<Decision, NoChain> {
-        if *pressure == Pressure::default() || self.is_plainly_whole() {
-            return self.decide();
-        }
-        let planners = self.planners();
-        let full = self.choose(&planners).ok_or_else(|| planners[0].no_chain())?;
-        let mut decision = full.decision().ok_or_else(|| planners[0].no_chain())?;
-        let Mode::Staged(plan) = &mut decision.mode else { return Ok(decision) };
+        let mut decision = self.decide()?;
+        let (Mode::Staged(plan), Some(full)) = (&mut decision.mode, &decision.merit) else { return Ok(decision) };
         let short = self.shortages(plan, pressure);
         if short.is_empty() && !plan.stages.keys().any(|slot| pressure.busy.contains(&slot.node)) {
             return Ok(decision);
         }
         let loaded = self.under(pressure);
-        let planners = loaded.planners();
+        let planner = Planner::new(&loaded);
         let may_page = short.iter().all(|(node, bytes)| 2 * bytes <= plan.experts.bytes_on(self.experts, *node));
-        let relieved = loaded.choose_stages(&planners).filter(|relieved| {
-            let is_as_precise = relieved.merit.loss <= full.merit.loss * LOSS_ALIKE;
-            !may_page || (is_as_precise && relieved.merit.pages == full.merit.pages)
+        let relieved = planner.choose_stages().filter(|relieved| {
+            let is_as_precise = relieved.merit.loss <= full.loss * LOSS_ALIKE;
+            !may_page || (is_as_precise && relieved.merit.pages == full.pages)
         });
         plan.experts.paged_bytes.extend(short);
-        Ok(relieved.and_then(|relieved| relieved.decision()).unwrap_or(decision))
+        Ok(relieved.and_then(|relieved| planner.decision(relieved)).unwrap_or(decision))
     }
 
     fn budget_bytes(&self, node: NodeId) -> u64 {

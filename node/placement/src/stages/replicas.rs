@@ -108,16 +108,15 @@ impl Planner<'_> {
         for original in originals() {
             let shared = original.layers.start.max(layers.start)..original.layers.end.min(layers.end);
             let mix = |fill| self.mix(original.device, &shared, fill);
-            // With mixed precision, the planner spends all of the original's room, on any precision that it accepts.
-            let is_mixed = original.fill < FILL_MAX;
+            // With mixed precision, the planner spends the original's bytes on any precision that it accepts.
+            let is_mixed = mix(original.fill).bytes != mix(FILL_MAX).bytes;
             let mut used = mix(FILL_MAX).precisions().chain(mix(if is_mixed { 0.0 } else { FILL_MAX }).precisions());
             let is_accepted = used.all(|precision| self.accepts[device].is_some_and(|accepts| accepts.has(precision)));
             if !is_accepted || original.trunk != trunk || (is_mixed && shared != original.layers) {
                 return None;
             }
             let own_reserve = if is_mixed { self.exchange_bytes } else { self.reserve_bytes(&mix(FILL_MAX)) };
-            let own_room = self.room(original.device, &original.layers, trunk)?.memory_bytes;
-            bytes += (mix(FILL_MAX).total_bytes() as u64).min(own_room.saturating_sub(own_reserve));
+            bytes += mix(original.fill).total_bytes() as u64;
             (reserve, fill) = (reserve.max(own_reserve), fill.min(original.fill));
         }
         (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
@@ -136,7 +135,7 @@ impl Planner<'_> {
             && keeps_up(usual, detour, chain.iter().any(has_traffic))
     }
 
-    /// Moves the experts that `chain` has no memory for to nodes without a stage, the nearest first. It takes whole layers from
+    /// Moves the experts that `chain` has no memory for to nodes without a stage, the fastest first. It takes whole layers from
     /// the end of each stage, because a layer pays for a call if any of its experts is remote. `None` if some have no place.
     pub fn spill(&self, chain: &[Fitted], level: Level) -> Option<Spill> {
         let staged: BTreeSet<_> = chain.iter().map(|stage| self.node(stage.device)).collect();
@@ -148,8 +147,12 @@ impl Planner<'_> {
         let mut helpers: Vec<(usize, u64)> = helpers.map(|device| (device, free(device))).collect();
         let target = Precision::ALL[level.fill as usize];
         let mut spill = Spill::default();
-        for Fitted { device, layers, trunk, .. } in chain {
-            helpers.sort_by(|a, b| self.hop_s(*device, a.0).total_cmp(&self.hop_s(*device, b.0)).then(a.0.cmp(&b.0)));
+        for stage @ Fitted { device, layers, trunk, excess, .. } in chain {
+            let token_s = |helper: usize| self.work(stage, &[(helper, *excess)]).token_s;
+            helpers.sort_by(|a, b| token_s(a.0).total_cmp(&token_s(b.0)).then(a.0.cmp(&b.0)));
+            // A stage that pages has no use for a peer that is slower than its disk.
+            let paged_s = if level.overflow == Overflow::Disk { self.work(stage, &[]).token_s } else { f64::MAX };
+            let useful = helpers.partition_point(|(helper, _)| token_s(*helper) < paged_s);
             let (mix, room) = (self.mix(*device, layers, level.fill), self.room(*device, layers, *trunk)?);
             let usable = room.memory_bytes.saturating_sub(self.reserve_bytes(&mix));
             let (mut left, mut shares) = (mix.total_bytes() as u64, BTreeMap::<usize, f64>::new());
@@ -158,7 +161,7 @@ impl Planner<'_> {
                     break;
                 }
                 let bytes = |device: usize| Some(sizes.nearest(nearest(*sizes, self.accepts[device], target)?));
-                let mut roomy = helpers
+                let mut roomy = helpers[..useful]
                     .iter_mut()
                     .filter_map(|(helper, free)| Some((*helper, free.checked_sub(bytes(*helper)?)?, free)));
                 let Some((helper, rest, free)) = roomy.next() else { break };

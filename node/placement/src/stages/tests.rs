@@ -1,6 +1,8 @@
 //! A simulated mesh: the real leader and the real log state, with nodes that do at once what they are given.
 
 mod choices;
+mod context;
+mod monotonic;
 mod rollout;
 mod worlds;
 
@@ -17,6 +19,7 @@ use coel_weights::config::ModelSpec;
 
 use super::*;
 use crate::budget::{DeviceOffer, Limits, Offer, StageOffer};
+use crate::facts::inputs::PlanFacts;
 use crate::{
     Decisions, Effect, HomeReport, Leader, LeaderReport, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts,
     PipelinePlan, Proposal, SpeedReport,
@@ -94,7 +97,7 @@ impl Shape {
         let config = format!(
             r#"{{{family}, "hidden_size": {hidden}, "intermediate_size": {width}, "num_hidden_layers": {layers},
             "num_attention_heads": {heads}, "num_key_value_heads": {kv_heads}, "head_dim": {head_dim}, "vocab_size": {vocabulary},
-            "max_position_embeddings": 4096, "tie_word_embeddings": {is_tied}, "dtype": "bfloat16"}}"#
+            "max_position_embeddings": 131072, "tie_word_embeddings": {is_tied}, "dtype": "bfloat16"}}"#
         );
         let blob = |bytes| BlobEntry { bytes, ..BlobEntry::default() };
         let slices = |weights: u64| Slices {
@@ -135,10 +138,19 @@ struct Node {
     speed: f64,
     /// Between two nodes, the larger one counts.
     ping_us: u32,
+    /// It was not given `--kv-tokens`.
+    grows_kv: bool,
 }
 
 fn node(memory_bytes: u64) -> Node {
-    Node { devices: vec![memory_bytes], disk_bytes: None, accepts: Bounds::AUTO, speed: 1.0, ping_us: 300 }
+    Node {
+        devices: vec![memory_bytes],
+        disk_bytes: None,
+        accepts: Bounds::AUTO,
+        speed: 1.0,
+        ping_us: 300,
+        grows_kv: false,
+    }
 }
 
 /// A node with memory for this share of the exact model.
@@ -204,7 +216,7 @@ impl Mesh {
         let (id, sizes) = (NodeId(id), self.sizes());
         let member = Member { peer: Peer(vec![id.0 as u8]), name: format!("node-{id}"), ..Member::default() };
         self.state().members.insert(id, member);
-        let limits = Limits {
+        let mut limits = Limits {
             memory_bytes: node.devices[0],
             vram_bytes: None,
             offload_bytes: None,
@@ -214,7 +226,14 @@ impl Mesh {
             experts: node.accepts,
             trunk: node.accepts,
         };
-        let trunk = sizes.trunk_precision(&limits, node.disk_bytes, 2);
+        let complete_models = if id.0 == 1 { vec![MODEL] } else { Vec::new() };
+        let first = Offer { complete_models: complete_models.clone(), ..sizes.offer(&limits, Precision::Exact) };
+        self.facts.members.insert(id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(first)) });
+        let view = PlanFacts { node: id, ..self.facts.with(&self.context) };
+        if node.grows_kv {
+            limits.kv_tokens = view.reserved_kv_tokens(&limits, view.state.settings.split, &BTreeSet::new());
+        }
+        let trunk = view.own_trunk(&limits, Split::Auto, &BTreeSet::new()).unwrap();
         let fits = sizes.check_memory("test", &limits).is_ok()
             && node.disk_bytes.is_none_or(|bytes| sizes.check_disk("test", bytes, trunk).is_ok());
         let scaled = |rate: u64| (rate as f64 * node.speed) as u64;
@@ -224,7 +243,6 @@ impl Mesh {
             sliced_bytes_s: CORE.sliced_bytes_s.map(|rates| rates.map(scaled)),
             rows_s: scaled(rows_s),
         });
-        let complete_models = if id.0 == 1 { vec![MODEL] } else { Vec::new() };
         let offer = Offer { trunk: fits.then_some(trunk), speed, complete_models, ..sizes.offer(&limits, trunk) };
         self.facts.members.insert(id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(offer)) });
         let device = |&memory_bytes: &u64| DeviceOffer {
@@ -234,7 +252,9 @@ impl Mesh {
             speed,
             prefill_percent: Some([220, 150]),
         };
-        let stage_offer = StageOffer { devices: node.devices.iter().map(device).collect(), trunk: node.accepts };
+        let kv_tokens_min = node.grows_kv.then_some(KV_TOKENS as u32);
+        let stage_offer =
+            StageOffer { devices: node.devices.iter().map(device).collect(), trunk: node.accepts, kv_tokens_min };
         self.context.stage_offers.insert(id, Arc::new(stage_offer));
         self.nodes.insert(id, node);
         self.measure();
@@ -365,6 +385,28 @@ impl Mesh {
         stages.values().map(|stage| stage.trunk).chain(replicas.values().flat_map(BTreeMap::values).copied()).collect()
     }
 
+    /// The reserved context as deployed: that of the largest route.
+    fn context_tokens(&self) -> usize {
+        let (layout, mut reached) = (self.layout(), BTreeMap::from([(0, usize::MAX)]));
+        let mut stages: Vec<_> = layout.stages.values().collect();
+        stages.sort_by_key(|stage| stage.layers.start);
+        for stage in stages {
+            let tokens = reached[&stage.layers.start].min(KV_TOKENS.max(stage.reserved_tokens as usize));
+            reached.entry(stage.layers.end).and_modify(|most| *most = tokens.max(*most)).or_insert(tokens);
+        }
+        let whole = self.copies().map(|(_, offer)| offer.kv_tokens as usize).max().unwrap_or(KV_TOKENS);
+        reached.into_values().skip(1).next_back().unwrap_or(whole)
+    }
+
+    /// The nodes that hold the whole trunk and every expert, without stages.
+    fn copies(&self) -> impl Iterator<Item = (NodeId, &Offer)> {
+        let Layout { stages, replicas, .. } = self.layout();
+        let offers = self.facts.members.iter().filter_map(|(node, member)| Some((*node, member.offer.as_deref()?)));
+        offers.filter(move |(node, offer)| {
+            stages.is_empty() && offer.trunk.is_some() && replicas.values().all(|hosts| hosts.contains_key(node))
+        })
+    }
+
     fn causes(&mut self) -> BTreeSet<Cause> {
         self.moves.drain(..).map(|record| record.cause).collect()
     }
@@ -395,7 +437,8 @@ impl Mesh {
                 let range =
                     sizes.of_range(stage.map_or(0..0, |stage| stage.layers.start.into()..stage.layers.end.into()));
                 let trunk = stage.map_or(node.accepts.lowest(), |stage| stage.trunk);
-                let room = memory_bytes.checked_sub(range.fixed_bytes(KV_TOKENS, trunk)).expect("the trunk fits");
+                let tokens = stage.map_or(0, |stage| stage.reserved_tokens as usize).max(KV_TOKENS);
+                let room = memory_bytes.checked_sub(range.fixed_bytes(tokens, trunk)).expect("the trunk fits");
                 let pages = node.disk_bytes.is_some() && room >= sizes.paging_bytes_min(node.accepts.lowest());
                 assert!(
                     node.accepts.has(trunk) && (bytes <= room || pages),

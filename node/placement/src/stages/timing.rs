@@ -176,7 +176,7 @@ impl Planner<'_> {
         work
     }
 
-    /// The fastest chain of `stages` for requests that arrive at the device `entry`: its indices and its time. `works` has an
+    /// The chain of `stages` that decodes fastest for requests that arrive at the device `entry`: its indices and its time. `works` has an
     /// element for each stage.
     pub fn route(&self, stages: &[Fitted], works: &[Work], entry: usize) -> Option<(Vec<usize>, Timing)> {
         let mut order: Vec<usize> = (0..stages.len()).collect();
@@ -191,12 +191,12 @@ impl Planner<'_> {
                 Some((self.forwarded(best[before]?.0, stages[before].device, *device), Some(before)))
             });
             let ways = first.into_iter().chain(later).map(|(timing, before)| (timing.with(works[index]), before));
-            best[index] = ways.min_by(|a, b| a.0.request_s().total_cmp(&b.0.request_s()));
+            best[index] = ways.min_by(|a, b| a.0.token_s().total_cmp(&b.0.token_s()));
         }
         let last = order.into_iter().filter(|&index| stages[index].layers.end == self.layers.count());
         let rounds =
             last.filter_map(|last| Some((last, best[last]?.0.delayed(self.hop_s(stages[last].device, entry)))));
-        let (last, timing) = rounds.min_by(|a, b| a.1.request_s().total_cmp(&b.1.request_s()))?;
+        let (last, timing) = rounds.min_by(|a, b| a.1.token_s().total_cmp(&b.1.token_s()))?;
         let mut route: Vec<usize> = std::iter::successors(Some(last), |&index| best[index]?.1).collect();
         route.reverse();
         Some((route, timing))

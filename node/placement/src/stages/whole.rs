@@ -1,125 +1,122 @@
-//! Estimates the mode without stages with the cost model of stages, so that the two can be compared.
+//! The mode without stages, judged with the cost model of stages so that the two can be compared.
 //!
-//! Every node that holds the whole trunk keeps as many whole layers of experts as it can and calls its peers for the rest. A
-//! node without the trunk sends its requests to the one that answers soonest.
+//! A node that can serve alone holds a complete copy at its own best precision, and requests go to the most precise copies. Nodes
+//! pool their experts only under `--split experts`, or if no chain fits.
 
-use coel_store::Precision;
+use coel_store::{Precision, Preference, Split, Stages};
 
-use super::capacity::{FILL_MAX, Fitted, Level, Planner, Room};
-use super::choice::Merit;
-use super::timing::Timing;
+use super::StageInput;
+use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner, Room};
+use super::contenders::{Contender, Design, Merit};
+use super::ladder::{highest, levels};
+use super::replicas::Spill;
+use crate::budget::KV_TOKENS_STEP;
 use crate::experts::planner::plan_replicated;
 use crate::plan::{Candidate, Current};
 
-/// Steps of the bisection for the quality that the pooled memory reaches.
-const BISECTIONS: usize = 16;
-
-/// A device that holds the whole trunk.
-struct Home {
-    device: usize,
-    trunk: Precision,
-    room: Room,
+impl StageInput<'_> {
+    /// The KV pool that a device reserves if it runs all layers.
+    pub fn home_kv_tokens(&self, device: usize) -> usize {
+        let mut planner = Planner::new(self);
+        let pooled = if self.split == Split::Experts { planner.pooled_context(device) } else { None };
+        planner.reserve_alone(device);
+        let (reserved, least) = (planner.context(device).max(pooled.unwrap_or(0)), self.devices[device].kv_tokens);
+        if reserved > self.sizes.kv_tokens(least) { reserved } else { least }
+    }
 }
 
 impl Planner<'_> {
-    fn homes(&self) -> Vec<Home> {
-        let home = |device: usize| {
-            let trunk = self.input.devices[device].whole_trunk?;
-            let room = self.room(device, &self.all(), trunk).unwrap_or(Room { memory_bytes: 0, disk_bytes: 0 });
-            Some(Home { device, trunk, room })
+    /// The devices that hold the whole trunk, with what they have left for experts beside it at no more than `trunk`.
+    fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, Room)> {
+        self.devices().filter_map(move |device| {
+            let trunk = self.input.devices[device].whole_trunk?.min(self.trunk(device, &self.all(), trunk));
+            Some((device, self.room(device, &self.all(), trunk)?))
+        })
+    }
+
+    /// How many times homes hold all experts at their lowest precision.
+    fn pooled_copies(&self, homes: impl Iterator<Item = (usize, Room)>) -> f64 {
+        let spare = self.exchange_bytes + self.input.sizes.largest_expert_bytes(Precision::Exact);
+        let copies = |(device, room): (usize, Room)| {
+            room.memory_bytes.saturating_sub(spare) as f64 / self.mix(device, &self.all(), 0.0).total_bytes().max(1.0)
         };
-        self.devices().filter_map(home).collect()
+        homes.filter(|(device, _)| self.can_hold(*device, &self.all())).map(copies).sum()
     }
 
-    /// Whether a device holds the whole model at the best precisions that it accepts.
-    pub fn holds_everything(&self, device: usize) -> bool {
-        self.input.devices[device].whole_trunk.is_some()
-            && self.fit(device, self.all(), Level::new(Precision::Exact, FILL_MAX)).is_some()
-    }
-
-    /// Whether that is true of every device that holds the whole trunk.
-    pub fn are_homes_complete(&self) -> bool {
-        self.homes().iter().all(|home| self.holds_everything(home.device))
-    }
-
-    /// The share of all experts that so many bytes of a home hold at `fill`.
-    fn share(&self, home: &Home, bytes: u64, fill: f64) -> f64 {
-        let mix = self.mix(home.device, &self.all(), fill);
-        match mix.total_bytes() {
-            _ if !self.can_hold(home.device, &self.all()) => 0.0,
-            0.0 => 1.0,
-            all => (bytes.saturating_sub(self.reserve_bytes(&mix)) as f64 / all).min(1.0),
-        }
-    }
-
-    /// How well the mesh would serve without stages; `None` if it could not hold the model.
-    pub fn whole(&self) -> Option<Merit> {
-        let homes = self.homes();
-        let in_memory = |home: &Home, fill| self.share(home, home.room.memory_bytes, fill);
-        let strict = |home: &Home| self.admits(home.device, Level::BEST);
-        let is_lossless =
-            homes.iter().filter(|home| strict(home)).map(|home| in_memory(home, FILL_MAX)).sum::<f64>() >= 1.0;
-        let pooled = |fill| homes.iter().map(|home| in_memory(home, fill)).sum::<f64>();
-        let (mut fill, mut too_much) = (if is_lossless || pooled(FILL_MAX) >= 1.0 { FILL_MAX } else { 0.0 }, FILL_MAX);
-        for _ in 0..BISECTIONS {
-            let middle = fill.midpoint(too_much);
-            *if pooled(middle) >= 1.0 { &mut fill } else { &mut too_much } = middle;
-        }
-        let on_disk = |home: &Home| match self.can_page(home.device, home.room) {
-            true => self.share(home, home.room.disk_bytes, 0.0),
-            false => in_memory(home, 0.0),
+    /// The context of a home that pools its experts with the others. Each may give up the same fraction of its room.
+    fn pooled_context(&self, device: usize) -> Option<usize> {
+        let (input, budget) = (self.input, &self.input.devices[device]);
+        let own = |planner: &Self| {
+            let home = planner.homes(Precision::Q4).find(|(home, _)| *home == device)?;
+            Some(planner.pooled_copies([home].into_iter()))
         };
-        if homes.iter().map(on_disk).sum::<f64>() < 1.0 {
-            return None;
-        }
-        let hosts: Vec<&Home> = homes.iter().filter(|home| !is_lossless || strict(home)).collect();
-        let timing = |home: &Home| {
-            let excess = 1.0 - in_memory(home, fill);
-            let stage = Fitted { device: home.device, layers: self.all(), trunk: home.trunk, fill, excess };
-            let cost_s = |peer: &Home| Timing::default().with(self.work(&stage, &[(peer.device, excess)])).request_s();
-            let peers = hosts.iter().filter(|peer| peer.device != home.device);
-            let mut peers: Vec<_> = peers.map(|peer| (cost_s(peer), *peer)).collect();
-            peers.sort_by(|a, b| a.0.total_cmp(&b.0));
-            let mut missing = excess;
-            let take = |(_, peer): (f64, &Home)| {
-                let share = in_memory(peer, fill).min(missing);
-                missing -= share;
-                (peer.device, share)
-            };
-            Timing::default().with(self.work(&stage, &peers.into_iter().map(take).collect::<Vec<_>>()))
+        let needed = own(self).filter(|_| !input.experts.is_empty())? / self.pooled_copies(self.homes(Precision::Q4));
+        let most = input.sizes.context_in(budget.memory_bytes, budget.kv, input.context_floor);
+        let mut planner = self.clone();
+        let fits = |steps: usize| {
+            planner.reserve(device, most.min(steps * KV_TOKENS_STEP));
+            (own(&planner)? >= needed).then(|| planner.context(device))
         };
-        let timings: Vec<Timing> = homes.iter().map(timing).collect();
-        let (mut request_s, mut tokens_s, mut trunk_loss) = (0.0, 0.0, 0.0);
-        for &(entry, share) in &self.entries {
-            let has_trunk = self.input.devices[entry].whole_trunk.is_some();
-            let usable = homes.iter().zip(&timings).filter(|(home, _)| !has_trunk || home.device == entry);
-            let ways = usable.map(|(home, timing)| (home, timing.delayed(2.0 * self.hop_s(entry, home.device))));
-            let (_, timing) = ways.min_by(|a, b| a.1.request_s().total_cmp(&b.1.request_s()))?;
-            request_s += share * timing.request_s();
-            tokens_s += share / timing.token_s();
-        }
-        for home in &homes {
-            trunk_loss += self.trunk_loss(&self.all(), home.trunk) / homes.len() as f64;
-        }
-        // The mean over the hosts of a figure of their experts, by how many each holds.
-        let held = hosts.iter().map(|home| in_memory(home, fill).max(f64::MIN_POSITIVE)).sum::<f64>();
-        let (mut loss, mut exact) = (trunk_loss, 0.0);
-        for home in &hosts {
-            let (mix, share) =
-                (self.mix(home.device, &self.all(), fill), in_memory(home, fill).max(f64::MIN_POSITIVE) / held);
-            loss += share * self.expert_loss(&mix);
-            exact += share * self.exact_share(&mix);
-        }
-        Some(Merit { pages: pooled(0.0) < 1.0, loss, request_s, tokens_s, exact })
+        highest(0..most.div_ceil(KV_TOKENS_STEP) + 1, fits).map(|(_, tokens)| tokens)
     }
 
-    /// Whether the expert planner finds a placement without stages. The estimate ignores that experts cannot be divided.
+    /// Whether the expert planner finds a placement without stages.
     pub fn is_whole_feasible(&self) -> bool {
-        let candidates =
-            self.homes().into_iter().filter_map(|Home { device, room, .. }| self.candidate(device, room, true));
-        let candidates: Vec<Candidate> = candidates.collect();
-        let is_ample =
-            self.homes().iter().map(|home| self.share(home, home.room.memory_bytes, 0.0)).sum::<f64>() >= 2.0;
-        is_ample || plan_replicated(self.input.experts, &candidates, &Current::new(), self.input.loss, 1).is_ok()
+        let homes = || self.homes(Precision::Exact);
+        let candidates: Vec<Candidate> = homes().filter_map(|(home, room)| self.candidate(home, room, true)).collect();
+        let is_planned = || plan_replicated(self.input.experts, &candidates, &Current::new(), self.input.loss, 1);
+        homes().next().is_some() && (self.pooled_copies(homes()) >= 2.0 || is_planned().is_ok())
+    }
+
+    /// The layouts of complete copies: those in memory together, unless only one is wanted, and each that pages by itself.
+    pub fn wholes(&self) -> Vec<Contender> {
+        let (input, mut planner) = (self.input, self.clone());
+        let homes = self.devices().filter(|&device| input.devices[device].whole_trunk.is_some());
+        let copies = homes.filter_map(|device| {
+            let paging = self.fit(device, self.all(), Level { overflow: Overflow::Disk, ..Level::LOWEST })?;
+            planner.reserve_alone(device);
+            levels().rev().find_map(|level| planner.fit(device, self.all(), level)).or(Some(paging))
+        });
+        let (together, apart): (Vec<_>, Vec<_>) =
+            copies.partition(|copy| copy.excess == 0.0 && (input.replicas > 1 || input.experts.is_empty()));
+        let groups = [together].into_iter().chain(apart.into_iter().map(|copy| vec![copy]));
+        let capped = groups.flat_map(|copies| {
+            let at =
+                move |most: f64| copies.iter().map(|it| Fitted { fill: it.fill.min(most), ..it.clone() }).collect();
+            self.fill_ceilings().map(at)
+        });
+        capped.filter_map(|copies| planner.whole(copies)).collect()
+    }
+
+    fn whole(&self, copies: Vec<Fitted>) -> Option<Contender> {
+        let input = self.input;
+        let best = copies.iter().min_by(|a, b| self.loss(a).total_cmp(&self.loss(b)))?;
+        let is_used =
+            |copy: &&Fitted| input.preference == Preference::Speed || self.loss(copy) <= self.loss(best) + EPSILON;
+        let used: Vec<Fitted> = copies.iter().filter(is_used).cloned().collect();
+        let spill = Spill { pages: best.excess > 0.0, ..Spill::default() };
+        let context = copies.iter().map(|copy| self.context(copy.device)).max()?;
+        let merit = Merit { context, ..self.merit(std::slice::from_ref(best), &used, &spill)? };
+        let is_deployed = copies.iter().any(|copy| input.complete.contains(&self.node(copy.device)));
+        Some(Contender {
+            cost_s: merit.request_s,
+            fetching: self.fetching(&used),
+            is_deployed,
+            is_incumbent: is_deployed || input.incumbents.iter().skip(1).any(Stages::is_empty),
+            offered_tokens: copies.iter().map(|copy| self.grown_context(copy)).max()?,
+            merit,
+            design: Design::Copies(copies.iter().map(|copy| self.node(copy.device)).collect()),
+        })
+    }
+
+    /// The context of a copy whose KV pool has grown into memory that precision cannot use, up to the wanted one.
+    fn grown_context(&self, copy: &Fitted) -> usize {
+        let (mut planner, level) = (self.clone(), Level::new(copy.trunk, copy.fill));
+        let steps = self.input.sizes.context_wanted(self.input.context_floor) / KV_TOKENS_STEP;
+        let grown = highest(0..steps + 1, |steps| {
+            planner.reserve(copy.device, steps * KV_TOKENS_STEP);
+            planner.fit(copy.device, self.all(), level).map(|_| planner.context(copy.device))
+        });
+        grown.map_or(0, |(_, tokens)| tokens).max(self.context(copy.device))
     }
 }

@@ -13,6 +13,7 @@ fn planned(
     replicas: usize,
 ) -> Plan {
     let input = PlannerInput {
+        copies: &Default::default(),
         experts,
         candidates: nodes,
         current,

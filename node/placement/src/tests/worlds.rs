@@ -86,6 +86,7 @@ impl World {
         let far = [(1, 2), (1, 3), (2, 3), (2, 4), (3, 4)].map(|(a, b)| ((NodeId(a), NodeId(b)), 5e-3));
         let speeds = Speeds { round_trip_s: far.into(), ..Speeds::default() };
         let input = PlannerInput {
+            copies: &Default::default(),
             experts: &self.experts,
             candidates: &self.nodes,
             current: &self.current,

@@ -107,7 +107,9 @@ impl Round<'_> {
     fn trunk_bytes(&self, model: ModelId, node: NodeId) -> u64 {
         let tenant = &self.tenants[&model];
         let trunk = self.facts.nodes[&node].offers.get(&model).and_then(|offer| offer.trunk);
-        trunk.filter(|_| !tenant.is_staged).map_or(0, |at| tenant.needs.share_for(node, &tenant.needs.all(), at, 0))
+        trunk
+            .filter(|_| !tenant.is_staged)
+            .map_or(0, |at| tenant.needs.share_for(node, &tenant.needs.all(), at, 0, FLOOR))
     }
 
     /// Whether the others serve a model as well without `node`. A training run needs the layers where they are.

@@ -148,7 +148,7 @@ fn the_cut_follows_speed_and_memory() {
         mesh.stages().into_iter().find(|(node, _)| *node == 1).unwrap().1.len()
     };
     assert!(layers([Node { speed: 3.0, ..node(8 * GB) }, node(8 * GB)]) >= 18);
-    assert!((11..=13).contains(&layers([Node { speed: 1.5, ..node(8 * GB) }, node(8 * GB)])), "that may be noise");
+    assert!((14..=16).contains(&layers([Node { speed: 1.5, ..node(8 * GB) }, node(8 * GB)])));
     assert!((5..=7).contains(&layers([holding(GRANITE, 0.3), node(8 * GB)])));
 }
 

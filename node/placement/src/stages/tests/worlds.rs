@@ -7,7 +7,7 @@ use super::*;
 
 const WORLDS: u64 = 120;
 
-fn random_node(shape: Shape, random: &mut StdRng) -> Node {
+pub(super) fn random_node(shape: Shape, random: &mut StdRng) -> Node {
     let devices = if random.random_bool(0.15) { 2 } else { 1 };
     let memory = |random: &mut StdRng| holding(shape, 1.2 * random.random::<f64>().powi(2)).devices[0];
     let accepts = ["auto", "auto", "auto", "auto", "q4", "q8..", "..q8", "exact"][random.random_range(0..8)];
@@ -17,6 +17,7 @@ fn random_node(shape: Shape, random: &mut StdRng) -> Node {
         accepts: accepts.parse().unwrap(),
         speed: [0.2, 1.0, 1.0, 1.3, 5.0][random.random_range(0..5)],
         ping_us: [50, 500, 500, 4_000, 60_000][random.random_range(0..5)],
+        grows_kv: random.random_bool(0.85),
     }
 }
 

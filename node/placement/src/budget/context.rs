@@ -1,0 +1,56 @@
+//! How much context plans aim at, and what would make it longer.
+
+use coel_common::CHUNK_ROWS;
+use coel_kernels::kv::KvPrecision;
+
+use super::ModelSizes;
+use crate::size::Size;
+
+/// The context that coding agents need.
+const AGENT_TOKENS: usize = 32_768;
+/// Unless a floor asks for more, the KV cache gets one of this many parts of the memory before precision does.
+const MEMORY_PARTS: u64 = 4;
+/// Contexts that follow from memory are multiples of this.
+const ROUNDED_TO: usize = 256;
+
+impl ModelSizes {
+    /// The longest context that the model supports.
+    pub(crate) fn context_limit(&self) -> usize {
+        self.context_tokens
+    }
+
+    /// The context that ample memory reserves.
+    pub(crate) fn context_wanted(&self, floor: usize) -> usize {
+        AGENT_TOKENS.max(floor).min(self.context_tokens)
+    }
+
+    /// The context that comes before precision in `memory_bytes`.
+    pub(crate) fn context_in(&self, memory_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
+        let tokens = self.footprint.kv_tokens_in(kv, memory_bytes / MEMORY_PARTS) / ROUNDED_TO * ROUNDED_TO;
+        tokens.max(floor).min(self.context_wanted(floor))
+    }
+
+    /// The same in a memory that holds just that context and `weight_bytes`.
+    pub(crate) fn context_beside(&self, weight_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
+        let part = (weight_bytes + self.footprint.buffer_bytes(CHUNK_ROWS)) / (MEMORY_PARTS - 1);
+        self.context_in(part.saturating_mul(MEMORY_PARTS), kv, floor)
+    }
+
+    /// What would raise a context of `tokens`; `None` at the model's limit. It `is_set` if a node's `--kv-tokens` caps it.
+    pub(crate) fn context_advice(&self, tokens: usize, kv: KvPrecision, floor: usize, is_set: bool) -> Option<String> {
+        let goals = [floor, AGENT_TOKENS, tokens.saturating_mul(2)].map(|goal| goal.min(self.context_tokens));
+        let goal = goals.into_iter().find(|goal| *goal > tokens)?;
+        if is_set {
+            return Some("For more, raise or remove `--kv-tokens`.".into());
+        }
+        let has_precisions = self.has_trunk_at(coel_store::Precision::Q4);
+        let remedies = [
+            (has_precisions && floor < goal).then(|| format!("trade precision with `coel model context {goal}`")),
+            (kv != KvPrecision::Q8).then(|| "use `--kv q8`".into()),
+            Some("raise `--memory`".into()),
+        ];
+        let remedies = Vec::from_iter(remedies.into_iter().flatten()).join(", ");
+        let more = Size(self.kv_bytes(goal, kv).saturating_sub(self.kv_bytes(tokens, kv)));
+        Some(format!("{goal} tokens take {more} more: {remedies} or add a node."))
+    }
+}

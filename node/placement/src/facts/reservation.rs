@@ -1,0 +1,58 @@
+//! The context that a node reserves while it runs all layers.
+//!
+//! Like its trunk, that follows from budgets and settings, so it needs no log entry. The node states it in its offer.
+
+use std::collections::BTreeSet;
+
+use coel_store::{NodeId, Precision, Split};
+
+use super::devices::{devices_of, sole_device};
+use super::inputs::PlanFacts;
+use crate::budget::{Limits, Offer};
+use crate::stages::{Device, StageInput};
+
+impl PlanFacts {
+    /// The floor that was set with `coel model context`, or 0.
+    pub fn context_floor(&self) -> usize {
+        self.state.default_record().deployment.context_floor as usize
+    }
+
+    /// The KV pool that this node reserves within `limits`, which give the smallest one.
+    pub fn reserved_kv_tokens(&self, limits: &Limits, split: Split, gone: &BTreeSet<NodeId>) -> usize {
+        let (context_floor, bounds) = (self.context_floor(), self.state.precision().bounds);
+        let model = self.model.as_ref().filter(|it| it.sizes.context_wanted(context_floor) > limits.kv_tokens);
+        let Some(model) = model else { return limits.kv_tokens };
+        let has_all = |node| self.offer(node).is_some_and(|offer| offer.has_all_of(model.id));
+        let own = sole_device(&model.sizes, (self.node, limits), Some(Precision::Exact), has_all(self.node), bounds);
+        let peers = self.members_with_trunks(&(gone | &self.without_share())).into_iter();
+        let peers = peers.filter(|node| split == Split::Experts && *node != self.node).filter_map(|node| {
+            let offers = (self.offer(node)?, self.stage_offers.get(&node)?.as_ref());
+            Some(devices_of(&model.sizes, node, offers, has_all(node), bounds))
+        });
+        let devices = [Device { grows_kv: true, ..own }].into_iter().chain(peers.flatten()).collect();
+        let (experts, loss) = (self.plannable(self.experts(model, gone)), self.expected_loss());
+        StageInput { split, context_floor, ..StageInput::new(&model.sizes, &experts, &loss, devices) }.home_kv_tokens(0)
+    }
+
+    /// The precision of this node's whole trunk. A node that can serve alone chooses it as if it were alone, unless `split` pools
+    /// the experts.
+    pub fn own_trunk(&self, limits: &Limits, split: Split, gone: &BTreeSet<NodeId>) -> Option<Precision> {
+        let others = self.state.members.keys().copied().filter(|node| *node != self.node).collect();
+        self.trunk_precision(limits, if split == Split::Experts { gone } else { &others })
+    }
+
+    /// The smallest KV pool of `node`, which makes this `offer`.
+    pub(crate) fn kv_tokens_min(&self, node: NodeId, offer: &Offer) -> u64 {
+        self.stage_offers.get(&node).and_then(|it| it.kv_tokens_min).map_or(offer.kv_tokens, u64::from)
+    }
+
+    /// What would raise a context of `tokens`; `None` at the model's limit.
+    pub fn context_advice(&self, tokens: usize) -> Option<String> {
+        let (sizes, down) = (&self.model.as_ref()?.sizes, self.down());
+        let set = self.stage_offers.iter().filter(|(node, it)| it.kv_tokens_min.is_none() && !down.contains(node));
+        let mut set = set.filter_map(|(node, _)| self.offer(*node));
+        let is_set = set.any(|offer| sizes.kv_tokens(offer.kv_tokens as usize) == tokens);
+        let kv = self.offer(self.node).and_then(|offer| offer.kv).unwrap_or_default();
+        sizes.context_advice(tokens, kv, self.context_floor(), is_set)
+    }
+}

@@ -1,0 +1,79 @@
+//! What a proposal says of its context, and of the speed that it gives up for context or precision.
+
+use std::collections::BTreeSet;
+
+use coel_store::NodeId;
+
+use super::Proposal;
+use super::pipeline::{PipelinePlan, alternatives};
+use crate::stages::{Decision, Merit, Mode, SLOWDOWN_MAX, StageInput};
+
+/// The newest nodes, up to this many, are each left out to see what they cost.
+const LEFT_OUT_MAX: usize = 6;
+
+/// Completes the description of `decision`.
+pub(super) fn annotate(
+    (mut proposal, mut pipeline): (Proposal, PipelinePlan),
+    input: &StageInput<'_>,
+    decision: &Decision,
+    name: impl Fn(NodeId) -> String,
+) -> (Proposal, PipelinePlan) {
+    let (sizes, devices) = (input.sizes, &input.devices);
+    let homes = (0..devices.len()).filter(|&device| devices[device].whole_trunk.is_some());
+    let pooled = || homes.map(|home| sizes.kv_tokens(input.home_kv_tokens(home)).min(sizes.context_limit())).max();
+    let tokens = decision.merit.as_ref().map(|merit| merit.context).or_else(pooled);
+    pipeline.context_tokens = tokens.filter(|_| proposal.problem.is_none());
+    pipeline.context_advice = pipeline.context_tokens.and_then(|tokens| {
+        let is_set = devices.iter().any(|it| !it.grows_kv && sizes.kv_tokens(it.kv_tokens) == tokens);
+        sizes.context_advice(tokens, devices[0].kv, input.context_floor, is_set)
+    });
+    if let Some(merit) = &decision.merit {
+        pipeline.tradeoff = tradeoff(input, merit, name);
+        if matches!(decision.mode, Mode::Whole(_)) && merit.tokens_s.len() > 1 {
+            forward(&mut proposal, input, merit);
+        }
+    }
+    (proposal, pipeline)
+}
+
+/// Gives each home the speed of the copy that its requests go to.
+fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &Merit) {
+    let own = proposal.homes.clone();
+    for home in &mut proposal.homes {
+        let host = merit.first_hops.get(&home.node).filter(|host| **host != home.node);
+        let Some(host) = own.iter().find(|other| Some(&other.node) == host) else { continue };
+        let round_trip_s = input.links.round_trip_s(home.node, host.node);
+        for (share, there) in [(&mut home.now, host.now), (&mut home.planned, host.planned)] {
+            if there.experts == input.experts.len() {
+                share.tokens_s = there.tokens_s.map(|tokens_s| 1.0 / (1.0 / tokens_s + round_trip_s));
+                (share.prompt_tokens_s, share.remote_rounds) = (there.prompt_tokens_s, 0.0);
+            }
+        }
+        home.waits_for = Some((host.name.clone(), 1.0));
+    }
+    let speeds = proposal.homes.iter().filter_map(|home| home.planned.tokens_s);
+    proposal.outlook.tokens_s = speeds.sum::<f64>() / own.len().max(1) as f64;
+    proposal.alternatives = alternatives(input, proposal.outlook);
+}
+
+/// Says which layout would decode noticeably faster than the `planned` one, and what the plan gains instead.
+fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> String) -> Option<String> {
+    let compare = |other: Merit| {
+        let gains = [
+            planned.is_more_precise_than(&other).then(|| "higher precision".to_owned()),
+            (planned.context > other.context)
+                .then(|| format!("a context of {} tokens instead of {}", planned.context, other.context)),
+        ];
+        let gains = gains.into_iter().flatten().reduce(|one, other| format!("{one} and {other}"))?;
+        let slowdowns = other.tokens_s.iter().map(|(node, faster)| (*node, 1.0 - planned.tokens_s[node] / faster));
+        let (node, lost) = slowdowns.max_by(|a, b| a.1.total_cmp(&b.1)).filter(|(_, lost)| *lost > SLOWDOWN_MAX)?;
+        Some(format!("For {gains}, requests to {} decode {:.0} % slower than", name(node), 100.0 * lost))
+    };
+    let nodes: BTreeSet<NodeId> = input.devices.iter().map(|device| device.slot.node).collect();
+    let without = |left_out: NodeId| {
+        let said = compare(input.only(|node| node != left_out).merit()?)?;
+        Some(format!("{said} without {}.", name(left_out)))
+    };
+    let at_lowest = || Some(input.lowest_merits().find_map(compare)? + " they could.");
+    nodes.into_iter().rev().take(LEFT_OUT_MAX).find_map(without).or_else(at_lowest)
+}

@@ -1,0 +1,240 @@
+//! The layouts that the planner chooses from, and how well each would serve.
+//!
+//! A chain holds exactly the precisions of its rung, also where a stage has memory for more. Otherwise a faster cut or a longer
+//! context could lower the precision of some layers.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coel_store::{NodeId, Precision, Preference, Split, Stages};
+
+use super::capacity::{FILL_MAX, Fitted, Level, Overflow, Planner};
+use super::chain::Search;
+use super::ladder::{Rung, highest};
+use super::replicas::Spill;
+use super::timing::{Timing, Work};
+use crate::cost::tradeoffs::{HORIZON_S, REPAID};
+
+/// How much slower a chain counts if none of its layers has the wanted replicas. Spare devices therefore replicate stages
+/// before they lengthen the chain.
+const UNREPLICATED: f64 = 1.0;
+/// Routes through the deployed stages that are considered as the chain to keep.
+const ROUTES_MAX: usize = 16;
+
+/// How well a layout would serve.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Merit {
+    pub pages: bool,
+    pub loss: f64,
+    /// The reserved context in tokens.
+    pub context: usize,
+    /// The share of the experts that are exact.
+    pub exact: f64,
+    /// The decode speed of each entry node, and the node at which its route starts.
+    pub tokens_s: BTreeMap<NodeId, f64>,
+    pub first_hops: BTreeMap<NodeId, NodeId>,
+    /// Seconds of a token, of the typical request, and of that among others, weighted by where requests arrive.
+    pub token_s: f64,
+    pub request_s: f64,
+    pub contended_s: f64,
+}
+
+/// A chain with its replicas, or with the peers that hold what it has no memory for.
+#[derive(Debug, Clone)]
+pub(super) struct Chain {
+    /// The chain, then the replicas.
+    pub stages: Vec<Fitted>,
+    pub len: usize,
+    pub spill: Spill,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Design {
+    /// The whole mode, with a complete copy on each of these nodes.
+    Copies(BTreeSet<NodeId>),
+    Chain(Chain),
+}
+
+/// A layout under consideration.
+#[derive(Debug, Clone)]
+pub(super) struct Contender {
+    pub design: Design,
+    pub merit: Merit,
+    /// The context that clients see, which may exceed the reserved one.
+    pub offered_tokens: usize,
+    /// The time by which it is compared with others of its mode.
+    pub cost_s: f64,
+    /// The factor by which its downloads make it count as slower.
+    pub fetching: f64,
+    /// It continues the deployed layout; it continues that or a pending one.
+    pub is_deployed: bool,
+    pub is_incumbent: bool,
+}
+
+impl Planner<'_> {
+    /// The incumbents and new chains of at least `stages_min` stages, each as high on the ladder as it gets.
+    pub fn chains(&self, stages_min: usize) -> Vec<Contender> {
+        let (mut all, ladder) = (Vec::new(), self.ladder());
+        for (index, stages) in self.input.incumbents.iter().enumerate().filter(|(_, stages)| !stages.is_empty()) {
+            let kept = self.climb(&ladder, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
+            all.extend(kept.into_iter().map(|it| Contender { is_deployed: index == 0, is_incumbent: true, ..it }));
+        }
+        all.extend(self.climb(&ladder, &|planner, level| planner.fresh(level, stages_min)));
+        all
+    }
+
+    /// The ceilings on the experts' precision that are tried.
+    pub fn fill_ceilings(&self) -> impl Iterator<Item = f64> + use<> {
+        let prefers_speed = self.input.preference == Preference::Speed && !self.input.experts.is_empty();
+        [FILL_MAX, 1.0, 0.0].into_iter().take(if prefers_speed { 3 } else { 1 })
+    }
+
+    /// What `search` finds on the highest rung where it finds anything: with all devices, and without those whose own settings
+    /// would lower precision or context. Experts leave their stage only to stay lossless, or to fit at all.
+    fn climb(&self, ladder: &[Rung], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
+        let Some(lossless) = ladder.iter().position(|rung| rung.level == Level::BEST) else { return Vec::new() };
+        let longest = self.reserving(ladder[ladder.len() - 1].tokens);
+        let mut lengths: BTreeSet<usize> = self.devices().map(|device| longest.context(device)).collect();
+        lengths.pop_last();
+        let strict = Level { is_strict: true, ..Level::BEST };
+        let is_mixed = self.devices().any(|device| !self.admits(device, strict));
+        let mut all = Vec::new();
+        for tokens_min in [0].into_iter().chain(lengths.into_iter().map(|tokens| tokens + 1)) {
+            for is_strict in [false].into_iter().chain(is_mixed.then_some(true)) {
+                let at = |index: usize, overflow, most: f64| {
+                    let Rung { level: Level { trunk, fill, .. }, tokens } = ladder[index];
+                    let level = Level { trunk, fill: fill.min(most), overflow, is_strict, tokens_min };
+                    search(&self.reserving(tokens), level)
+                };
+                let fitting = |index| Some(at(index, Overflow::Nowhere, FILL_MAX)).filter(|found| !found.is_empty());
+                let (top, found) = highest(0..ladder.len(), fitting).unzip();
+                all.extend(found.into_iter().flatten());
+                if let Some(top) = top {
+                    let lower = self.fill_ceilings().filter(|most| *most < ladder[top].level.fill);
+                    all.extend(lower.flat_map(|most| at(top, Overflow::Nowhere, most)));
+                } else {
+                    all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at(0, to, FILL_MAX)));
+                }
+                if top.unwrap_or(0) < lossless {
+                    all.extend(at(lossless, Overflow::Peers, FILL_MAX));
+                }
+            }
+        }
+        all
+    }
+
+    /// New chains, cut for the typical request and for decode.
+    pub fn fresh(&self, level: Level, stages_min: usize) -> Vec<Contender> {
+        let mut search = Search::new(self, level);
+        let mut chains = search.chains(stages_min);
+        chains.extend(search.repaired().filter(|chain| chain.len() >= stages_min));
+        if self.input.split == Split::Auto && !chains.is_empty() {
+            search.objective = Timing::token_s;
+            chains.extend(search.chains(stages_min));
+        }
+        chains.iter().filter_map(|chain| self.complete(chain, level, &Stages::new())).collect()
+    }
+
+    /// The best way to go on with a route of `stages`.
+    fn kept(&self, stages: &Stages, level: Level, stages_min: usize) -> Option<Contender> {
+        let ranges = self.devices().filter_map(|device| {
+            let layers = &stages.get(&self.input.devices[device].slot)?.layers;
+            Some((device, usize::from(layers.start)..usize::from(layers.end)))
+        });
+        let ranges: BTreeMap<usize, _> = ranges.filter(|(_, layers)| layers.end <= self.layers.count()).collect();
+        let admitted = ranges.iter().filter(|(device, _)| self.admits(**device, level));
+        let fitting: Vec<_> =
+            admitted.filter_map(|(&device, layers)| self.fit(device, layers.clone(), level)).collect();
+        let routes = routes(&fitting, self.layers.count()).into_iter().filter(|route| route.len() >= stages_min);
+        // Speed plays no part here, so that noise cannot turn a replica into the stage that the others must copy.
+        let retained = |one: &Contender| {
+            let all = one.chain().into_iter().flat_map(|chain| &chain.stages);
+            Reverse(all.filter(|stage| ranges.get(&stage.device) == Some(&stage.layers)).count())
+        };
+        let complete = routes.filter_map(|route| self.complete(&route, level, stages));
+        complete.min_by(|a, b| retained(a).cmp(&retained(b)).then(a.merit.loss.total_cmp(&b.merit.loss)))
+    }
+
+    /// Completes a chain that fits at `level`, and judges it.
+    fn complete(&self, chain: &[Fitted], level: Level, kept: &Stages) -> Option<Contender> {
+        let (mut stages, mut spill) = (chain.to_vec(), Spill::default());
+        if chain.iter().any(|stage| stage.excess > 0.0) {
+            spill = self.spill(chain, level)?;
+        } else {
+            stages.extend(self.replicas(chain, kept));
+        }
+        let merit = self.merit(chain, &stages, &spill)?;
+        Some(Contender {
+            cost_s: merit.contended_s * (1.0 + UNREPLICATED * self.unreplicated(&stages)),
+            fetching: self.fetching(&stages),
+            is_deployed: false,
+            is_incumbent: false,
+            offered_tokens: merit.context,
+            merit,
+            design: Design::Chain(Chain { stages, len: chain.len(), spill }),
+        })
+    }
+
+    /// The quality of `chain`, and the speed of the best routes through `stages`.
+    pub fn merit(&self, chain: &[Fitted], stages: &[Fitted], spill: &Spill) -> Option<Merit> {
+        let peers = |index: usize| spill.shares.get(index).map_or(&[][..], Vec::as_slice);
+        let works: Vec<Work> = stages.iter().enumerate().map(|(index, stage)| self.work(stage, peers(index))).collect();
+        let context = chain.iter().map(|stage| self.context(stage.device)).min()?;
+        let mut merit = Merit { pages: spill.pages, context, ..Merit::default() };
+        for (index, stage) in chain.iter().enumerate() {
+            merit.loss += self.trunk_loss(&stage.layers, stage.trunk);
+            let own = 1.0 - peers(index).iter().map(|(_, share)| share).sum::<f64>();
+            for &(host, share) in peers(index).iter().chain([&(stage.device, own)]) {
+                let mix = self.mix(host, &stage.layers, stage.fill);
+                merit.loss += share * self.expert_loss(&mix);
+                merit.exact += share * mix.count[Precision::Exact as usize] / self.input.experts.len().max(1) as f64;
+            }
+        }
+        for &(entry, share) in &self.entries {
+            let (route, timing) = self.route(stages, &works, entry)?;
+            merit.first_hops.insert(self.node(entry), self.node(stages[route[0]].device));
+            merit.tokens_s.insert(self.node(entry), 1.0 / timing.token_s());
+            merit.token_s += share * timing.token_s();
+            merit.request_s += share * timing.request_s();
+            merit.contended_s += share * timing.contended_s();
+        }
+        Some(merit)
+    }
+
+    /// How much slower `stages` count for the longest download that they need, which an hour of requests must repay.
+    pub fn fetching(&self, stages: &[Fitted]) -> f64 {
+        let input = self.input;
+        let nodes: Vec<_> = self.entries.iter().map(|(device, _)| self.node(*device)).collect();
+        let seconds = stages.iter().filter(|stage| !input.sources.contains(&self.node(stage.device))).map(|stage| {
+            let (node, layers) = (self.node(stage.device), &stage.layers);
+            let own: Vec<_> = input.incumbents.iter().flatten().filter(|(slot, _)| slot.node == node).collect();
+            let new =
+                layers.clone().filter(|&layer| !own.iter().any(|(_, held)| held.layers.contains(&(layer as u16))));
+            let bytes = self.layers.trunk_bytes(layers, stage.trunk) as f64
+                + self.mix(stage.device, layers, stage.fill).total_bytes();
+            let bytes = bytes.min(input.devices[stage.device].memory_bytes as f64);
+            bytes * new.count() as f64 / layers.len() as f64 / input.links.fetch_bytes_s(node, &nodes)
+        });
+        1.0 + REPAID * seconds.fold(0.0, f64::max) / HORIZON_S
+    }
+}
+
+impl Contender {
+    pub fn chain(&self) -> Option<&Chain> {
+        if let Design::Chain(chain) = &self.design { Some(chain) } else { None }
+    }
+}
+
+/// Up to [`ROUTES_MAX`] chains of `stages` that tile all `layers`.
+fn routes(stages: &[Fitted], layers: usize) -> Vec<Vec<Fitted>> {
+    let mut ending_at = BTreeMap::from([(0, vec![Vec::new()])]);
+    let mut sorted: Vec<&Fitted> = stages.iter().collect();
+    sorted.sort_by_key(|stage| stage.layers.start);
+    for stage in sorted {
+        let before = ending_at.get(&stage.layers.start).cloned().unwrap_or_default();
+        let routes = ending_at.entry(stage.layers.end).or_default();
+        routes.extend(before.into_iter().map(|route| [route, vec![stage.clone()]].concat()));
+        routes.truncate(ROUTES_MAX);
+    }
+    ending_at.remove(&layers).unwrap_or_default()
+}

@@ -1,0 +1,103 @@
+//! The quality ladder: one sequence of rungs along which neither precision nor context ever falls.
+//!
+//! Precision follows the loss saved per byte: the trunk goes from Q4 to Q8, then the experts do, then the trunk becomes exact, then
+//! the experts do. Before each step the context grows to a quarter of the memory that the step needs. That depends on the model
+//! and not on the budgets, so more memory can only reach a higher rung.
+
+use std::ops::Range;
+
+use coel_common::PAGE_TOKENS;
+use coel_store::Precision;
+
+use super::capacity::{Level, Planner};
+use crate::budget::KV_TOKENS_STEP;
+
+/// Precisions, and the context that is reserved beside them.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Rung {
+    pub level: Level,
+    pub tokens: usize,
+}
+
+/// The steps of precision, the lowest first.
+pub(super) fn levels() -> impl DoubleEndedIterator<Item = Level> {
+    let q8 = (0..=16).map(|step| Level::new(Precision::Q8, f64::from(step) / 16.0));
+    let exact = (8..=16).map(|step| Level::new(Precision::Exact, f64::from(step) / 8.0));
+    [Level::LOWEST].into_iter().chain(q8).chain(exact)
+}
+
+/// The last of `range` for which something is `found`, by bisection.
+pub(super) fn highest<T>(mut range: Range<usize>, mut found: impl FnMut(usize) -> Option<T>) -> Option<(usize, T)> {
+    // Memory is usually ample, so the search starts at the top.
+    let (mut best, mut index) = (None, range.end.checked_sub(1)?);
+    while !range.is_empty() {
+        match found(index) {
+            Some(it) => (best, range.start) = (Some((index, it)), index + 1),
+            None => range.end = index,
+        }
+        index = range.start.midpoint(range.end);
+    }
+    best
+}
+
+impl Planner<'_> {
+    /// The first rung of each level, up to the one beyond which `devices` accept nothing better. There must be a device.
+    fn steps(&self, devices: Range<usize>) -> Vec<Rung> {
+        let (input, all, kv) = (self.input, self.all(), self.input.devices[devices.start].kv);
+        let experts = Precision::ALL.map(|precision| input.sizes.experts_bytes(precision) as f64);
+        let held = |device, at: Level| (self.trunk(device, &all, at.trunk), self.mix(device, &all, at.fill).bytes);
+        let mut steps = Vec::<Rung>::new();
+        for level in levels() {
+            let (low, high) = (experts[level.fill.floor() as usize], experts[level.fill.ceil() as usize]);
+            let bytes = self.layers.trunk_bytes(&all, level.trunk) + (low + level.fill.fract() * (high - low)) as u64;
+            let tokens = input.sizes.context_beside(bytes, kv, input.context_floor);
+            let tokens = steps.last().map_or(0, |below| tokens.max(below.tokens));
+            if devices.clone().all(|device| held(device, level) == held(device, Level::BEST)) {
+                steps.push(Rung { level: Level::BEST, tokens });
+                break;
+            }
+            steps.push(Rung { level, tokens });
+        }
+        steps
+    }
+
+    /// The rungs for chains, the lowest first. At the best precision, context grows to a quarter of the mesh's memory.
+    pub fn ladder(&self) -> Vec<Rung> {
+        let (input, floor) = (self.input, self.input.context_floor);
+        let Some(first) = input.devices.first() else { return Vec::new() };
+        let memory_bytes = input.devices.iter().map(|device| device.memory_bytes).fold(0, u64::saturating_add);
+        let (steps, wanted) = (self.steps(self.devices()), input.sizes.context_wanted(floor));
+        let mut lengths: Vec<usize> = (0..wanted).step_by(KV_TOKENS_STEP).chain([floor.min(wanted), wanted]).collect();
+        lengths.retain(|tokens| input.devices.iter().any(|device| device.grows_kv && device.kv_tokens < *tokens));
+        lengths.sort_unstable();
+        lengths.dedup();
+        let ends = steps[1..].iter().map(|next| next.tokens);
+        let ends = ends.chain([input.sizes.context_in(memory_bytes, first.kv, floor)]);
+        let rungs = steps.iter().zip(ends).flat_map(|(&step, end)| {
+            let longer = lengths.iter().filter(move |tokens| (step.tokens + 1..=end).contains(tokens));
+            [step].into_iter().chain(longer.map(move |&tokens| Rung { tokens, ..step }))
+        });
+        rungs.collect()
+    }
+
+    /// Reserves the context of a device that serves alone. It climbs the ladder a page at a time, because its experts take
+    /// whatever the context leaves.
+    pub fn reserve_alone(&mut self, device: usize) {
+        let (input, all) = (self.input, self.all());
+        let wanted = input.sizes.context_wanted(input.context_floor);
+        if !input.devices[device].grows_kv || wanted <= input.devices[device].kv_tokens {
+            return;
+        }
+        let (steps, spare) = (self.steps(device..device + 1), input.sizes.largest_expert_bytes(Precision::Exact));
+        let mut fits = |Rung { level, tokens }: Rung| {
+            self.reserve(device, tokens);
+            let room = self.room(device, &all, self.fit(device, all.clone(), level)?.trunk)?;
+            (self.mix(device, &all, level.fill).total_bytes() as u64 + spare <= room.memory_bytes).then_some(tokens)
+        };
+        let longest = highest(0..steps.len(), |index| fits(steps[index])).and_then(|(index, _)| {
+            let pages = steps.get(index + 1).map_or(wanted, |next| next.tokens).div_ceil(PAGE_TOKENS);
+            highest(0..pages + 1, |pages| fits(Rung { tokens: pages * PAGE_TOKENS, ..steps[index] }))
+        });
+        self.reserve(device, longest.map_or(0, |(_, tokens)| tokens));
+    }
+}

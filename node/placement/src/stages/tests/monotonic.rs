@@ -1,0 +1,148 @@
+//! A further node or more memory never makes a mesh worse. `COEL_MESHES` sets the number of random meshes.
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::worlds::random_node;
+use super::*;
+use crate::stages::capacity::{Mix, Planner};
+
+/// What a deployed layout gives its users. It is read from the log and the offers, not from the planner's estimate.
+#[derive(Debug)]
+struct Service {
+    loss: f64,
+    /// The loss of an expert on each device, by which the expert planner rounds.
+    rounding: f64,
+    context: usize,
+    tokens_s: BTreeMap<NodeId, f64>,
+}
+
+fn service(mesh: &Mesh) -> Option<Service> {
+    let facts = mesh.facts.with(&mesh.context);
+    let (model, loss) = (facts.model.as_ref().filter(|_| mesh.report.problem.is_none())?, facts.expected_loss());
+    let resources = facts.resources(model, &BTreeSet::new(), Bounds::AUTO)?;
+    let input = facts.stage_input(model, &resources, &loss, &facts.reports);
+    let (planner, mut layout) = (Planner::new(&input), mesh.layout());
+    let loss_of = |layout: &Layout, node: Option<NodeId>| {
+        let (mut mix, counts) = (Mix::default(), |host: NodeId| node.is_none_or(|node| node == host));
+        for hosts in layout.replicas.values() {
+            mix.count[*hosts.iter().find(|(host, _)| counts(**host)).unwrap().1 as usize] += 1.0;
+        }
+        let trunk = |layer: usize| {
+            let mut stages = layout.stages.iter().filter(|(slot, _)| counts(slot.node));
+            let (_, stage) = stages.find(|(_, stage)| stage.layers.contains(&(layer as u16))).unwrap();
+            planner.trunk_loss(&(layer..layer + 1), stage.trunk)
+        };
+        planner.expert_loss(&mix) + planner.all().map(trunk).sum::<f64>()
+    };
+    // The most precise copies are routes of one stage.
+    let whole = |offer: &Offer| coel_store::Stage::new(0..planner.all().end as u16, offer.trunk.unwrap());
+    layout.stages.extend(mesh.copies().map(|(node, offer)| (Slot::new(node, 0), whole(offer))));
+    let copies: BTreeMap<_, _> = mesh.copies().map(|(node, _)| (node, loss_of(&layout, Some(node)))).collect();
+    let staged = || (!layout.stages.is_empty()).then(|| loss_of(&layout, None));
+    let loss = copies.values().copied().reduce(f64::min).or_else(staged)?;
+    layout.stages.retain(|slot, _| copies.get(&slot.node).is_none_or(|own| *own <= loss));
+    let lowest = layout.replicas.values().flat_map(BTreeMap::values).min();
+    let one = Mix { count: Precision::ALL.map(|it| f64::from(Some(&it) == lowest)), ..Mix::default() };
+    Some(Service {
+        loss,
+        rounding: planner.expert_loss(&one) * layout.stages.len() as f64 + 1e-9,
+        context: mesh.context_tokens(),
+        tokens_s: input.forecast(&layout).into_iter().map(|(node, it)| (node, 1.0 / it.timing.token_s())).collect(),
+    })
+}
+
+/// The rule that `mesh` breaks, if it served like `old` before it grew.
+fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
+    let Some(new) = service(mesh) else { return Some("it no longer serves".into()) };
+    let speedups = || old.tokens_s.iter().map(|(node, before)| new.tokens_s[node] / before);
+    let (gains, is_slower) = (new.loss < old.loss - 1e-9 || new.context > old.context, speedups().any(|it| it < 0.95));
+    let depends = was_alone && mesh.copies().next().is_none();
+    let rule = match () {
+        () if new.loss > old.loss + new.rounding => "lower precision",
+        () if new.context < old.context => "shorter context",
+        () if is_slower && !gains => "slower for nothing",
+        () if is_slower && mesh.plan(None).1.tradeoff.is_none() => "slower without saying so",
+        () if depends && !gains && speedups().all(|it| it < 1.05) && mesh.nodes.len() > 1 => "split for prefill",
+        () => return None,
+    };
+    Some(format!("{rule}: {old:?} became {new:?}"))
+}
+
+fn check(grow: impl Fn(&mut Mesh, Shape, &mut StdRng)) {
+    let count = std::env::var("COEL_MESHES").map_or(100, |count| count.parse().expect("COEL_MESHES is a number"));
+    let (mut checked, mut broken) = (0, Vec::new());
+    for seed in crate::tests::seeds(2 * count) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let shapes = [SMALL, Shape { is_tied: true, layers: 12, experts: [16, 4], ..SMALL }, DENSE];
+        let shape = shapes[random.random_range(0..3)];
+        let nodes: Vec<_> = (0..random.random_range(1..5)).map(|_| any_node(shape, &mut random)).collect();
+        let mut mesh = Mesh::new(shape, nodes).with(Split::Auto, random.random_range(1..4));
+        mesh.after(3600);
+        let Some(old) = service(&mesh) else { continue };
+        let (was_alone, stages) = (mesh.copies().next().is_some(), mesh.stages());
+        grow(&mut mesh, shape, &mut random);
+        mesh.settle();
+        mesh.after(3600);
+        let describe = |rule| format!("seed {seed}: {rule}\n{stages:?} became {:?}\n{:?}", mesh.stages(), mesh.nodes);
+        broken.extend(broken_rule(&old, was_alone, &mesh).map(describe));
+        checked += 1;
+        if checked == count {
+            break;
+        }
+    }
+    println!("{} of {checked} meshes became worse", broken.len());
+    assert!(broken.is_empty() && checked == count, "{}", broken.join("\n"));
+}
+
+/// One in five is large.
+fn any_node(shape: Shape, random: &mut StdRng) -> Node {
+    let mut node = random_node(shape, random);
+    node.devices[0] *= if random.random_bool(0.2) { 4 } else { 1 };
+    node
+}
+
+#[test]
+fn a_further_node_never_makes_a_mesh_worse() {
+    check(|mesh, shape, random| mesh.start(9, any_node(shape, random)));
+}
+
+#[test]
+fn more_memory_never_makes_a_mesh_worse() {
+    check(|mesh, _, random| {
+        let id = random.random_range(1..=mesh.nodes.len() as u64);
+        let mut node = mesh.nodes[&NodeId(id)].clone();
+        node.devices[0] += (node.devices[0] as f64 * 2.0 * random.random::<f64>().powi(3)) as u64;
+        mesh.start(id, node);
+    });
+}
+
+#[test]
+fn a_desktop_keeps_the_whole_model_when_a_laptop_joins() {
+    for replicas in [1, 2] {
+        for (memory_bytes, speed) in [(200 * MIB, 1.0), (600 * MIB, 1.4), (2 * GB, 0.6), (8 * GB, 1.2)] {
+            let mut mesh = Mesh::new(GRANITE, [Node { grows_kv: true, ..node(32 * GB) }]).with(Split::Auto, replicas);
+            mesh.start(2, Node { speed, grows_kv: true, ..node(memory_bytes) });
+            assert!([mesh.settle(), mesh.after(3600)].concat().iter().all(|entry| *entry == "place"));
+            assert!(mesh.layout().replicas.values().all(|hosts| hosts.get(&NodeId(1)) == Some(&Precision::Exact)));
+            assert_eq!(mesh.copies().count(), if memory_bytes >= GB { usize::from(replicas) } else { 1 });
+        }
+    }
+}
+
+#[test]
+fn a_weak_laptop_is_predicted_at_the_speed_of_the_desktop() {
+    let homes = Mesh::settled(GRANITE, [node(32 * GB), Node { speed: 0.1, ..node(8 * GB) }]).plan(None).0.homes;
+    let [desktop, laptop] = [0, 1].map(|home| homes[home].planned.tokens_s.unwrap());
+    assert!((0.98..1.0).contains(&(laptop / desktop)), "{laptop} {desktop}");
+}
+
+#[test]
+fn a_plan_names_the_node_that_slows_it_and_the_gain() {
+    let mesh = Mesh::settled(SMALL, vec![holding(SMALL, 0.6); 2]);
+    let said = mesh.plan(None).1.tradeoff.unwrap();
+    assert!(
+        said.starts_with("For higher precision, requests to node-1") && said.ends_with("without node-2."),
+        "{said}"
+    );
+}
