@@ -11,6 +11,7 @@ mod browser;
 mod chats;
 mod checkpoints;
 mod commands;
+mod context;
 mod copies;
 mod decoders;
 mod defaults;

@@ -62,8 +62,8 @@ pub(crate) struct Flags {
     pub disk: Option<Size>,
     /// Size of the KV cache in tokens, shared by all requests to this node [default: automatic].
     ///
-    /// By default 4096 tokens are reserved for each loaded model, and the cache grows into memory that is left after placement, up to the model's
-    /// context length. An explicit size is never exceeded.
+    /// By default the plan reserves up to 32768 tokens for each loaded model (see `coel model context`), and the cache grows into
+    /// memory that is left. An explicit size is never exceeded.
     #[arg(long, env = "COEL_KV_TOKENS", value_name = "N", help_heading = RESOURCES)]
     #[serde(deserialize_with = "keys::tokens")]
     pub kv_tokens: Option<usize>,

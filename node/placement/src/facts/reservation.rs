@@ -42,7 +42,7 @@ impl PlanFacts {
     }
 
     /// The smallest KV pool of `node`, which makes this `offer`.
-    pub(crate) fn kv_tokens_min(&self, node: NodeId, offer: &Offer) -> u64 {
+    pub fn kv_tokens_min(&self, node: NodeId, offer: &Offer) -> u64 {
         self.stage_offers.get(&node).and_then(|it| it.kv_tokens_min).map_or(offer.kv_tokens, u64::from)
     }
 

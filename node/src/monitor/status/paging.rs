@@ -30,7 +30,8 @@ impl StagedNode<'_> {
             let layers = usize::from(layers.start)..usize::from(layers.end);
             let sizes = (layers.end <= sizes.spec().layers().len()).then(|| sizes.of_range(layers))?;
             let kv = self.offer.kv.unwrap_or(KvPrecision::F32);
-            fixed_bytes = fixed_bytes.saturating_add(sizes.fixed_bytes_with(self.offer.kv_tokens as usize, kv, trunk));
+            let tokens = self.devices.kv_tokens_min.map_or(self.offer.kv_tokens, u64::from);
+            fixed_bytes = fixed_bytes.saturating_add(sizes.fixed_bytes_with(tokens as usize, kv, trunk));
             memory_bytes = memory_bytes.saturating_add(self.devices.devices.get(usize::from(device))?.memory_bytes);
         }
         let free_bytes = memory_bytes.min(self.allowed_bytes.unwrap_or(u64::MAX)).saturating_sub(fixed_bytes);

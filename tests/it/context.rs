@@ -1,0 +1,57 @@
+//! The context that a node reserves without flags, and `coel model context`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use coel_model::weights::folder::ModelFolder;
+use coel_node::budget::ModelSizes;
+use coel_store::Precision;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
+use serde_json::Value;
+
+use crate::support::{Copy, coel_at, guarded, launcher, turn};
+
+/// Waits until the node serves with this context, and with exact experts or not.
+async fn serves(data: &Path, tokens: u64, is_exact: bool) {
+    guarded(async {
+        loop {
+            let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+            let own = &status["own"];
+            assert!(own["memory_bytes"].as_u64().unwrap() <= own["memory_budget_bytes"].as_u64().unwrap(), "{own}");
+            let has_experts = own["experts"] == 144 && (own["precisions"]["exact"] == 144) == is_exact;
+            if has_experts && status["deployment"]["context_tokens"] == tokens {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_floor_trades_precision_for_context_while_the_node_runs() {
+    let _turn = turn().await;
+    let model = Copy::new();
+    model.edit("config.json", |config| config["max_position_embeddings"] = 16_384.into());
+    let sizes = ModelSizes::of_folder(&ModelFolder::open(&model.dir()).unwrap());
+    let experts = sizes.experts_bytes(Precision::Exact) + sizes.largest_expert_bytes(Precision::Exact);
+    let memory_bytes = sizes.fixed_bytes(5120, Precision::Exact) + experts + 50_000;
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let data = mesh.create(NodeSpec { name: "a".into(), memory_bytes, ..NodeSpec::default() }).await.unwrap().data();
+    coel_at(&data, ["model", "import", model.dir().to_str().unwrap()]).await.printed();
+    serves(&data, 5120, true).await;
+    for command in ["status", "plan"] {
+        let shown = coel_at(&data, [command]).await.printed().split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(shown.contains("5120 tokens") && shown.contains("`coel model context 16384`"), "{shown}");
+    }
+
+    assert_eq!(coel_at(&data, ["model", "context", "8k"]).await.printed(), "8192");
+    serves(&data, 8192, false).await;
+    let refused = coel_at(&data, ["model", "context", "32k"]).await;
+    assert!(refused.stderr.contains("at most 16384 tokens"), "{}", refused.stderr);
+    assert_eq!(coel_at(&data, ["model", "context"]).await.printed(), "8192");
+
+    assert_eq!(coel_at(&data, ["model", "context", "auto"]).await.printed(), "auto");
+    serves(&data, 5120, true).await;
+}
