@@ -65,14 +65,15 @@ pub fn short_members(facts: &PlanFacts) -> BTreeSet<NodeId> {
     let short = facts.allowances.iter().filter_map(|(&node, allowance)| {
         let member = facts.members.get(&node).filter(|member| member.liveness != Liveness::Down)?;
         let (offer, memory_bytes) = (member.offer.as_deref()?, allowance.memory_bytes?);
+        let kv_tokens = facts.kv_tokens_min(node, offer);
         let room = if deployment.is_staged() || offer.trunk.is_none() {
             let fixed = deployment.stages_of(node).map(|(_, stage)| {
                 let range = sizes.of_range(Role::of(stage, sizes.spec()).layers(sizes.spec()));
-                range.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), stage.trunk)
+                range.fixed_bytes_with(kv_tokens as usize, offer.kv.unwrap_or_default(), stage.trunk)
             });
             fixed.fold(memory_bytes, u64::saturating_sub)
         } else {
-            sizes.offered_memory(&Offer { memory_bytes, ..offer.clone() })?
+            sizes.offered_memory(&Offer { memory_bytes, kv_tokens, ..offer.clone() })?
         };
         let assigned = facts.state.placement()?.of(node);
         let bytes: u64 = assigned.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
