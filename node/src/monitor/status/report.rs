@@ -266,7 +266,9 @@ impl StatusView {
             paged_bytes: meta.zip(offer.as_ref()).and_then(|(meta, offer)| {
                 let bytes = placed().map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
                 let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));
-                let allowed = Offer { memory_bytes, ..Offer::clone(offer) };
+                let least = allowed_bytes.map(|_| self.view.plan_facts().kv_tokens_min(node_id, offer));
+                let allowed =
+                    Offer { memory_bytes, kv_tokens: least.unwrap_or(offer.kv_tokens), ..Offer::clone(offer) };
                 Some(bytes.sum::<u64>().saturating_sub(meta.sizes.offered_memory(&allowed)?))
             }),
             experts: placed().count(),
