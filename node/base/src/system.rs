@@ -2,6 +2,7 @@
 //!
 //! Every `unsafe` block of a node is here. It decides nothing and knows nothing of models or meshes.
 
+use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -173,5 +174,47 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}
+
+/// A timerfd. tokio's timer wheel wakes twice for a sleep of more than 64 ms.
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub struct Alarm(tokio::io::unix::AsyncFd<std::os::fd::OwnedFd>);
+
+#[cfg(target_os = "linux")]
+impl Alarm {
+    pub fn new() -> io::Result<Self> {
+        use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
+        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
+        // SAFETY: an OwnedFd stays open and unchanged until it is dropped with the AsyncFd.
+        Ok(Self(unsafe { tokio::io::unix::AsyncFd::register(timer) }?))
+    }
+
+    pub async fn after(&self, wait: Duration) -> io::Result<()> {
+        use rustix::time::{Itimerspec, TimerfdTimerFlags, Timespec, timerfd_settime};
+        let it_value = Timespec::try_from(wait).map_err(io::Error::other)?;
+        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
+        timerfd_settime(self.0.get_ref(), TimerfdTimerFlags::empty(), &once)?;
+        self.0
+            .async_io(tokio::io::Interest::READABLE, |timer| Ok(rustix::io::read(timer, &mut [0_u8; 8])?))
+            .await
+            .map(drop)
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+#[doc(hidden)]
+pub struct Alarm;
+
+#[cfg(not(target_os = "linux"))]
+impl Alarm {
+    pub fn new() -> io::Result<Self> {
+        Ok(Self)
+    }
+
+    pub async fn after(&self, wait: Duration) -> io::Result<()> {
+        tokio::time::sleep(wait).await;
+        Ok(())
     }
 }

@@ -9,6 +9,8 @@ use coel_gossip::internal::{PERIOD, Source};
 pub(crate) use coel_gossip::internal::{sleep, timeout};
 use tokio::sync::Notify;
 
+use super::system::Alarm;
+
 /// How long a follower waits for a late heartbeat before it beats by itself.
 const GRACE: Duration = Duration::from_millis(30);
 
@@ -38,44 +40,5 @@ pub(super) async fn run() -> io::Result<()> {
             () = heartbeat => PERIOD + GRACE,
             rung = alarm.after(wait) => rung.map(|()| PERIOD)?,
         };
-    }
-}
-
-/// A timerfd. tokio's timer wheel wakes twice for a sleep of more than 64 ms.
-#[cfg(target_os = "linux")]
-struct Alarm(tokio::io::unix::AsyncFd<std::os::fd::OwnedFd>);
-
-#[cfg(target_os = "linux")]
-impl Alarm {
-    fn new() -> io::Result<Self> {
-        use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
-        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-        tokio::io::unix::AsyncFd::new(timer).map(Self)
-    }
-
-    async fn after(&self, wait: Duration) -> io::Result<()> {
-        use rustix::time::{Itimerspec, TimerfdTimerFlags, Timespec, timerfd_settime};
-        let it_value = Timespec::try_from(wait).map_err(io::Error::other)?;
-        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
-        timerfd_settime(self.0.get_ref(), TimerfdTimerFlags::empty(), &once)?;
-        self.0
-            .async_io(tokio::io::Interest::READABLE, |timer| Ok(rustix::io::read(timer, &mut [0_u8; 8])?))
-            .await
-            .map(drop)
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-struct Alarm;
-
-#[cfg(not(target_os = "linux"))]
-impl Alarm {
-    fn new() -> io::Result<Self> {
-        Ok(Self)
-    }
-
-    async fn after(&self, wait: Duration) -> io::Result<()> {
-        tokio::time::sleep(wait).await;
-        Ok(())
     }
 }
