@@ -63,7 +63,7 @@ impl Disk {
     }
 
     /// Whether any model other than `own` is registered.
-    fn has_others(&self, own: Option<ModelId>) -> bool {
+    pub fn has_others(&self, own: Option<ModelId>) -> bool {
         self.view.mesh().models.keys().any(|model| Some(*model) != own)
     }
 
