@@ -83,6 +83,8 @@ pub(crate) struct StageInput<'a> {
     pub incumbents: Vec<Stages>,
     /// The nodes that are assigned every expert, if the whole mode is deployed.
     pub complete: BTreeSet<NodeId>,
+    /// The nodes without a stage that hold experts of the deployed stages.
+    pub helpers: BTreeSet<NodeId>,
     /// The context that comes before any precision.
     pub context_floor: usize,
     /// How many times as fast a layout must be to replace an incumbent of the same quality. At 1 there is no hysteresis.
@@ -109,6 +111,7 @@ impl<'a> StageInput<'a> {
             replicas: REPLICAS_DEFAULT,
             incumbents: Vec::new(),
             complete: BTreeSet::new(),
+            helpers: BTreeSet::new(),
             context_floor: 0,
             gain_min: GAIN_MIN,
             is_held: false,

@@ -147,7 +147,11 @@ impl PlanFacts {
         DeviceSpeed::extrapolate(&mut speeds, &at_start);
         let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
         let deployment = self.state.deployment(model.id);
-        let whole = self.state.placement_of(model.id).filter(|_| !deployment.is_staged());
+        let placed = self.state.placement_of(model.id);
+        let is_helper = |node: &NodeId| {
+            deployment.stages_of(*node).next().is_none() && placed.is_some_and(|it| it.of(*node).next().is_some())
+        };
+        let whole = placed.filter(|_| !deployment.is_staged());
         let is_complete = |node: &NodeId| whole.is_some_and(|it| it.of(*node).count() == model.sizes.experts().len());
         StageInput {
             trunk_max: resources.trunk_max.clone(),
@@ -155,6 +159,7 @@ impl PlanFacts {
             links,
             written: reports.iter().map(|(&node, report)| (node, f64::from(report.written))).collect(),
             complete: nodes.iter().copied().filter(is_complete).collect(),
+            helpers: nodes.iter().copied().filter(is_helper).collect(),
             context_floor: deployment.context_floor as usize,
             sources: nodes.into_iter().filter(has_all).collect(),
             split: self.state.settings.split,

@@ -118,11 +118,16 @@ pub fn plan_machines(
         ..StageInput::new(sizes, sizes.experts(), &loss, devices.collect())
     };
     for &next in nodes.keys().skip(machines.len().saturating_sub(JOINS_MAX)) {
-        (input.incumbents, input.complete) = match input.only(|node| node < next).decide().map(|it| it.mode) {
-            Ok(Mode::Staged(plan)) => (vec![plan.stages], BTreeSet::new()),
-            Ok(Mode::Whole(copies)) => (vec![Stages::new()], copies),
-            Err(_) => Default::default(),
-        };
+        (input.incumbents, input.helpers, input.complete) =
+            match input.only(|node| node < next).decide().map(|it| it.mode) {
+                Ok(Mode::Staged(plan)) => {
+                    let is_helper = |node: &NodeId| plan.stages.keys().all(|slot| slot.node != *node);
+                    let helpers = plan.layout().nodes().filter(is_helper).collect();
+                    (vec![plan.stages], helpers, BTreeSet::new())
+                }
+                Ok(Mode::Whole(copies)) => (vec![Stages::new()], BTreeSet::new(), copies),
+                Err(_) => Default::default(),
+            };
     }
     let without_stages = |copies: &BTreeSet<NodeId>| {
         let mut homes = nodes.clone();

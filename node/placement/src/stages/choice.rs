@@ -18,7 +18,7 @@ use crate::size::Size;
 
 /// The least gain in speed for which layers move, and the same if only measurements have changed.
 pub(crate) const GAIN_MIN: f64 = 1.1;
-pub(crate) const SETTLED_GAIN: f64 = 1.2;
+pub(crate) const SETTLED_GAIN: f64 = 1.15;
 /// The share of its decode speed that a node may lose for prefill speed or replicas.
 pub(crate) const SLOWDOWN_MAX: f64 = 0.05;
 /// How many times as fast a node that can serve alone must decode before it comes to depend on another, which may be switched off.
@@ -120,7 +120,8 @@ impl StageInput<'_> {
     /// How well the layouts with the lowest precision and the shortest context would serve.
     pub fn lowest_merits(&self) -> impl Iterator<Item = Merit> + use<> {
         let planner = Planner::new(self);
-        let levels = [Overflow::Nowhere, Overflow::Disk].map(|overflow| Level { overflow, ..Level::LOWEST });
+        let levels =
+            [Overflow::Nowhere, Overflow::Peers, Overflow::Disk].map(|overflow| Level { overflow, ..Level::LOWEST });
         levels.map(|level| planner.fresh(level, 1)).into_iter().flatten().map(|it| it.merit)
     }
 }
@@ -168,18 +169,16 @@ impl Planner<'_> {
     /// The best contender; the first of equals.
     fn pick(&self, mut all: Vec<Contender>) -> Option<Contender> {
         prefer(&mut all, |one| self.input.is_held && one.is_incumbent);
-        let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
-        self.keep_best_quality(&mut deployed);
-        let deployed = deployed.into_iter().min_by(|a, b| a.merit.token_s.total_cmp(&b.merit.token_s));
+        let deployed = self.baseline(&all);
+        let gains = |new: &Contender| deployed.as_ref().is_none_or(|old| self.gains_quality(&old.merit, &new.merit));
         if let Some(old) = &deployed {
-            all.retain(|new| self.keeps_quality(old, new));
-            prefer(&mut all, |new| self.gains_quality(&old.merit, &new.merit));
-        }
-        match deployed.filter(|old| !all.iter().any(|new| self.gains_quality(&old.merit, &new.merit))) {
-            Some(old) => all.retain(|new| self.keeps_speed(&old.merit, &new.merit)),
-            None => self.keep_best_quality(&mut all),
+            all.retain(|new| self.keeps_quality(old, new) && (gains(new) || self.keeps_speed(&old.merit, new)));
         }
         prefer(&mut all, |one| !one.merit.pages);
+        if all.iter().any(gains) {
+            all.retain(gains);
+            self.keep_best_quality(&mut all);
+        }
         if self.input.split == Split::Auto {
             self.keep_independent_or_fast(&mut all);
         }
@@ -188,6 +187,17 @@ impl Planner<'_> {
         chains.retain(|one| both.is_empty() || !self.is_copy(one));
         both.extend(self.cheapest(&chains, least_loss).map(|it| Contender { cost_s: it.merit.request_s, ..it }));
         self.cheapest(&both, least_loss)
+    }
+
+    /// The best way to go on with the deployed layout: with the context that it has, then by precision, context and speed.
+    fn baseline(&self, all: &[Contender]) -> Option<Contender> {
+        let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
+        let stages = self.input.incumbents.first().into_iter().flat_map(Stages::values);
+        let reserved = stages.map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
+        prefer(&mut deployed, |one| one.merit.context >= reserved);
+        self.keep_most_precise(&mut deployed);
+        self.keep_best_quality(&mut deployed);
+        deployed.into_iter().min_by(|a, b| a.merit.token_s.total_cmp(&b.merit.token_s))
     }
 
     fn prefers_speed(&self) -> bool {
@@ -201,6 +211,10 @@ impl Planner<'_> {
     fn keep_best_quality(&self, all: &mut Vec<Contender>) {
         let longest = all.iter().map(|one| one.merit.context).max();
         all.retain(|one| Some(one.merit.context) == longest);
+        self.keep_most_precise(all);
+    }
+
+    fn keep_most_precise(&self, all: &mut Vec<Contender>) {
         let least_loss = all.iter().map(|one| one.merit.loss).fold(f64::MAX, f64::min);
         all.retain(|one| self.prefers_speed() || one.merit.loss <= least_loss + EPSILON);
     }
@@ -223,10 +237,13 @@ impl Planner<'_> {
     }
 
     /// Whether no node decodes noticeably more slowly. Once some nodes have users, the idle ones do not count.
-    fn keeps_speed(&self, old: &Merit, new: &Merit) -> bool {
+    fn keeps_speed(&self, old: &Merit, new: &Contender) -> bool {
         let mut entries: Vec<NodeId> = old.tokens_s.keys().copied().collect();
         prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
-        entries.iter().all(|node| new.tokens_s[node] >= (1.0 - SLOWDOWN_MAX) * old.tokens_s[node])
+        // Only a change of the mesh may cost some speed. Later refinements would add to it.
+        let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && !new.is_incumbent;
+        let (new, lost) = (&new.merit, if is_refinement { EPSILON } else { SLOWDOWN_MAX });
+        entries.iter().all(|node| new.tokens_s[node] >= (1.0 - lost) * old.tokens_s[node])
     }
 
     /// Drops the layouts that gain only prefill speed or replicas, at the cost of independence or of decode speed.

@@ -76,7 +76,15 @@ impl Planner<'_> {
     pub fn chains(&self, stages_min: usize) -> Vec<Contender> {
         let (mut all, ladder) = (Vec::new(), self.ladder());
         for (index, stages) in self.input.incumbents.iter().enumerate().filter(|(_, stages)| !stages.is_empty()) {
-            let kept = self.climb(&ladder, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
+            let mut kept =
+                self.climb(&ladder, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
+            // A newcomer that accepts higher precisions changes what counts as lossless, but not what is deployed.
+            let tokens = stages.values().map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
+            let is_set = self.input.devices.iter().any(|it| !it.grows_kv && stages.contains_key(&it.slot));
+            if !self.input.helpers.is_empty() && (is_set || tokens >= self.input.context_floor.max(1)) {
+                let level = Level { overflow: Overflow::Peers, ..Level::BEST };
+                kept.extend(self.reserving(tokens).kept(stages, level, stages_min));
+            }
             all.extend(kept.into_iter().map(|it| Contender { is_deployed: index == 0, is_incumbent: true, ..it }));
         }
         all.extend(self.climb(&ladder, &|planner, level| planner.fresh(level, stages_min)));
@@ -115,7 +123,7 @@ impl Planner<'_> {
                 } else {
                     all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at(0, to, FILL_MAX)));
                 }
-                if top.unwrap_or(0) < lossless {
+                if top.unwrap_or(0) < lossless && is_strict == is_mixed {
                     all.extend(at(lossless, Overflow::Peers, FILL_MAX));
                 }
             }
@@ -159,7 +167,7 @@ impl Planner<'_> {
     fn complete(&self, chain: &[Fitted], level: Level, kept: &Stages) -> Option<Contender> {
         let (mut stages, mut spill) = (chain.to_vec(), Spill::default());
         if chain.iter().any(|stage| stage.excess > 0.0) {
-            spill = self.spill(chain, level)?;
+            spill = self.spill(chain, level, !kept.is_empty() && self.input.incumbents.first() == Some(kept))?;
         } else {
             stages.extend(self.replicas(chain, kept));
         }

@@ -137,10 +137,12 @@ impl Planner<'_> {
 
     /// Moves the experts that `chain` has no memory for to nodes without a stage, the fastest first. It takes whole layers from
     /// the end of each stage, because a layer pays for a call if any of its experts is remote. `None` if some have no place.
-    pub fn spill(&self, chain: &[Fitted], level: Level) -> Option<Spill> {
+    /// A chain that `is_deployed` keeps to the nodes that it has.
+    pub fn spill(&self, chain: &[Fitted], level: Level, is_deployed: bool) -> Option<Spill> {
         let staged: BTreeSet<_> = chain.iter().map(|stage| self.node(stage.device)).collect();
         let helpers = self.entries.iter().map(|(device, _)| *device);
         let helpers = helpers.filter(|&device| !staged.contains(&self.node(device)) && self.admits(device, level));
+        let helpers = helpers.filter(|&device| !is_deployed || self.input.helpers.contains(&self.node(device)));
         let free = |device| {
             self.helper_bytes(device).saturating_sub(self.reserve_bytes(&self.mix(device, &self.all(), level.fill)))
         };

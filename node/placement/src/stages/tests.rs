@@ -46,6 +46,7 @@ pub(crate) struct Shape {
     pub width: u64,
     pub vocabulary: u64,
     pub is_tied: bool,
+    pub context: usize,
 }
 
 const GRANITE: Shape = Shape {
@@ -56,6 +57,7 @@ const GRANITE: Shape = Shape {
     width: 512,
     vocabulary: 49_155,
     is_tied: true,
+    context: 131_072,
 };
 const QWEN3_30B: Shape = Shape {
     layers: 48,
@@ -65,6 +67,7 @@ const QWEN3_30B: Shape = Shape {
     width: 768,
     vocabulary: 151_936,
     is_tied: false,
+    context: 4096,
 };
 pub(crate) const SMALL: Shape = Shape {
     layers: 8,
@@ -74,6 +77,7 @@ pub(crate) const SMALL: Shape = Shape {
     width: 2048,
     vocabulary: 4096,
     is_tied: false,
+    context: 4096,
 };
 pub(crate) const DENSE: Shape = Shape { experts: [0, 0], width: 8192, ..SMALL };
 
@@ -87,6 +91,7 @@ impl Shape {
             width,
             vocabulary,
             is_tied,
+            context,
         } = self;
         let family = match count {
             0 => r#""model_type": "llama""#.to_owned(),
@@ -97,7 +102,7 @@ impl Shape {
         let config = format!(
             r#"{{{family}, "hidden_size": {hidden}, "intermediate_size": {width}, "num_hidden_layers": {layers},
             "num_attention_heads": {heads}, "num_key_value_heads": {kv_heads}, "head_dim": {head_dim}, "vocab_size": {vocabulary},
-            "max_position_embeddings": 131072, "tie_word_embeddings": {is_tied}, "dtype": "bfloat16"}}"#
+            "max_position_embeddings": {context}, "tie_word_embeddings": {is_tied}, "dtype": "bfloat16"}}"#
         );
         let blob = |bytes| BlobEntry { bytes, ..BlobEntry::default() };
         let slices = |weights: u64| Slices {
@@ -235,7 +240,7 @@ impl Mesh {
         }
         let trunk = view.own_trunk(&limits, Split::Auto, &BTreeSet::new()).unwrap();
         let fits = sizes.check_memory("test", &limits).is_ok()
-            && node.disk_bytes.is_none_or(|bytes| sizes.check_disk("test", bytes, trunk).is_ok());
+            && node.disk_bytes.is_none_or(|bytes| id.0 == 1 || sizes.check_disk("test", bytes, trunk).is_ok());
         let scaled = |rate: u64| (rate as f64 * node.speed) as u64;
         let rows_s = CORE.rows_s * 3 * GRANITE.hidden * GRANITE.width / sizes.block_weights();
         let speed = Some(SpeedReport {

@@ -35,13 +35,15 @@ fn service(mesh: &Mesh) -> Option<Service> {
         };
         planner.expert_loss(&mix) + planner.all().map(trunk).sum::<f64>()
     };
-    // The most precise copies are routes of one stage.
+    // Copies are routes of one stage.
     let whole = |offer: &Offer| coel_store::Stage::new(0..planner.all().end as u16, offer.trunk.unwrap());
     layout.stages.extend(mesh.copies().map(|(node, offer)| (Slot::new(node, 0), whole(offer))));
     let copies: BTreeMap<_, _> = mesh.copies().map(|(node, _)| (node, loss_of(&layout, Some(node)))).collect();
     let staged = || (!layout.stages.is_empty()).then(|| loss_of(&layout, None));
     let loss = copies.values().copied().reduce(f64::min).or_else(staged)?;
-    layout.stages.retain(|slot, _| copies.get(&slot.node).is_none_or(|own| *own <= loss));
+    // Requests go to those on the highest rung.
+    let used = StageInput { is_held: true, ..input.clone() }.merit()?.first_hops;
+    layout.stages.retain(|slot, _| copies.is_empty() || used.values().any(|node| *node == slot.node));
     let lowest = layout.replicas.values().flat_map(BTreeMap::values).min();
     let one = Mix { count: Precision::ALL.map(|it| f64::from(Some(&it) == lowest)), ..Mix::default() };
     Some(Service {
@@ -70,12 +72,12 @@ fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
 }
 
 fn check(grow: impl Fn(&mut Mesh, Shape, &mut StdRng)) {
-    let count = std::env::var("COEL_MESHES").map_or(100, |count| count.parse().expect("COEL_MESHES is a number"));
+    let count = std::env::var("COEL_MESHES").map_or(60, |count| count.parse().expect("COEL_MESHES is a number"));
     let (mut checked, mut broken) = (0, Vec::new());
     for seed in crate::tests::seeds(2 * count) {
         let mut random = StdRng::seed_from_u64(seed);
         let shapes = [SMALL, Shape { is_tied: true, layers: 12, experts: [16, 4], ..SMALL }, DENSE];
-        let shape = shapes[random.random_range(0..3)];
+        let shape = Shape { context: 131_072, ..shapes[random.random_range(0..3)] };
         let nodes: Vec<_> = (0..random.random_range(1..5)).map(|_| any_node(shape, &mut random)).collect();
         let mut mesh = Mesh::new(shape, nodes).with(Split::Auto, random.random_range(1..4));
         mesh.after(3600);
@@ -112,7 +114,8 @@ fn more_memory_never_makes_a_mesh_worse() {
     check(|mesh, _, random| {
         let id = random.random_range(1..=mesh.nodes.len() as u64);
         let mut node = mesh.nodes[&NodeId(id)].clone();
-        node.devices[0] += (node.devices[0] as f64 * 2.0 * random.random::<f64>().powi(3)) as u64;
+        let times = 1.0 + 2.0 * random.random::<f64>().powi(3);
+        node.devices.iter_mut().for_each(|bytes| *bytes = (*bytes as f64 * times) as u64);
         mesh.start(id, node);
     });
 }

@@ -24,6 +24,7 @@ pub(super) fn random_node(shape: Shape, random: &mut StdRng) -> Node {
 fn random_mesh(seed: u64) -> (Mesh, Shape, StdRng) {
     let mut random = StdRng::seed_from_u64(seed);
     let shape = [SMALL, Shape { is_tied: true, ..SMALL }, DENSE][random.random_range(0..3)];
+    let shape = Shape { context: 131_072, ..shape };
     let nodes: Vec<_> = (0..random.random_range(2..7)).map(|_| random_node(shape, &mut random)).collect();
     let mut mesh = Mesh::new(shape, nodes);
     mesh.state().preference = if random.random_bool(0.2) { Preference::Speed } else { Preference::Exact };
