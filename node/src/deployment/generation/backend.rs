@@ -29,7 +29,7 @@ const DROPPED_RETRIES_MAX: usize = 64;
 
 /// Dropping it frees the KV cache everywhere.
 pub(super) enum Backend {
-    Local(Local),
+    Local(Box<Local>),
     Staged(Staged),
 }
 
@@ -72,7 +72,7 @@ impl Completion {
                     let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
                     let layers = 0..self.meta.config.num_hidden_layers as u16;
                     self.hops = vec![(Slot::new(own, device), layers)];
-                    return Ok(Backend::Local(Local { model, session, client }));
+                    return Ok(Backend::Local(Box::new(Local { model, session, client })));
                 }
                 Err(error) if !self.is_retired(&model) => return Err(engine_error(&error, self.prompt.tokens())),
                 _ => {}
