@@ -110,7 +110,7 @@ pub enum EntryEffect {
         /// The stage and what happened to it.
         cause: String,
     },
-    /// A stage has become ready on which a request would end much sooner. The caller may close it and open it again.
+    /// A stage has become ready or faster, on which a request would end much sooner. The caller may close it and open it again.
     #[non_exhaustive]
     Outdone {
         /// The request.
@@ -177,9 +177,9 @@ impl Entry {
 
     /// Replaces what is known of the mesh. Requests leave stages that are no longer usable, and waiting ones go on.
     pub fn update(&mut self, topology: Topology, now: Instant) -> Vec<EntryEffect> {
-        let arrived = self.router.update(topology);
+        let improved = self.router.update(topology);
         let mut effects = self.tick(now);
-        let outdone = self.clients.iter().filter(|(_, client)| client.is_outdone(&arrived, &self.router, now));
+        let outdone = self.clients.iter().filter(|(_, client)| client.is_outdone(&improved, &self.router, now));
         effects.extend(outdone.map(|(&request, _)| EntryEffect::Outdone { request }));
         effects
     }

@@ -143,12 +143,12 @@ impl Client {
         self.computed = self.tokens.len();
     }
 
-    /// Whether it should move to one of the stages that have just `arrived`.
-    pub fn is_outdone(&self, arrived: &[Slot], router: &Router, now: Instant) -> bool {
-        if !self.is_placed || arrived.is_empty() || self.stages.is_empty() {
+    /// Whether it should move to one of the stages that have just `improved`.
+    pub fn is_outdone(&self, improved: &[Slot], router: &Router, now: Instant) -> bool {
+        if !self.is_placed || improved.is_empty() || self.stages.is_empty() {
             return false;
         }
-        let is_new = |slot: Slot| arrived.contains(&slot) && self.stages.iter().all(|own| own.hop.slot != slot);
+        let is_new = |slot: Slot| improved.contains(&slot) && self.stages.iter().all(|own| own.hop.slot != slot);
         let best = router.reconsider(&self.needs(), self.computed, now).unwrap_or_default();
         best.iter().any(|stage| is_new(stage.hop.slot))
     }

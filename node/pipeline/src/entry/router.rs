@@ -109,14 +109,20 @@ impl Router {
         Self { topology, node, page_tokens: page_tokens.max(1), avoid, failed_stages, failed_links, sessions, recent }
     }
 
-    /// Returns the stages that have become ready. Their failures are forgotten, because their absence explains them.
+    /// Returns the stages that have become ready, faster or more precise, as one does while it loads its experts.
     pub fn update(&mut self, topology: Topology) -> Vec<Slot> {
-        let ready = topology.stages.iter().filter(|stage| stage.is_usable && stage.is_ready);
-        let arrived = ready.filter(|stage| self.topology.usable(&stage.hop).is_none_or(|before| !before.is_ready));
-        let arrived: Vec<_> = arrived.map(|stage| stage.hop.slot).collect();
-        arrived.iter().for_each(|&slot| self.recovered(slot));
+        let mut improved = Vec::new();
+        for stage in topology.stages.iter().filter(|stage| stage.is_usable && stage.is_ready) {
+            match self.topology.usable(&stage.hop).filter(|before| before.is_ready) {
+                // Its absence explains its failures.
+                None => self.recovered(stage.hop.slot),
+                Some(before) if stage.step < before.step || before.is_less_precise_than(stage) => {}
+                Some(_) => continue,
+            }
+            improved.push(stage.hop.slot);
+        }
         self.topology = topology;
-        arrived
+        improved
     }
 
     pub fn choose(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {

@@ -131,3 +131,13 @@ fn a_running_request_moves_only_for_a_large_gain() {
         assert_eq!(world.outdone.contains(&id), moves, "{own_ms} ms, {computed} computed");
     }
 }
+
+#[test]
+fn a_running_request_moves_once_a_peer_has_loaded_enough_to_be_fast() {
+    let mut world = pair(80, 100);
+    let (id, _) = ask(&mut world, &[1]);
+    for (ms, moves) in [(70, false), (20, true)] {
+        world.change(|topology| topology.stages[1].step = Duration::from_millis(ms));
+        assert_eq!(world.outdone.contains(&id), moves);
+    }
+}
