@@ -82,3 +82,26 @@ async fn a_slow_node_uses_a_fast_peer_whenever_that_is_on() {
         assert!(reply.receives(reply.received() + 1).await, "the reply moves back to the desk");
     }
 }
+
+#[tokio::test]
+async fn a_joiner_serves_a_request_that_arrives_before_its_log() {
+    let _turn = turn().await;
+    let (mut mesh, _) = mesh(vec![crate::support::spec("desk")]).await;
+    let invite = mesh.invite(1).await.unwrap();
+    // The API's port is bound before the node joins, so a request can wait in its backlog.
+    let api = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let laptop = NodeSpec { flags: vec!["--api".into(), api.to_string().into()], ..crate::support::spec("laptop") };
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let first_reply = async {
+        loop {
+            let post = client.post(format!("http://{api}/v1/completions")).header("content-type", "application/json");
+            match post.body(request(&[5, 6, 7], 2).to_string()).send().await {
+                Err(error) if error.is_connect() => tokio::time::sleep(std::time::Duration::from_millis(5)).await,
+                reply => return reply.unwrap(),
+            }
+        }
+    };
+    let ((), reply) = tokio::join!(async { mesh.join(vec![laptop], &invite).await.unwrap() }, first_reply);
+    let status = reply.status();
+    assert_eq!(status, 200, "{:?}", reply.text().await);
+}

@@ -81,6 +81,21 @@ impl MeshView {
         }
     }
 
+    /// Briefly waits until this node has applied its own admission and whatever its peers have applied. Writes nothing to the log.
+    pub(crate) async fn until_level_with_peers(&self) {
+        let (mesh, mut changes) = (self.log().mesh_id(), self.changes());
+        let index = self
+            .peers()
+            .values()
+            .filter(|peer| peer.liveness == Liveness::Up)
+            .filter_map(log_of)
+            .filter(|(of, ..)| *of == mesh)
+            .map(|(.., progress)| progress.applied.index)
+            .max();
+        let lags = || !self.is_member(&self.mesh()) || Some(self.log().progress().applied.index) < index;
+        let _ = timeout(CATCH_UP_MAX, async { while lags() && changes.changed().await {} }).await;
+    }
+
     /// Catches up, and briefly waits until the members that are up have too. The user's next request may go to any of them.
     pub(crate) async fn until_applied_everywhere(&self) {
         self.catch_up().await;

@@ -69,6 +69,10 @@ impl Service for NodeService {
         self.requests.models()
     }
 
+    fn refresh_models(&self) -> BoxFuture<'_, ()> {
+        self.requests.node().view.until_level_with_peers().boxed()
+    }
+
     fn adapters(&self) -> Vec<AdapterInfo> {
         self.deployments.all().iter().flat_map(|it| it.requests.adapters()).collect()
     }

@@ -64,8 +64,8 @@ pub(super) struct Target {
 impl Target {
     /// # Errors
     /// 404.
-    pub fn find(app: &App, asked: Option<&str>, prompt_field: &'static str) -> Result<Self, ApiError> {
-        let catalog = Catalog::of(app);
+    pub async fn find(app: &App, asked: Option<&str>, prompt_field: &'static str) -> Result<Self, ApiError> {
+        let catalog = Catalog::for_name(app, asked).await;
         let found = catalog.find(asked).map_err(|error| refusal(&error, prompt_field, || app.service.readiness()))?;
         Ok(Self {
             name: asked.map_or_else(|| found.public_id(&catalog.models), str::to_owned),
@@ -115,7 +115,7 @@ pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Ask
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
     asked.ignored.extend(tools::unenforced(asked.form.as_ref()).await);
-    Target::find(app, asked.model.as_deref(), prompt_field)
+    Target::find(app, asked.model.as_deref(), prompt_field).await
 }
 
 /// Submits a request, and sends its events through `reply`.
@@ -215,7 +215,7 @@ pub(super) async fn until_closing<T>(
 /// As for an answer.
 pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, Turn)) -> Result<usize, ApiError> {
     check_history(dialect.prompt_field(), &asked)?;
-    let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field())?;
+    let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
     let mut tokens = 0;
     for prompt in asked.prompts {
         let counted = app.service.count_pinned(&target.id, &target.pinned_id, prompt).await;

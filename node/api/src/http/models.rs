@@ -39,6 +39,16 @@ impl Catalog {
         Self { models, default, aliases: app.service.aliases(), adapters: app.service.adapters() }
     }
 
+    /// The catalog in which to look up `asked`. A node that has just joined or returned may not have heard of it yet.
+    pub async fn for_name(app: &App, asked: Option<&str>) -> Self {
+        let catalog = Self::of(app);
+        if catalog.find(asked).is_ok() {
+            return catalog;
+        }
+        app.service.refresh_models().await;
+        Self::of(app)
+    }
+
     /// The model that serves requests without a name.
     pub fn default_model(&self) -> Option<&ModelInfo> {
         self.default.as_deref().and_then(|id| self.with_id(id)).or_else(|| ModelInfo::find(&self.models, None))
@@ -151,7 +161,7 @@ pub(super) async fn get(
     asked: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let Path(asked) = asked.map_err(|_| ApiError::field("model", "the name of the `model` in the URL is not UTF-8"))?;
-    let catalog = Catalog::of(&app);
+    let catalog = Catalog::for_name(&app, Some(&asked)).await;
     let found = catalog.find(Some(&asked));
     let found = found.map_err(|error| ApiError::from_service(&error, "model", || app.service.readiness()))?;
     Ok(Json(catalog.describe(&app, found, &asked, &headers)).into_response())

@@ -334,6 +334,11 @@ pub trait Service: Send + Sync + 'static {
         Err(PullRefusal::Disabled)
     }
 
+    /// Waits briefly if [`Self::models`] is known to be out of date. It is called before a name is refused as unknown.
+    fn refresh_models(&self) -> BoxFuture<'_, ()> {
+        async {}.boxed()
+    }
+
     /// The other nodes that a client can fail over to, nearest first.
     fn other_nodes(&self) -> Vec<NodeApi> {
         Vec::new()

@@ -119,7 +119,7 @@ async fn read<T: Send + 'static>(
 
 async fn show(app: &App, request: Request) -> Result<Response, ApiError> {
     let (name, _) = read(app, request, |body| request::model_name(&mut Fields::parse(body)?)).await?;
-    let catalog = Catalog::of(app);
+    let catalog = Catalog::for_name(app, name.as_deref()).await;
     let found = catalog.find(name.as_deref());
     let found = found.map_err(|error| ApiError::from_service(&error, "model", || app.service.readiness()))?;
     Ok(Json(listing::show(app, &catalog, found)).into_response())
