@@ -266,6 +266,13 @@ pub fn main() -> ExitCode {
         Ok(args) => args,
         Err(error) => return console::print_usage(error),
     };
+    if let Some(Command::Run(run)) = &args.command
+        && run.is_household()
+        && !namespaces::is_entered()
+        && let Err(error) = household::download(run)
+    {
+        return exit_code(Err(error));
+    }
     let needs_namespaces = matches!(&args.command, Some(Command::Run(_)))
         || matches!(&args.command, Some(Command::Bench(bench)) if bench.needs_namespaces());
     let needs_exact_links = matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Paper(_))))

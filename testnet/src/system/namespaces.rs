@@ -11,13 +11,17 @@ use anyhow::{Context, Result, ensure};
 /// In the environment of a program that has namespaces of its own.
 const ENTERED: &str = "COEL_TESTNET_ENTERED";
 
+pub(crate) fn is_entered() -> bool {
+    std::env::var_os(ENTERED).is_some()
+}
+
 /// Has this program run again as the root of a network and of disks of its own, unless it does already: only there may it make machines.
 /// With `keeps_privileges`, a caller that is root already gets no user namespace, in which it could not raise a thread's priority.
 ///
 /// # Errors
 /// A system that gives nobody such namespaces, with what to do. Otherwise the call does not return to the program that was called.
 pub fn enter(keeps_privileges: bool) -> Result<()> {
-    if std::env::var_os(ENTERED).is_some() {
+    if is_entered() {
         return Ok(());
     }
     let is_privileged = keeps_privileges

@@ -50,6 +50,26 @@ impl Model {
     }
 }
 
+fn sources(args: &Run) -> Vec<(&'static str, PathBuf)> {
+    match &args.model {
+        Some(dir) => vec![("model", dir.clone())],
+        None => MODELS.map(|(name, source)| (name, PathBuf::from(source))).into(),
+    }
+}
+
+/// Downloads the models into the Hugging Face cache, because the emulated network has no route to the Hub. Call it before
+/// any other thread starts.
+pub(crate) fn download(args: &Run) -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
+    for (_, source) in sources(args) {
+        runtime.block_on(remote::folder(Some(&source), &mut Progress::new()))?;
+    }
+    drop(runtime);
+    // SAFETY: the runtime's threads have ended.
+    unsafe { std::env::set_var("HF_HUB_OFFLINE", "1") };
+    Ok(())
+}
+
 /// Runs the day and prints its report. Fails if any request did.
 pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
     ensure!(
@@ -81,12 +101,8 @@ impl Household {
     /// Imports the models, and starts the desktop and its copy on the first core. The laptops and the links share the second.
     async fn start(args: &Run, launcher: &Launcher, progress: &mut Progress) -> Result<Self> {
         let cores = two_cores()?;
-        let sources = match &args.model {
-            Some(dir) => vec![("model", dir.clone())],
-            None => MODELS.map(|(name, source)| (name, PathBuf::from(source))).into(),
-        };
         let mut models = Vec::new();
-        for (name, source) in sources {
+        for (name, source) in sources(args) {
             let dir = std::path::absolute(remote::folder(Some(&source), progress).await?)?;
             models.push(Model { name: name.into(), prompts: Prompts::of(&dir)?, dir });
         }
