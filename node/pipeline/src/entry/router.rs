@@ -176,7 +176,13 @@ impl Router {
                 + cost_if(rivals.any(|other| stage.is_less_precise_than(other)), LOWER_PRECISION)
                 + cost_if(stage.kv_tokens < needs.room(), SMALL_POOL);
             let failure = FAILED_STAGE * self.freshness(self.failed_stages.get(&stage.hop.slot), now);
-            Some(cost(stage) + cost_if(!needs.is_on(stage), drawbacks) + failure)
+            // A complete copy computes the next token during the round trip.
+            let overlapped = stage.step.min(self.topology.round_trip(self.node, stage.hop.slot.node));
+            Some(
+                cost(stage) - cost_if(self.topology.is_whole(stage), overlapped.as_secs_f64())
+                    + cost_if(!needs.is_on(stage), drawbacks)
+                    + failure,
+            )
         };
         let link_cost = |from: NodeId, to: NodeId| {
             let failed = self.failed_links.get(&(from.min(to), from.max(to)));

@@ -42,6 +42,13 @@ fn a_peer_is_used_if_it_is_clearly_faster_for_the_prompt() {
     for (own_ms, peer_ms, node) in [(80, 20, PEER), (30, 20, PEER), (22, 20, OWN), (20, 80, OWN), (2, 1, OWN)] {
         assert_eq!(node_for(&mut pair(own_ms, peer_ms), &prompt(50)), node, "{own_ms} and {peer_ms} ms");
     }
+    for (round_trip_ms, node) in [(20, PEER), (40, OWN)] {
+        let mut world = pair(40, 20);
+        world.change(|topology| {
+            topology.round_trips.values_mut().for_each(|it| *it = Duration::from_millis(round_trip_ms))
+        });
+        assert_eq!(node_for(&mut world, &[1]), node);
+    }
     let mut world = pair(20, 25);
     world.change(|topology| topology.stages[1].prefill /= 20);
     assert_eq!([50, 3000].map(|tokens| node_for(&mut world, &prompt(tokens))), [OWN, PEER]);

@@ -136,7 +136,7 @@ struct Inner {
     adapters: Adapters,
     wire: WireMode,
     is_gate_biased: bool,
-    pools: watch::Sender<()>,
+    profiles: watch::Sender<()>,
 }
 
 /// What outlasts the engines, so that the next load need not find it out again.
@@ -144,6 +144,8 @@ struct Inner {
 pub(super) struct Remembered {
     /// What was measured of each device, by its position in `--device`.
     pub speeds: BTreeMap<u8, (Device, DeviceOffer)>,
+    /// The devices that were measured while other programs used the machine.
+    pub disturbed: BTreeSet<u8>,
     pub trunk: Option<LastTrunk>,
 }
 
@@ -170,13 +172,13 @@ impl Loaded {
         self.0.is_gate_biased
     }
 
-    /// Tells when a KV pool has been resized.
-    pub(crate) fn pool_changes(&self) -> watch::Receiver<()> {
-        self.0.pools.subscribe()
+    /// Tells when a KV pool has been resized, or a device measured again.
+    pub(crate) fn profile_changes(&self) -> watch::Receiver<()> {
+        self.0.profiles.subscribe()
     }
 
-    pub(super) fn note_pool_resized(&self) {
-        self.0.pools.send_replace(());
+    pub(super) fn note_profile_changed(&self) {
+        self.0.profiles.send_replace(());
     }
 
     /// The adapters on this node.
@@ -230,6 +232,11 @@ impl Loaded {
     pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
         let at_work = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
         at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.1.speed)
+    }
+
+    /// The latest benchmark of `device`.
+    pub(crate) fn measured(&self, device: u8) -> Option<DeviceOffer> {
+        self.0.remembered.borrow().speeds.get(&device).map(|(_, measured)| measured.clone())
     }
 
     pub(super) fn remembered(&self) -> Remembered {

@@ -95,7 +95,7 @@ impl Stages {
     async fn follow(&self) {
         let StageHandles { view, loaded, .. } = &self.0.node;
         let (mut mesh, mut engines) = (view.changes(), loaded.model_changes());
-        let (mut progress, mut pools, mut down) = (loaded.progress_changes(), loaded.pool_changes(), view.down());
+        let (mut progress, mut profiles, mut down) = (loaded.progress_changes(), loaded.profile_changes(), view.down());
         loop {
             let (is_busy, is_loaded) = (self.switchboard().is_busy(), view.resident().is_some());
             // An idle node with a complete copy needs no routes. It only has to notice which peers have been away.
@@ -111,7 +111,7 @@ impl Stages {
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,
                 changed = engines.changed() => changed.is_ok(),
-                changed = pools.changed() => changed.is_ok(),
+                changed = profiles.changed() => changed.is_ok(),
                 is_running = until_complete(&mut progress) => is_running,
             };
             if !is_running {

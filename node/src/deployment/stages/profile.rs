@@ -86,10 +86,10 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
     let (sizes, config, experts) = (&*model.meta.sizes, &model.meta.config, Experts::of(view, loaded, model));
     let (state, peers) = (view.mesh(), view.peers());
     let rates_of = |host: Option<NodeId>, precision| {
-        let (node, device) = host.map_or((view.node(), device), |host| (host, 0));
+        let Some(node) = host else { return rates(loaded.measured(device).as_ref(), precision, sizes) };
         let peer = state.members.get(&node).and_then(|member| peers.get(&ids::peer_id(&member.peer)?));
         let offer = view.advert_of(node, peer).and_then(|advert| advert.stage_offer).unwrap_or_default();
-        rates(offer.devices.get(usize::from(device)), precision, sizes)
+        rates(offer.devices.first(), precision, sizes)
     };
     let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
     let (byte_s, block_s) = rates_of(None, model.trunk);

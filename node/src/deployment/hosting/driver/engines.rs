@@ -133,18 +133,30 @@ impl Driver {
         let mut measured = DeviceOffer::default();
         measured.speed = Some(engine.measure_speed().await?.into());
         measured.set_prefill_speedup(engine.prefill_speedup());
-        self.node.loaded.remember(|known| _ = known.speeds.insert(*device, (engine.device(), measured.clone())));
+        self.node.loaded.remember(|known| {
+            known.speeds.insert(*device, (engine.device(), measured.clone()));
+            known.disturbed.remove(device);
+            known.disturbed.extend(self.has_outside_load().then_some(*device));
+        });
         Ok(measured)
     }
 
+    fn has_outside_load(&self) -> bool {
+        self.node.view.gossip().status().is_some_and(|status| status.compute < u8::MAX)
+    }
+
     /// An engine tracks its speed at work only once it has measured it. One that is much used catches up on that while it is idle.
+    /// A benchmark that other programs slowed down is repeated too, because routes would avoid the node for good.
     pub(super) async fn measure_when_idle(&self) {
         for model in self.node.loaded.hosted() {
             let (engine, activity) = (&model.engine, model.engine.activity());
             let is_idle = activity.pages_used == 0 && !engine.is_busy();
-            if engine.speed().is_none() && activity.batches > BATCHES_UNMEASURED_MAX && is_idle {
+            let is_due = (engine.speed().is_none() && activity.batches > BATCHES_UNMEASURED_MAX)
+                || (self.node.loaded.remembered().disturbed.contains(&model.device) && !self.has_outside_load());
+            if is_due && is_idle {
                 // The machine is told of a stopped engine.
                 let _ = self.measure(&model).await;
+                self.node.loaded.note_profile_changed();
             }
         }
     }
@@ -193,7 +205,7 @@ impl Driver {
         };
         self.node.loaded.kv_holds().set_ceiling(index, None);
         if tokens.is_some() {
-            self.node.loaded.note_pool_resized();
+            self.node.loaded.note_profile_changed();
         }
         if self.node.loaded.running().borrow().contains_key(&index) {
             self.announce(index);
