@@ -1,5 +1,6 @@
 //! A node whose only voter has crashed, as real processes.
 
+use std::cell::Cell;
 use std::path::Path;
 
 use coel_node::status::Status;
@@ -7,7 +8,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, spec, turn, until};
+use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, post, spec, turn, until};
 
 async fn listed(data: &Path, name: &str) -> Value {
     let models: Vec<Value> = serde_json::from_str(coel_at(data, ["model", "ls", "--json"]).await.printed()).unwrap();
@@ -48,8 +49,20 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
     let marks = |model: Value| json!([model["local"], model["unregistered"], model["loads"]]);
     assert_eq!(marks(listed(&desk, "new").await), json!([true, true, 1]));
 
-    mesh.node(0).start(&Start::Again).await.unwrap();
-    until(&mut mesh, 1, "the quorum", |status| !is_local(status)).await;
-    serves(&laptop, "new").await;
+    let (url, is_back) = (format!("{}/v1/completions", mesh.nodes()[1].api().unwrap()), Cell::new(false));
+    let requests = async {
+        while !is_back.get() {
+            let body = json!({"model": "new", "prompt": QUESTION, "max_tokens": 64, "ignore_eos": true});
+            let (status, reply) = post(&url, body.to_string()).await;
+            assert_eq!(status, 200, "{reply}");
+        }
+    };
+    let returning = async {
+        mesh.node(0).start(&Start::Again).await.unwrap();
+        until(&mut mesh, 1, "the quorum", |status| !is_local(status)).await;
+        serves(&laptop, "new").await;
+        is_back.set(true);
+    };
+    tokio::join!(requests, returning);
     assert_eq!(marks(listed(&desk, "new").await), json!([false, false, 1]), "it is not loaded a second time");
 }

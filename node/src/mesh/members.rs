@@ -246,6 +246,8 @@ async fn correct(view: &MeshView, command: Command) -> bool {
             warn!(%refusal, "the log rejected a change to this node's entry");
             true
         }
+        // Status reports this, and it can last for days.
+        Err(ProposalError::NoQuorum { .. } | ProposalError::QuorumLost { .. }) => false,
         Err(error) => {
             warn!(%error, "this node's entry in the log is not up to date yet; retrying");
             false

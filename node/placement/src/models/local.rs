@@ -12,6 +12,9 @@ use crate::facts::disks::Disks;
 use crate::facts::inputs::{PlanFacts, is_serving};
 use crate::facts::since::COVER_AFTER;
 
+/// How long a request for a local model yields to those for a shared one.
+const TURN: Duration = Duration::from_secs(10);
+
 /// Which live nodes serve a model under the agreed placement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Cover {
@@ -34,8 +37,8 @@ pub struct Prospect {
     is_wanted: bool,
     /// Some live node is still loading its part.
     is_loading: bool,
-    /// A request waits for it on some live node.
-    is_awaited: bool,
+    /// A node that cannot serve it alone has a request, which this node and its live peers can serve under the agreed placement.
+    pub needs_peers: bool,
     /// The longest wait of this node's requests.
     waited: Option<Duration>,
     is_running: bool,
@@ -48,16 +51,15 @@ pub struct Prospects(BTreeMap<ModelId, Prospect>);
 impl Prospects {
     /// `facts` may have a fork of the `agreed` state.
     pub fn of(facts: &ResidencyFacts, agreed: &MeshState, is_loading: impl Fn(ModelId, NodeId) -> bool) -> Self {
-        let mut alone = facts.clone().alone();
-        Arc::make_mut(&mut alone.state).models.values_mut().for_each(|record| Arc::make_mut(record).resident = None);
         let prospect = |(&id, record): (&ModelId, &Arc<ModelRecord>)| {
-            let own = alone.demand(id).next().map(|(_, demand)| *demand).unwrap_or_default();
+            let own =
+                facts.demand(id).find(|(node, _)| *node == facts.node).map(|(_, demand)| *demand).unwrap_or_default();
             let prospect = Prospect {
-                is_servable: is_on_disk(facts, id) && alone.can_load(id).is_ok(),
-                cover: cover(facts, agreed, id, |node| is_loading(id, node)).unwrap_or_default(),
+                is_servable: can_serve_alone(facts, facts.node, id),
+                cover: cover(facts, agreed, id, |node| is_loading(id, node)),
                 is_wanted: record.resident.is_some() || matches!(record.wish, Some(Wish::Load | Wish::Added)),
                 is_loading: facts.live().any(|(node, _)| is_loading(id, node)),
-                is_awaited: facts.demand(id).any(|(_, demand)| demand.waiting > 0),
+                needs_peers: needs_peers(facts, agreed, id),
                 waited: (own.waiting > 0).then(|| Duration::from_millis(own.waited_ms)),
                 is_running: own.running > 0,
             };
@@ -77,9 +79,8 @@ impl Prospects {
     /// Whether the node is to plan by itself, once the quorum has been `lost_for` this long. It keeps to the agreed placement
     /// while that serves, and returns to it for a model that only the live nodes together can hold.
     pub fn plans_alone(&self, is_alone: bool, lost_for: Duration) -> bool {
-        let mut shared = self.0.values().filter(|it| it.cover == Cover::Peers);
-        let is_sharing = shared.clone().next().is_some();
-        let needs_peers = shared.any(|it| !it.is_servable && it.is_awaited);
+        let is_sharing = self.0.values().any(|it| it.cover == Cover::Peers);
+        let needs_peers = self.0.values().any(|it| it.needs_peers);
         let mut servable = self.0.values().filter(|it| it.is_servable);
         if is_alone {
             return !needs_peers || servable.any(|it| it.waited.is_some() || it.is_running);
@@ -90,7 +91,7 @@ impl Prospects {
             // The log's reports may be outdated, for example after a restart with a smaller budget.
             (_, waited) => waited >= Some(COVER_AFTER) && !it.is_loading,
         };
-        !needs_peers && servable.any(is_stuck)
+        servable.any(|it| is_stuck(it) && (!needs_peers || it.waited >= Some(TURN)))
     }
 
     /// Whether time alone can change [`Self::plans_alone`].
@@ -111,6 +112,11 @@ impl Prospects {
             }
             record.resident = None;
         }
+        if let Some(resident) = record.resident.as_mut().filter(|_| cover != Cover::Own) {
+            // The new number tells live peers that this node no longer runs its agreed part.
+            state.loads += 1;
+            resident.load = state.loads;
+        }
         let deployment = &mut record.deployment;
         if deployment.is_staged() && cover != Cover::Own {
             (deployment.stages, deployment.running, record.placement) = Default::default();
@@ -129,29 +135,48 @@ impl Prospects {
     }
 }
 
-/// Whether this node has every part of `model` at some precision.
-fn is_on_disk(facts: &ResidencyFacts, model: ModelId) -> bool {
-    let offer = facts.nodes.get(&facts.node).and_then(|own| own.offers.get(&model));
+/// Whether `node` has every part of `model` at some precision, and the memory for it.
+fn can_serve_alone(facts: &ResidencyFacts, node: NodeId, model: ModelId) -> bool {
+    let offer = facts.nodes.get(&node).and_then(|own| own.offers.get(&model));
     let listed = offer.filter(|offer| offer.holds.is_some() || offer.has_all_of(model));
-    listed.zip(facts.manifests.get(&model)).is_some_and(|(offer, manifest)| {
+    let is_on_disk = listed.zip(facts.manifests.get(&model)).is_some_and(|(offer, manifest)| {
         Disks { model, manifest, has_origin: false, offers: vec![Some(&**offer)] }.is_obtainable()
-    })
+    });
+    let mut alone = ResidencyFacts { node, ..facts.clone() }.alone();
+    let loaded = Arc::make_mut(&mut alone.state).models.values_mut().filter(|record| record.resident.is_some());
+    loaded.for_each(|record| Arc::make_mut(record).resident = None);
+    is_on_disk && alone.can_load(model).is_ok()
 }
 
-fn cover(
-    facts: &ResidencyFacts,
-    agreed: &MeshState,
-    id: ModelId,
-    is_loading: impl Fn(NodeId) -> bool,
-) -> Option<Cover> {
-    let resident = agreed.resident(id).filter(|resident| resident.drain.is_none())?;
-    let (sizes, placed) = (facts.sizes.get(&id)?, agreed.placement_of(id)?);
-    let peers: BTreeSet<_> = agreed.members.keys().copied().filter(|node| *node != facts.node).collect();
-    // A live peer may have unloaded the model in a fork of its own.
-    let hosting = facts.demand(id).filter(|(node, demand)| demand.ready == Some(resident.load) || is_loading(*node));
-    let absent = &peers - &hosting.map(|(node, _)| node).collect();
-    let mut covers = [(Cover::Own, peers), (Cover::Peers, absent)].into_iter();
-    covers.find(|(_, out)| is_serving(sizes, agreed.deployment(id), placed, out)).map(|(cover, _)| cover)
+/// Whether the agreed placement serves a model without the nodes that are `out`.
+fn serves(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, out: impl Fn(&NodeId) -> bool) -> bool {
+    let out: BTreeSet<_> = agreed.members.keys().copied().filter(out).collect();
+    let placed = facts.sizes.get(&id).zip(agreed.placement_of(id));
+    agreed.resident(id).is_some_and(|resident| resident.drain.is_none())
+        && placed.is_some_and(|(sizes, placed)| is_serving(sizes, agreed.deployment(id), placed, &out))
+}
+
+fn cover(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, is_loading: impl Fn(NodeId) -> bool) -> Cover {
+    // A live peer may have given up its part in a fork of its own.
+    let load = agreed.resident(id).map(|resident| resident.load);
+    let hosts =
+        |peer: NodeId| facts.demand(id).any(|(node, it)| node == peer && (it.ready == load || is_loading(node)));
+    if serves(facts, agreed, id, |node| *node != facts.node) {
+        Cover::Own
+    } else if serves(facts, agreed, id, |node| *node != facts.node && !hosts(*node)) {
+        Cover::Peers
+    } else {
+        Cover::Missing
+    }
+}
+
+fn needs_peers(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId) -> bool {
+    let (own, down) = (facts.node, facts.down());
+    let has_part = || !serves(facts, agreed, id, |node| *node == own || down.contains(node));
+    let mut asking = facts.demand(id).filter(|(_, demand)| demand.waiting > 0 || demand.running > 0);
+    serves(facts, agreed, id, |node| down.contains(node))
+        && !serves(facts, agreed, id, |node| *node != own)
+        && asking.any(|(node, _)| (node == own || has_part()) && !can_serve_alone(facts, node, id))
 }
 
 fn keep_only(state: &mut Arc<MeshState>, node: NodeId) {
@@ -203,7 +228,7 @@ mod tests {
     }
 
     fn asked(model: Prospect) -> Prospect {
-        Prospect { waited: Some(LONG), is_awaited: true, ..model }
+        Prospect { waited: Some(COVER_AFTER), needs_peers: model.cover == Cover::Peers && !model.is_servable, ..model }
     }
 
     #[test]
@@ -227,6 +252,8 @@ mod tests {
         assert_eq!(from_either(&[large, asked(small)]), [true, true]);
         assert_eq!(from_either(&[asked(large), small]), [false, false]);
         assert_eq!(from_either(&[asked(large), asked(small)]), [false, true]);
+        assert_eq!(from_either(&[asked(large), Prospect { waited: Some(TURN), ..small }]), [true, true]);
+        assert_eq!(from_either(&[Prospect { needs_peers: true, ..small }]), [false, false], "a peer lacks the weights");
     }
 
     #[test]
@@ -241,7 +268,7 @@ mod tests {
             (state.resident(model).map(|it| it.load), state.deployment(model).stages.len(), state.record(model).pinned)
         };
         assert_eq!(after(loaded(Cover::Own, true)), (Some(7), 1, true));
-        assert_eq!(after(loaded(Cover::Missing, true)), (Some(7), 0, false));
+        assert_eq!(after(loaded(Cover::Missing, true)), (Some(1), 0, false));
         assert_eq!(after(loaded(Cover::Peers, false)), (Some(7), 2, false));
         assert_eq!(after(loaded(Cover::Missing, false)), (None, 0, false));
     }

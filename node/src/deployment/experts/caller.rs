@@ -219,9 +219,11 @@ fn bytes(frame: &Frame) -> u64 {
 /// What the engine is told of a call that failed.
 fn source_error(layer: u16, error: &CallError, view: &MeshView) -> SourceError {
     let why = error.describe(&view.mesh().labels());
+    // Entering or leaving local mode leaves experts unplaced for a moment.
+    let is_replanning = view.places_alone() || (view.model().is_some() && view.mesh().placement().is_none());
     match error {
-        CallError::Missing { .. } => SourceError::Missing(why),
-        CallError::Unavailable { missing, .. } => {
+        CallError::Missing { .. } if !is_replanning => SourceError::Missing(why),
+        CallError::Missing { missing, .. } | CallError::Unavailable { missing, .. } => {
             let experts = missing.experts.keys().map(|expert| expert.index).collect();
             SourceError::Unavailable { layer, experts, why }
         }

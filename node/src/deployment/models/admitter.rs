@@ -124,7 +124,7 @@ impl Admitter {
         let agreed = self.view().mesh();
         let resident = agreed.resident(model).filter(|_| !state.is_retired);
         state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
-        if state.admission.hosted() >= Some(LOCAL_NUMBERS) {
+        if state.admission.hosted().max(state.admission.residence().load()) >= Some(LOCAL_NUMBERS) {
             adopt_load(&mut state.admission);
         }
         state.is_removing =

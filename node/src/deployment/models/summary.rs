@@ -195,7 +195,13 @@ impl Deployment {
             memory_bytes: self.loaded.ledger_bytes(),
             share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
             shares: shares.collect(),
-            nodes: agreed.members.keys().filter(holds).map(|&node| labels.of(node)).collect(),
+            nodes: agreed
+                .members
+                .keys()
+                .filter(holds)
+                .filter(|node| !local || **node == own)
+                .map(|&node| labels.of(node))
+                .collect(),
             bytes_assigned: peers
                 .values()
                 .fold(progress.bytes_assigned, |sum, it| sum.saturating_add(it.bytes_assigned)),

@@ -47,7 +47,7 @@ impl Fork {
     /// Whether `model` can be loaded although there is no quorum.
     pub fn can_load(&self, model: ModelId) -> bool {
         let prospect = self.prospects.get(model);
-        prospect.is_servable || (self.is_alone && prospect.cover == Cover::Peers)
+        prospect.is_servable || prospect.needs_peers
     }
 
     pub fn unregistered(&self, model: ModelId) -> Option<&Unregistered> {
@@ -64,14 +64,14 @@ impl Fork {
                 let _ = apply(&mut state, node, &update);
             }
         }
+        if is_alone && !was_alone {
+            state.loads = LOCAL_NUMBERS + (self.era << 32);
+            state.revision = state.loads;
+        }
         let servable = prospects.servable();
         if is_alone {
             let models = if was_alone { &servable - &before } else { state.models.keys().copied().collect() };
             models.into_iter().for_each(|model| prospects.take_over(&mut state, node, model));
-        }
-        if is_alone && !was_alone {
-            state.loads = LOCAL_NUMBERS + (self.era << 32);
-            state.revision = state.loads;
         }
         let is_forked = is_alone || !self.unregistered.is_empty();
         self.era += u64::from((is_forked, is_alone) != (was_forked, was_alone) || (is_alone && servable != before));

@@ -92,7 +92,7 @@ impl MeshView {
         self.places_alone() || (!self.is_forked() && self.leader() == Some(self.node()))
     }
 
-    fn places_alone(&self) -> bool {
+    pub(crate) fn places_alone(&self) -> bool {
         self.model().is_some_and(|model| self.fork(|fork| fork.places(model)))
     }
 

@@ -70,7 +70,9 @@ impl<'a> DeviceView<'a> {
     pub fn new(machine: &'a Machine, model: &'a ModelFacts, engines: &'a [EngineState], index: u8) -> Option<Self> {
         let (engine, facts) = (engines.iter().find(|engine| engine.index == index)?, &machine.around.facts);
         let assigned = steps::assigned_to(&facts.state, model.id, facts.node);
-        let (is_placed, mut assigned) = (assigned.is_some(), assigned.unwrap_or_default());
+        // What was loaded in local mode stays until the leader has placed the model.
+        let (is_placed, mut assigned) =
+            (assigned.is_some(), assigned.unwrap_or_else(|| HeldExperts::clone(&engine.held)));
         // An expert is on the device that runs its layer, or else on the first.
         assigned.retain(|expert, _| {
             let runs = |role: &Role| matches!(role, Role::Stage(layers) if layers.contains(&expert.layer.into()));
