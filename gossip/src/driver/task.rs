@@ -56,6 +56,10 @@ const BUSY_FRAMES: u32 = 3;
 const BUSY_PERIOD: Duration = Duration::from_millis(500);
 /// A round trip that is so much longer than twice the least is measured as if the member were busy.
 const RAISED_BY: Duration = Duration::from_millis(2);
+/// That applies for this long after a transfer. At other times the link is simply slower than it can be.
+const RAISED_FOR: Duration = Duration::from_secs(20);
+/// With fewer members than this, publishing the view costs less than a timer.
+const FEW_MEMBERS: usize = 16;
 /// What takes longer is no round trip.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Time between two looks at peers with several connections.
@@ -235,11 +239,11 @@ impl Driver {
                 Some(peer) = wanted.recv() => self.reach(peer),
                 () = tokio::time::sleep_until(due.unwrap_or(self.ticked).into()), if due.is_some() => {
                     beats.mark_unchanged();
-                    self.on_tick();
+                    self.on_tick(false);
                 }
                 Ok(()) = beats.changed(), if due.is_none() => {
                     self.state.advance_pulse(beat::PERIOD, Instant::now());
-                    self.on_tick();
+                    self.on_tick(true);
                 }
             }
             if self.urgent {
@@ -282,7 +286,7 @@ impl Driver {
     fn on_news(&mut self) {
         let now = Instant::now();
         self.dirty = true;
-        if now >= self.news_at {
+        if now >= self.news_at || self.members.len() < FEW_MEMBERS {
             (self.urgent, self.news_at) = (true, now + TICK);
         } else {
             self.unsettled_until = self.unsettled_until.max(now);
@@ -668,7 +672,7 @@ impl Driver {
         }
     }
 
-    fn on_tick(&mut self) {
+    fn on_tick(&mut self, is_beat: bool) {
         let now = Instant::now();
         let ticks = (now - std::mem::replace(&mut self.ticked, now)).div_duration_f32(TICK).max(1.0) as u32;
         for peer in self.members.clone() {
@@ -678,12 +682,12 @@ impl Driver {
                 self.feed_state(state::Input::Used(peer));
             }
             // After a transfer has filled a link, what was measured meanwhile must not stay.
-            let is_doubtful = self
-                .rtt
-                .get(&peer)
-                .is_some_and(|(it, _)| it.is_unconfirmed() || it.rtt.smoothed > 2 * it.rtt.least + RAISED_BY);
+            let was_filled = link.last_transfer().is_some_and(|at| now < at + RAISED_FOR);
+            let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
+                it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RAISED_BY
+            });
             if frames >= BUSY_FRAMES || is_doubtful {
-                self.measure(peer, now);
+                self.measure(peer, now, is_beat);
             }
         }
         self.feed_detector(liveness::Input::Tick);
@@ -718,9 +722,14 @@ impl Driver {
     }
 
     /// Has the round trip to a busy member measured, if that was not done a moment ago.
-    fn measure(&mut self, peer: PeerId, now: Instant) {
+    fn measure(&mut self, peer: PeerId, now: Instant, is_beat: bool) {
         let is_due = self.asked.get(&peer).is_none_or(|at| now.saturating_duration_since(*at) >= BUSY_PERIOD);
         if is_due && let Some(writer) = self.writers.get(&peer) {
+            if is_beat {
+                // Both ends are doing their periodic work, which would count as distance. The next tick asks.
+                self.unsettled_until = self.unsettled_until.max(now + TICK);
+                return;
+            }
             self.asked.insert(peer, now);
             writer.send(Message::Ask);
         }

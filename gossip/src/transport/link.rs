@@ -30,6 +30,8 @@ pub(crate) struct Link {
     used: AtomicBool,
     /// With the time of the last sample.
     inbound: Mutex<(Throughput, Option<Instant>)>,
+    /// When a large frame was last sent.
+    sent_large: Mutex<Option<Instant>>,
     /// Places for the peer's streams, by protocol.
     places: Mutex<HashMap<&'static str, Arc<Semaphore>>>,
     has_refused: AtomicBool,
@@ -52,6 +54,19 @@ impl Link {
             throughput.add(payload_bytes, took);
             *measured = Some(Instant::now());
         }
+    }
+
+    /// A frame with this payload is being sent.
+    pub fn sends(&self, payload_bytes: usize) {
+        if payload_bytes >= TRANSFER_BYTES_MIN {
+            *lock(&self.sent_large) = Some(Instant::now());
+        }
+    }
+
+    /// When a large frame last went either way.
+    pub fn last_transfer(&self) -> Option<Instant> {
+        let received = lock(&self.inbound).1;
+        received.max(*lock(&self.sent_large))
     }
 
     /// The peer is in use.

@@ -76,6 +76,7 @@ impl FrameStream {
     /// # Errors
     /// [`StreamError`]; a frame over the limit is refused before a byte is sent, and the stream stays usable.
     pub async fn send(&mut self, frame: &Frame) -> Result<(), StreamError> {
+        self.link.sends(frame.payload.len());
         self.note_use();
         let sent = tokio::select! {
             biased;

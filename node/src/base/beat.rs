@@ -3,18 +3,39 @@
 //! A follower takes its beat from the leader's heartbeats, which wake it anyway.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use coel_gossip::internal::{PERIOD, Source};
-pub(crate) use coel_gossip::internal::{sleep, timeout};
+use coel_gossip::internal::Source;
+pub(crate) use coel_gossip::internal::{PERIOD, sleep, timeout};
 use tokio::sync::Notify;
 
-use super::system::Alarm;
+use super::system::{Alarm, cpu_time};
 
 /// How long a follower waits for a late heartbeat before it beats by itself.
 const GRACE: Duration = Duration::from_millis(30);
 
+/// How long an idle leader lets the replies to its heartbeats gather.
+const GATHER: Duration = Duration::from_millis(10);
+/// A process that uses less CPU time than this in a period is idle.
+const IDLE_BELOW: Duration = Duration::from_millis(15);
+
 static HEARD: Notify = Notify::const_new();
+/// Whether the worker is doing the work of a beat of an idle node, and whether that has made a Raft call.
+static IS_IDLE_BEAT: AtomicBool = AtomicBool::new(false);
+static HAS_CALLED: AtomicBool = AtomicBool::new(false);
+
+/// Reports that this node makes a Raft call.
+pub(crate) fn expect_reply() {
+    HAS_CALLED.store(true, Relaxed);
+}
+
+/// To be called when the mesh's worker has run out of tasks. An idle leader then wakes once for all replies, instead of once for each.
+pub(super) fn gather_replies() {
+    if IS_IDLE_BEAT.swap(false, Relaxed) & HAS_CALLED.swap(false, Relaxed) {
+        std::thread::sleep(GATHER);
+    }
+}
 
 /// Reports that this node, a follower, has answered a Raft call.
 pub(crate) fn follow() {
@@ -25,8 +46,10 @@ pub(crate) fn follow() {
 pub(super) async fn run() -> io::Result<()> {
     coel_store::internal::share_timer(|duration| Box::pin(sleep(duration)));
     let (source, alarm) = (Source, Alarm::new()?);
-    let (mut wait, mut followed) = (PERIOD, Instant::now());
+    let (mut wait, mut followed, mut used) = (PERIOD, Instant::now(), Duration::ZERO);
     loop {
+        let before = std::mem::replace(&mut used, cpu_time());
+        IS_IDLE_BEAT.store(used < before + IDLE_BELOW, Relaxed);
         source.beat();
         let heartbeat = async {
             HEARD.notified().await;

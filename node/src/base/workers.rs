@@ -22,10 +22,13 @@ fn for_clients() -> MutexGuard<'static, Option<Handle>> {
 
 /// Runs `command` in the mesh's runtime.
 pub(crate) fn block_on<T>(command: impl Future<Output = T>) -> std::io::Result<T> {
-    let start = |name: &str, workers| {
-        Builder::new_multi_thread().thread_name(name).worker_threads(workers).enable_all().build()
-    };
-    let (mesh, clients) = (start("coel-mesh", 1)?, start("coel-clients", 2)?);
+    let mesh = Builder::new_multi_thread()
+        .thread_name("coel-mesh")
+        .worker_threads(1)
+        .on_thread_park(beat::gather_replies)
+        .enable_all()
+        .build()?;
+    let clients = Builder::new_multi_thread().thread_name("coel-clients").worker_threads(2).enable_all().build()?;
     *for_clients() = Some(clients.handle().clone());
     mesh.spawn(
         beat::run().inspect_err(|error| tracing::warn!(%error, "no shared timer; the node will wake more often")),

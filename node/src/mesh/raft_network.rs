@@ -38,6 +38,7 @@ impl Transport for RaftNetwork {
             gossip.confirmed().await.map_err(|duplicate| unreachable(duplicate.to_string()))?;
             let deadline = DEADLINE + Duration::from_secs(rpc.len() as u64 >> 10);
             let frame = Frame { header: Bytes::new(), payload: rpc.into() };
+            beat::expect_reply();
             let reply = gossip.request(peer, PROTOCOL, frame, deadline).await;
             reply.map(|frame| frame.payload.to_vec()).map_err(|error| unreachable(error.to_string()))
         }

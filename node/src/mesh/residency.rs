@@ -14,12 +14,15 @@ use tracing::info;
 
 use super::MeshView;
 use super::advert::models::ModelAdverts;
+use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::placement::models::ModelPlanner;
 
 /// The pause after an update that the log did not take, unless it was planned from an outdated residency.
 const RETRY: Duration = Duration::from_millis(250);
+/// The longest pause of a planner that polls its timers.
+const POLL_MAX: Duration = Duration::from_secs(10);
 
 /// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its clocks.
 pub(crate) async fn run(view: MeshView) {
@@ -34,6 +37,7 @@ pub(crate) async fn run(view: MeshView) {
 
 async fn plan(view: &MeshView) {
     let (mut planner, mut inputs) = (ModelPlanner::default(), Inputs::new(view));
+    let (mut changed_at, mut last_wait) = (Instant::now(), None);
     loop {
         inputs.mark_seen(view);
         let (state, facts) = (view.mesh(), view.residency_inputs());
@@ -59,9 +63,19 @@ async fn plan(view: &MeshView) {
             }
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
+        // The same wait twice is a poll and no deadline. The timers that it serves start at a change, and end up to an eighth late.
+        let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
+        let (wait, stretched) = (again_in.unwrap_or_default(), POLL_MAX.min(changed_at.elapsed() / 8));
+        let due = async {
+            if is_poll && wait.max(stretched) > beat::PERIOD {
+                beat::sleep(wait.max(stretched)).await
+            } else {
+                sleep(wait).await
+            }
+        };
         tokio::select! {
-            is_running = inputs.changed(view) => if !is_running { return },
-            () = sleep(again_in.unwrap_or_default()), if again_in.is_some() => {}
+            is_running = inputs.changed(view) => if is_running { changed_at = Instant::now() } else { return },
+            () = due, if again_in.is_some() => {}
         }
     }
 }

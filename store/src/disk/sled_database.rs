@@ -392,12 +392,36 @@ fn is_of_system(error: &std::io::Error) -> bool {
     !matches!(error.kind(), InvalidData | Other | UnexpectedEof)
 }
 
+/// Threads that `work` starts inherit an hour of timer slack. sled keeps seven I/O threads, which are woken when there is work, but
+/// also time out every second for no purpose.
+fn with_slack_timers<T>(work: impl FnOnce() -> T) -> T {
+    let set_slack = |_seconds: libc::c_ulong| {
+        // SAFETY: this option takes a number, and affects only the calling thread. 0 restores the default.
+        #[cfg(target_os = "linux")]
+        unsafe {
+            libc::prctl(libc::PR_SET_TIMERSLACK, _seconds.saturating_mul(1_000_000_000));
+        }
+    };
+    set_slack(3600);
+    let output = work();
+    set_slack(0);
+    output
+}
+
+/// sled starts its I/O threads at the first recovery or write.
+fn start_threads(db: sled::Db) -> sled::Result<sled::Db> {
+    if !db.was_recovered() {
+        db.flush()?;
+    }
+    Ok(db)
+}
+
 fn open_sled(path: &Path) -> Result<sled::Db, OpenError> {
     let config =
         || sled::Config::new().path(path).cache_capacity(CACHE_BYTES).flush_every_ms(None).mode(sled::Mode::LowSpace);
     let tries = if lock(&CLOSED).remove(path) { REOPEN_LOCK_TRIES } else { LOCK_TRIES };
     for tries_left in (0..tries).rev() {
-        match guarded(|| config().open()) {
+        match with_slack_timers(|| guarded(|| config().open().and_then(start_threads))) {
             Ok(db) => return Ok(db),
             // sled has no error kind for a held lock.
             Err(sled::Error::Io(error)) if error.to_string().starts_with("could not acquire lock") => {

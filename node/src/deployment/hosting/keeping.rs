@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use coel_store::internal::{MeshState, blob_changes, spare_room_bytes};
 use coel_store::{BlobId, Blobs, Holdings, ModelId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::{HostingError, HostingHandles};
+use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::{ModelMeta, RegistryError};
 
@@ -96,8 +97,10 @@ impl HostingHandles {
             changes.mark_unchanged();
             let (deletions, taken) = (self.blobs.deletions(), Instant::now());
             self.take_inventory(&meta).await;
-            let _ = timeout(RECHECK, changes.changed()).await;
-            sleep(PERIOD.saturating_sub(taken.elapsed())).await;
+            let _ = beat::timeout(RECHECK, changes.changed()).await;
+            if let Some(left) = PERIOD.checked_sub(taken.elapsed()) {
+                sleep(left).await;
+            }
             while is_loading() && self.blobs.deletions() == deletions && taken.elapsed() < RECHECK {
                 sleep(PERIOD).await;
             }

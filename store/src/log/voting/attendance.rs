@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::log::local::LocalMember;
 use crate::log::raft::rpc::RollReply;
 use crate::log::raft::sled_log::ABSENCES;
-use crate::runtime::{self, timeout};
+use crate::runtime::{self, timeout_near};
 use crate::sync::lock;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,7 @@ pub(in crate::log) async fn count(member: Weak<LocalMember>) {
     let mut unsaved = Duration::ZERO;
     loop {
         let (down, since) = (changes.borrow_and_update().clone(), runtime::now());
-        let has_changed = timeout(STEP, changes.changed()).await.is_ok();
+        let has_changed = timeout_near(STEP, changes.changed()).await.is_ok();
         let Some(local) = member.upgrade().filter(|local| !local.has_ended()) else { return };
         let elapsed = STEP.min(runtime::now() - since);
         lock(&local.attendance.absences).advance(&down, elapsed);

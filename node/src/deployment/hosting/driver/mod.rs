@@ -151,7 +151,10 @@ impl Driver {
         let (node, loaded, holds) = (&self.node, &self.node.loaded, self.node.loaded.kv_holds());
         match action {
             Action::Wait(time) => {
-                self.interruptible(sleep(time)).await?;
+                let waited = async {
+                    if time < super::RETRY { sleep(time).await } else { beat::sleep(time + beat::PERIOD).await }
+                };
+                self.interruptible(waited).await?;
                 self.measure_when_idle().await;
             }
             Action::Pause(time) => sleep(time).await,
