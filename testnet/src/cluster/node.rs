@@ -42,7 +42,7 @@ pub struct NodeSpec {
     pub memory_bytes: u64,
     /// `--kv-tokens`, or 0 for the node's default.
     pub kv_tokens: usize,
-    /// More flags, as they are. `--listen` replaces the usual addresses.
+    /// More flags, as they are. `--listen` and `--api` replace the usual addresses.
     pub flags: Vec<OsString>,
     /// Variables of its environment, beside its parent's.
     pub env: Vec<(OsString, OsString)>,
@@ -220,7 +220,9 @@ impl Node {
         }
         // On a machine of its own nobody else has the port, so the node keeps it over restarts.
         let is_alone = self.host.is_some() && !self.is_second;
-        flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());
+        if !self.spec.flags.iter().any(|given| given == "--api") {
+            flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());
+        }
         flag("--memory", self.spec.memory_bytes.to_string().into());
         if self.spec.kv_tokens > 0 {
             flag("--kv-tokens", self.spec.kv_tokens.to_string().into());
