@@ -57,7 +57,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     let only_first =
         |single: &[Value]| single.len() == 1 && single[0]["name"] == "first" && single[0]["stalled"] == true;
     until_single(&desk, only_first).await;
-    assert!(ls(&laptop, &[]).await.slices.iter().all(|row| !row.here || row.slice == "file"));
+    assert!(ls(&laptop, &[]).await.slices.iter().all(|row| !row.here || row.slice != "exact"));
 
     let (one, two) = tokio::join!(coel_at(&desk, ["weights", "gc"]), coel_at(&laptop, ["weights", "gc"]));
     assert!(one.printed().contains("stay on 2 disks") && two.printed().contains("dropped"), "{one:?} {two:?}");

@@ -56,6 +56,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
         Some((stock, part, slice)) => stocks.labelled(stock, Step::of(did, part, *slice, file.bytes)),
         None => Step { did, part: file.id.to_string(), slice: None, bytes: file.bytes, note: None },
     };
+    let mut replica_bytes = needed_bytes(&judged) - placed_bytes;
     for file in going {
         if dry_run {
             talk.did(step(Did::WouldDrop, file)).await;
@@ -79,6 +80,10 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
                 }
                 talk.did(step(Did::Dropped, file)).await;
             }
+            // Another node has been promised this copy in place of its own.
+            Err(BlobError::Busy { .. }) if census.plan.worth.get(&file.id) == Some(&Worth::Surplus) => {
+                replica_bytes += file.bytes;
+            }
             Err(BlobError::Busy { .. }) => {
                 let why = "it is being downloaded, or another node is deleting its copy and relies on this one";
                 talk.did(step(Did::Kept, file).because(why)).await;
@@ -98,7 +103,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
             Size(keep_bytes)
         )
     });
-    let outcome = Some(needed_bytes(&judged) - placed_bytes).filter(|bytes| *bytes > 0).map(|bytes| {
+    let outcome = Some(replica_bytes).filter(|bytes| *bytes > 0).map(|bytes| {
         let (size, replicas) = (Size(bytes), census.facts.replicas);
         format!("{size} kept so that the weights stay on {replicas} disks; `coel model replicas` changes that")
     });
