@@ -11,6 +11,8 @@ use crate::settings::HOPS_MAX;
 
 /// Assumed for a link that has not been measured.
 const ROUND_TRIP_UNKNOWN: Duration = Duration::from_millis(10);
+/// Mixes of expert precisions count as equal within a sixteenth of a precision, as they do in plans.
+const EXPERT_LOSS_ALIKE: u16 = 7;
 
 /// One stage of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +65,8 @@ pub struct Candidate {
     pub prefill: Duration,
     /// Whether it is known to have all its experts and a responsive node. Otherwise it is a last resort.
     pub is_ready: bool,
+    /// Whether other nodes compute some of its experts.
+    pub calls_peers: bool,
     /// How far its experts are below exact on average: 100 at Q8, and 200 at Q4.
     pub expert_loss: u16,
     /// The bits of a value in its KV cache.
@@ -101,13 +105,17 @@ impl Candidate {
             kv_tokens_used: 0,
             prefill: step / 5,
             is_ready: true,
+            calls_peers: false,
             expert_loss: 0,
             kv_bits: 16,
         }
     }
 
     pub(crate) fn is_less_precise_than(&self, other: &Self) -> bool {
-        self.trunk < other.trunk || self.expert_loss > other.expert_loss || self.kv_bits < other.kv_bits
+        let alike = EXPERT_LOSS_ALIKE.min(other.expert_loss);
+        self.trunk < other.trunk
+            || self.expert_loss.saturating_sub(other.expert_loss) > alike
+            || self.kv_bits < other.kv_bits
     }
 
     /// Whether both would compute the same bits, as far as is known.

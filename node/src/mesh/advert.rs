@@ -110,6 +110,7 @@ pub(crate) struct StageLoad {
     /// Whether each of its experts is loaded, here or on a live node.
     pub has_experts: bool,
     /// As in [`coel_pipeline::Candidate`].
+    pub calls_peers: bool,
     pub expert_loss: u16,
     pub kv_bits: u8,
 }

@@ -63,8 +63,8 @@ pub(super) struct Client {
     /// The stages of the latest attempt, which may hold a session.
     stages: Vec<Candidate>,
     route: Arc<Route>,
-    /// Whether its caller chose a route ahead of the first advance, and can move it to another.
-    is_placed: bool,
+    /// When its caller chose a route ahead of the first advance. Only such a caller can move it to another.
+    placed_at: Option<Instant>,
     renewed_at: Instant,
     /// The positions that the last stage has acknowledged, in any attempt.
     computed: usize,
@@ -98,7 +98,7 @@ impl Client {
             attempts: 0,
             stages: Vec::new(),
             route: Arc::default(),
-            is_placed: false,
+            placed_at: None,
             renewed_at: now,
             computed: 0,
             has_streamed: false,
@@ -129,7 +129,7 @@ impl Client {
     }
 
     pub fn place(&mut self, tokens: &[u32], router: &mut Router, now: Instant) -> Option<Route> {
-        self.is_placed = true;
+        self.placed_at = Some(now);
         self.tokens.splice(0, tokens);
         let chain = router.choose(&self.needs(), now)?;
         let route = Route::through(&chain);
@@ -145,11 +145,16 @@ impl Client {
 
     /// Whether it should move to one of the stages that have just `improved`.
     pub fn is_outdone(&self, improved: &[Slot], router: &Router, now: Instant) -> bool {
-        if !self.is_placed || improved.is_empty() || self.stages.is_empty() {
+        let (Some(placed_at), [first, ..], [_, ..]) = (self.placed_at, self.stages.as_slice(), improved) else {
             return false;
-        }
+        };
+        // A caller that computes the prompt itself reports it only at its end.
+        let computed = match (self.attempts, self.computed) {
+            (0, 0) => now.saturating_duration_since(placed_at).div_duration_f64(first.prefill) as usize,
+            (_, computed) => computed,
+        };
         let is_new = |slot: Slot| improved.contains(&slot) && self.stages.iter().all(|own| own.hop.slot != slot);
-        let best = router.reconsider(&self.needs(), self.computed, now).unwrap_or_default();
+        let best = router.reconsider(&self.needs(), computed, now).unwrap_or_default();
         best.iter().any(|stage| is_new(stage.hop.slot))
     }
 
@@ -170,6 +175,10 @@ impl Client {
         self.computed = self.computed.min(position);
         self.pending = Some(Pending { query, rows_wanted, cached_tokens: 0, tally: Tally::default() });
         self.pause = None;
+        // Every stage would refuse, even those with room that the next route needs.
+        if self.tokens.len() > self.route.kv_tokens {
+            self.attempt = None;
+        }
         match &mut self.attempt {
             Some(attempt) => {
                 attempt.rewind(position);

@@ -15,6 +15,7 @@ use crate::tokens::Tokens;
 const FAILED_LINK: f64 = 1e10;
 const FAILED_STAGE: f64 = 1e9;
 const NOT_READY: f64 = 1e7;
+const CALLS_PEERS: f64 = 6e6;
 const LOWER_PRECISION: f64 = 1e6;
 const OTHER_BITS: f64 = 1e5;
 const SMALL_POOL: f64 = 1e4;
@@ -137,13 +138,27 @@ impl Router {
         })
     }
 
-    /// The route that sets the precision of a new request, which therefore does not depend on other requests. It is at least
-    /// that of the entry's own copy. Without one it is the highest, unless the mesh prefers speed.
+    /// The route that sets the precision of a new request, which therefore does not depend on other requests.
     fn best_if_idle(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
-        let own = self.topology.stages.iter().find(|stage| stage.is_usable && self.is_own_copy(stage));
-        self.cheapest(needs, own.as_slice(), now, |stage| {
-            let (time, loss) = (needs.time(stage, 0), self.losses(stage).iter().sum::<f64>());
-            time + self.bias(stage, time) + cost_if(own.is_none(), LOWER_PRECISION * self.share(stage) * loss)
+        self.cheapest(needs, &self.least_precision(needs, now)?, now, |stage| {
+            let time = needs.time(stage, 0);
+            time + self.bias(stage, time)
+        })
+    }
+
+    /// The entry's own copy. Without one it is the most precise route, unless the mesh prefers speed. A trunk without its
+    /// experts sets no standard for a complete copy.
+    fn least_precision(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
+        let copies = || self.topology.stages.iter().filter(|stage| stage.is_usable && self.topology.is_whole(stage));
+        let has_complete = copies().any(|stage| stage.is_ready && !stage.calls_peers);
+        let is_partial = |stage: &Candidate| has_complete && stage.calls_peers && self.topology.is_whole(stage);
+        let own = copies().find(|stage| self.is_own_copy(stage) && !is_partial(stage));
+        if own.is_some() || !self.topology.prefers_exact {
+            return Some(Vec::from_iter(own));
+        }
+        self.cheapest(needs, &[], now, |stage| {
+            let loss = self.share(stage) * self.losses(stage).iter().sum::<f64>();
+            needs.time(stage, 0) + LOWER_PRECISION * loss + cost_if(is_partial(stage), CALLS_PEERS)
         })
     }
 

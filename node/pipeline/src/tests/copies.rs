@@ -9,6 +9,8 @@ use super::world::{ENTRY, World, expected, nodes, prompt};
 use crate::internal::{context, note_computed, place};
 use crate::{Candidate, Failure, RequestId};
 
+type Change = fn(&mut Candidate);
+
 const OWN: u64 = 1;
 const PEER: u64 = 2;
 
@@ -56,8 +58,7 @@ fn a_peer_is_used_if_it_is_clearly_faster_for_the_prompt() {
 
 #[test]
 fn neither_speed_nor_load_lowers_precision() {
-    let lowered: [fn(&mut Candidate); 3] =
-        [|it| it.trunk = Precision::Q8, |it| it.expert_loss = 1, |it| it.kv_bits = 8];
+    let lowered: [Change; 3] = [|it| it.trunk = Precision::Q8, |it| it.expert_loss = 1, |it| it.kv_bits = 8];
     for lower in lowered {
         for (index, node) in [(1, OWN), (0, PEER)] {
             let mut world = pair(80, 20);
@@ -146,5 +147,36 @@ fn a_running_request_moves_once_a_peer_has_loaded_enough_to_be_fast() {
     for (ms, moves) in [(70, false), (20, true)] {
         world.change(|topology| topology.stages[1].step = Duration::from_millis(ms));
         assert_eq!(world.outdone.contains(&id), moves);
+    }
+}
+
+#[test]
+fn a_local_prompt_that_is_nearly_done_is_not_started_again_elsewhere() {
+    let mut world = pair(80, 20);
+    world.change(|topology| topology.stages[1].is_ready = false);
+    ask(&mut world, &prompt(3000));
+    world.pass(45 * SECOND);
+    world.change(|topology| topology.stages[1].is_ready = true);
+    assert_eq!(world.outdone, []);
+}
+
+#[test]
+fn nearly_equal_mixes_and_trunks_without_experts_do_not_rule_out_a_fast_copy() {
+    let slow_copies: [(Change, bool); 3] = [
+        (|it| it.expert_loss = 142, true),
+        (|it| it.expert_loss = 120, false),
+        (|it| (it.trunk, it.calls_peers) = (Precision::Q8, true), true),
+    ];
+    for (change, uses_fast) in slow_copies {
+        // With 3, the entry is a client.
+        for slow in [OWN, 3] {
+            let mut world = pair(80, 20);
+            world.change(|topology| {
+                topology.stages.iter_mut().for_each(|it| (it.trunk, it.expert_loss) = (Precision::Q4, 143));
+                topology.stages[0].hop.slot.node = NodeId(slow);
+                change(&mut topology.stages[0]);
+            });
+            assert_eq!(ask(&mut world, &[1]).1, if uses_fast { PEER } else { slow });
+        }
     }
 }

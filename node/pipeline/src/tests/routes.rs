@@ -99,3 +99,13 @@ fn a_missing_route_names_the_layers_and_their_nodes() {
     assert_eq!(route(&world), Err(why.into()));
     assert_eq!(route(&World::new(&[(2, 0..3), (3, 2..4)])), Err("no node runs layer 3".into()));
 }
+
+#[test]
+fn a_request_that_outgrows_one_stage_keeps_the_others() {
+    let (mut world, tokens) = (World::new(&[(2, 0..2), (3, 2..4), (4, 2..4)]), prompt(600));
+    world.change(|topology| topology.stages[1].kv_tokens = 512);
+    let id = world.open();
+    assert_eq!(nodes(&world.advance(id, 0, &tokens[..100]).unwrap().route), [2, 3]);
+    assert_eq!(nodes(&world.advance(id, 100, &tokens[100..]).unwrap().route), [2, 4]);
+    assert_eq!(world.take_computed(), [(2, 600), (3, 100), (4, 600)]);
+}

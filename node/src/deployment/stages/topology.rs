@@ -148,7 +148,7 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
     [stage.step, stage.prefill] =
         [load.step_us, load.prefill_us].map(|us| Duration::from_micros(us.into()).div_f64(free));
     (stage.class, stage.is_ready) = (load.class, load.has_experts);
-    (stage.expert_loss, stage.kv_bits) = (load.expert_loss, load.kv_bits);
+    (stage.calls_peers, stage.expert_loss, stage.kv_bits) = (load.calls_peers, load.expert_loss, load.kv_bits);
 }
 
 /// This node measures its own links. For a link between two others it has their reports only if it leads. Otherwise it takes
