@@ -3,13 +3,13 @@
 //! The checker watches for a second leader in a term and for lost commands. In addition, a shutdown or a return must not cost the
 //! quorum, and the votes must be back once all machines are. `COEL_SEED` varies the timing. `COEL_SWITCHING_CASE` runs one case.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::panic::RefUnwindSafe;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use coel_store::voters_among;
+use coel_store::{Log, NodeId, majority, voters_among};
 use rand::Rng;
 
 use crate::checker::trace;
@@ -38,6 +38,8 @@ struct House<'a> {
     world: &'a mut World,
     /// What happened last to each machine.
     last: Vec<Switch>,
+    /// The logs of the machines that are off, as they left them.
+    left: BTreeMap<usize, Log>,
 }
 
 impl<'a> House<'a> {
@@ -46,7 +48,7 @@ impl<'a> House<'a> {
         for _ in 1..machines {
             world.join(0).await;
         }
-        let mut house = Self { world, last: vec![Return; machines] };
+        let mut house = Self { world, last: vec![Return; machines], left: BTreeMap::new() };
         house.expect_all_votes().await;
         house
     }
@@ -71,7 +73,7 @@ impl<'a> House<'a> {
 
     async fn expect_all_votes(&mut self) {
         let machines = self.last.len();
-        let knows = |log: coel_store::Log| {
+        let knows = |log: Log| {
             log.voters().borrow().len() == voters_among(machines)
                 && log.settled_voters().len() == voters_among(machines)
         };
@@ -79,7 +81,7 @@ impl<'a> House<'a> {
     }
 
     async fn expect_sole_voter(&mut self, machine: usize) {
-        let is_alone = |log: coel_store::Log| log.voters().borrow().iter().eq([&log.node_id()]);
+        let is_alone = |log: Log| log.voters().borrow().iter().eq([&log.node_id()]);
         let holds = |world: &World| world.leading() == Some(machine) && world.log_of(machine).is_some_and(is_alone);
         self.until(&format!("machine {machine} votes alone"), holds).await;
     }
@@ -92,19 +94,40 @@ impl<'a> House<'a> {
     async fn begin(&mut self, (switch, machine): Step) {
         trace(&format!("{:?} {switch:?} {machine}: {}", self.world.simulation.elapsed(), self.world.describe()));
         self.machines(Return).into_iter().for_each(|on| self.world.write(on));
+        match self.world.log_of(machine).filter(|_| switch != Return) {
+            Some(log) => self.left.insert(machine, log),
+            None => self.left.remove(&machine),
+        };
         match (std::mem::replace(&mut self.last[machine], switch), switch) {
             (_, ShutDown) => self.world.shut_down(machine),
-            (_, Sleep) => self.world.suspend(machine),
+            (_, Sleep) | (Sleep, Return) => self.update_sleepers(),
             (_, Crash) => self.world.cut_power(machine),
-            (Sleep, Return) => {
-                self.world.simulation.resume_all();
-                self.machines(Sleep).into_iter().for_each(|other| self.world.suspend(other));
-            }
             (_, Return) => {
                 self.await_exit(machine).await;
                 self.world.start(machine);
             }
         }
+    }
+
+    /// Stops the clocks and the links of exactly the machines that sleep.
+    fn update_sleepers(&self) {
+        self.world.simulation.resume_all();
+        self.world.network.mend_all();
+        for machine in self.machines(Sleep) {
+            self.world.suspend(machine);
+            self.world.part(&[machine], &Vec::from_iter(0..self.last.len()), true);
+        }
+    }
+
+    /// Whether a majority of the latest voters is on, and of both sets during a change.
+    fn is_majority_on(&self) -> bool {
+        let running: Vec<Log> = self.machines(Return).into_iter().filter_map(|it| self.world.log_of(it)).collect();
+        let on: BTreeSet<NodeId> = running.iter().map(Log::node_id).collect();
+        let logs = running.iter().chain(self.left.values());
+        let latest = logs.clone().map(|log| log.progress().applied.index).max();
+        let current = logs.filter(|log| Some(log.progress().applied.index) == latest || log.electorates().len() > 1);
+        let mut sets = current.flat_map(|log| log.electorates().into_iter().chain([log.settled_voters()]));
+        sets.all(|voters| voters.intersection(&on).count() >= majority(voters.len()))
     }
 
     /// Whether every machine that is on can write, if there is one.
@@ -113,6 +136,9 @@ impl<'a> House<'a> {
         self.until("the logs open", |world| on.iter().all(|machine| world.log_of(*machine).is_some())).await;
         for machine in &on {
             if !self.world.can_write(*machine, WRITE_DEADLINE).await {
+                if self.is_majority_on() {
+                    self.fail("a majority of the voters is on, but cannot write");
+                }
                 return Some(false);
             }
         }
@@ -150,6 +176,7 @@ impl<'a> House<'a> {
 
     /// Brings every machine back. All of them must then have every acknowledged command.
     async fn reunite(mut self) {
+        self.left.clear();
         self.world.heal();
         self.world.come_to_rest().await;
         self.expect_all_votes().await;
@@ -275,7 +302,7 @@ fn check_interruptions(stride: usize) {
             house.begin((ShutDown, *machine)).await;
         }
         // How many of the change's two entries a log has.
-        let entries = |log: &coel_store::Log| match log.electorates() {
+        let entries = |log: &Log| match log.electorates() {
             now if now == before => 0,
             now => 3 - now.len(),
         };
@@ -290,12 +317,17 @@ fn check_interruptions(stride: usize) {
         }
         let pause_ms = house.world.rng.random_range(0..6000);
         house.world.sleep(pause_ms).await;
-        house.world.simulation.resume_all();
+        for machine in house.machines(Sleep) {
+            house.begin((Return, machine)).await;
+        }
         for machine in house.machines(ShutDown).iter().chain(case.stopping) {
             house.await_exit(*machine).await;
         }
         house.reunite().await;
     });
+    if std::env::var_os("COEL_SWITCHING_CASE").is_some() {
+        return;
+    }
     let phases = BTreeSet::from([[1, 0], [1, 1], [2, 1], [2, 2]]);
     assert_eq!(struck.into_inner().unwrap(), phases, "entries that the leader and its heir had when struck");
 }
@@ -342,8 +374,7 @@ fn a_mesh_that_shuts_down_as_a_whole_leaves_no_change_half_done() {
             house.world.sleep(pause_ms).await;
         }
         house.until("all have stopped", |world| world.running().is_empty()).await;
-        let is_voter =
-            |log: &coel_store::Log| matches!(&log.electorates()[..], [voters] if voters.contains(&log.node_id()));
+        let is_voter = |log: &Log| matches!(&log.electorates()[..], [voters] if voters.contains(&log.node_id()));
         assert!(logs.into_iter().any(|log| is_voter(&log)));
         assert!(house.world.simulation.elapsed() - started < Duration::from_secs(8), "a node waited for its deadline");
         house.reunite().await;
@@ -373,6 +404,24 @@ fn of_two_machines_the_one_that_is_usually_on_votes() {
 }
 
 #[test]
+fn a_restarted_founder_gets_its_vote_back_from_a_newcomer() {
+    for (alone_ms, off_ms) in [(0, 0), (200_000, 60_000)] {
+        hold(2, async |world| {
+            let mut house = House::new(world, 1).await;
+            house.world.sleep(alone_ms).await;
+            house.world.join(0).await;
+            house.last.push(Return);
+            house.world.sleep(3000).await;
+            house.in_turn(&[(ShutDown, 0)]).await;
+            house.expect_sole_voter(1).await;
+            house.world.sleep(off_ms).await;
+            house.in_turn(&[(Return, 0)]).await;
+            house.expect_sole_voter(0).await;
+        });
+    }
+}
+
+#[test]
 fn a_shutdown_without_a_handover_is_caught() {
     let violation = caught(Faults { keeps_its_vote: true, ..Faults::default() }, async |world| {
         House::new(world, 3).await.in_turn(&[(ShutDown, 1), (ShutDown, 2)]).await;
@@ -384,9 +433,7 @@ fn a_shutdown_without_a_handover_is_caught() {
 fn a_minority_that_goes_on_is_caught() {
     run(1, Faults { counts_the_absent: true, ..Faults::default() }, async |world: &mut World| {
         let mut house = House::new(world, 3).await;
-        house.world.part(&[2], &[0, 1], true);
-        house.begin((Sleep, 2)).await;
-        house.in_turn(&[(Crash, 0), (Crash, 1), (Return, 2)]).await;
+        house.in_turn(&[(Sleep, 2), (Crash, 0), (Crash, 1), (Return, 2)]).await;
         world.checker.is_whole(&world.log_of(2).expect("it runs").state().borrow());
         for words in ["both led term", "acknowledged commands are lost"] {
             assert!(world.checker.has_found(words), "not found: {words}; {}", world.describe());

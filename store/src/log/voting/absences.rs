@@ -1,7 +1,7 @@
 //! For how long each member was off while this node ran. Pure; time is an argument.
 //!
-//! Of two members, the one that has seen the other off for longer is the one that is usually on. This needs no wall clock, gives
-//! a newcomer no handicap, and a partition counts against both alike.
+//! Of two members, the one that has seen the other off for longer is the one that is usually on. This needs no wall clock, and
+//! a partition counts against both alike.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -13,32 +13,50 @@ const HALF_LIFE: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Gossip takes about this long to find a member again, so a smaller difference says nothing.
 const MARGIN_S: u64 = 10;
 
-/// Seconds of absence by member.
+/// How much of the time before it joined counts against a newcomer: more than a few reboots, and less than a night.
+const HEAD_START_MAX_S: f64 = 3600.0;
+
+/// What one node has seen of the others.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Absences(BTreeMap<NodeId, f64>);
+pub(crate) struct Absences {
+    seconds: BTreeMap<NodeId, f64>,
+    /// For how long this node has run, up to the limit.
+    head_start_s: f64,
+    /// The last member to have joined. Ids only grow.
+    newest: NodeId,
+}
 
 impl Absences {
+    /// Takes note of a member that joined after this node, in the order of ids. Returns whether it is new.
+    pub fn admit(&mut self, node: NodeId) -> bool {
+        let is_new = node > self.newest;
+        if is_new {
+            self.newest = node;
+            self.seconds.insert(node, self.head_start_s);
+        }
+        is_new
+    }
+
     /// This node has run for `elapsed` while the members in `down` were off.
     pub fn advance(&mut self, down: &BTreeSet<NodeId>, elapsed: Duration) {
+        self.head_start_s = HEAD_START_MAX_S.min(self.head_start_s + elapsed.as_secs_f64());
         let kept = 0.5_f64.powf(elapsed.div_duration_f64(HALF_LIFE));
-        self.0.values_mut().for_each(|seconds| *seconds *= kept);
-        self.0.retain(|node, seconds| *seconds >= 1.0 || down.contains(node));
+        self.seconds.values_mut().for_each(|seconds| *seconds *= kept);
+        self.seconds.retain(|node, seconds| *seconds >= 1.0 || down.contains(node));
         for node in down {
-            *self.0.entry(*node).or_default() += elapsed.as_secs_f64();
+            *self.seconds.entry(*node).or_default() += elapsed.as_secs_f64();
         }
     }
 
     pub fn seconds(&self, node: NodeId) -> u32 {
-        self.0.get(&node).map_or(0, |seconds| *seconds as u32)
+        self.seconds.get(&node).map_or(0, |seconds| *seconds as u32)
     }
 
-    /// The member that is clearly on more than this node, given for how many seconds each has seen this node off.
-    pub fn steadier(&self, others: impl IntoIterator<Item = (NodeId, u32)>) -> Option<NodeId> {
-        let lead = |(node, missed_s): (NodeId, u32)| {
-            let needed_s = u64::from(self.seconds(node)) * 5 / 4 + MARGIN_S;
-            Some((u64::from(missed_s).checked_sub(needed_s)?, node))
-        };
-        others.into_iter().filter_map(lead).max().map(|(_, node)| node)
+    /// Whether this node, `own`, should pass a sole vote to `other`, which has seen it off for `missed_s`. The older member wins a
+    /// tie, so a restart costs it nothing.
+    pub fn yields(&self, own: NodeId, other: NodeId, missed_s: u32) -> bool {
+        let (own_s, other_s) = (u64::from(missed_s), u64::from(self.seconds(other)));
+        if other < own { other_s < own_s + MARGIN_S } else { own_s > other_s * 5 / 4 + MARGIN_S }
     }
 }
 
@@ -56,14 +74,24 @@ mod tests {
                 seen[own].advance(&down.into_iter().collect(), Duration::from_secs(3600));
             }
         }
-        [0, 1].map(|own| seen[own].steadier([(other(own), seen[1 - own].seconds(other(1 - own)))]).is_some())
+        [0, 1].map(|own| seen[own].yields(other(1 - own), other(own), seen[1 - own].seconds(other(1 - own))))
+    }
+
+    #[test]
+    fn a_reboot_leaves_the_vote_with_the_older_member_and_a_night_does_not() {
+        let seen: &mut [Absences; 2] = &mut Default::default();
+        seen[0].advance(&BTreeSet::new(), 10 * HALF_LIFE);
+        assert!(seen[0].admit(NodeId(1)) && !seen[0].admit(NodeId(1)));
+        seen[1].advance(&[NodeId(0)].into(), Duration::from_secs(300));
+        assert_eq!(passes(seen, 1, [0..24, 0..24]), [false, true]);
+        assert_eq!(passes(seen, 1, [8..24, 0..24]), [true, false]);
     }
 
     #[test]
     fn the_vote_follows_habits_and_not_single_days() {
         let seen = &mut Default::default();
-        assert_eq!(passes(seen, 30, [8..20, 8..20]), [false, false]);
-        assert_eq!(passes(seen, 30, [8..16, 12..20]), [false, false]);
+        assert_eq!(passes(seen, 30, [8..20, 8..20]), [false, true]);
+        assert_eq!(passes(seen, 30, [8..18, 12..23]), [false, false]);
         assert_eq!(passes(seen, 300, [8..22, 19..23]), [false, true]);
         assert_eq!(passes(seen, 1, [0..0, 0..24]), [false, true]);
         assert_eq!(passes(seen, 10, [19..23, 0..24]), [true, false]);

@@ -58,15 +58,27 @@ pub(in crate::log) async fn count(member: Weak<LocalMember>) {
         let has_changed = timeout_near(STEP, changes.changed()).await.is_ok();
         let Some(local) = member.upgrade().filter(|local| !local.has_ended()) else { return };
         let elapsed = STEP.min(runtime::now() - since);
+        let has_newcomer = admit_newcomers(&local);
         lock(&local.attendance.absences).advance(&down, elapsed);
         if !down.is_empty() {
             unsaved += elapsed;
         }
-        if unsaved >= SAVE_PERIOD || (has_changed && unsaved >= STEP) {
+        if has_newcomer || unsaved >= SAVE_PERIOD || (has_changed && unsaved >= STEP) {
             unsaved = Duration::ZERO;
             save(&local).await;
         }
     }
+}
+
+/// Returns whether there were any.
+fn admit_newcomers(local: &LocalMember) -> bool {
+    let state = local.state.borrow().clone();
+    let mut absences = lock(&local.attendance.absences);
+    let mut is_any_new = false;
+    for node in state.members.keys().filter(|node| **node > local.identity.node) {
+        is_any_new |= absences.admit(*node);
+    }
+    is_any_new
 }
 
 pub(super) async fn save(local: &LocalMember) {

@@ -71,9 +71,10 @@ impl Changes {
         }
         self.compared = Some(runtime::now());
         let roll = roll_call(local, &others, ROLL_TIMEOUT).await;
-        let able = roll.into_iter().filter(|(_, reply)| reply.stays() && reply.may_vote);
-        let steadier = lock(&local.attendance.absences).steadier(able.map(|(node, reply)| (node, reply.missed_s)))?;
-        Some(Change::SetVoters([steadier].into()))
+        let mut able = roll.into_iter().filter(|(_, reply)| reply.stays() && reply.may_vote);
+        let absences = lock(&local.attendance.absences);
+        let (heir, _) = able.find(|(node, reply)| absences.yields(local.identity.node, *node, reply.missed_s))?;
+        Some(Change::SetVoters([heir].into()))
     }
 }
 
