@@ -22,7 +22,7 @@ pub(super) enum Action {
 }
 
 /// The hour, the machine and what it does. The desktop or the laptop is always on, and either can hold both models.
-pub(super) const EVENTS: [(u8, usize, Action); 12] = [
+pub(super) const EVENTS: [(u8, usize, Action); 14] = [
     (7, LAPTOP, Action::Join),
     (8, OLD_LAPTOP, Action::Join),
     (11, OLD_LAPTOP, Action::Stop),
@@ -31,8 +31,10 @@ pub(super) const EVENTS: [(u8, usize, Action); 12] = [
     (15, OLD_LAPTOP, Action::Start),
     (16, LAPTOP, Action::Crash),
     (17, LAPTOP, Action::Start),
-    (19, DESKTOP, Action::Stop),
-    (20, DESKTOP, Action::Start),
+    (18, DESKTOP, Action::Sleep),
+    (19, DESKTOP, Action::Wake),
+    (20, DESKTOP, Action::Stop),
+    (21, DESKTOP, Action::Start),
     (22, LAPTOP, Action::Stop),
     (23, OLD_LAPTOP, Action::Sleep),
 ];
@@ -67,6 +69,6 @@ mod tests {
     #[test]
     fn a_machine_that_can_hold_the_models_is_always_on() {
         assert!(HOURS.into_iter().all(|hour| awake(hour).any(|machine| machine != OLD_LAPTOP)));
-        assert_eq!([6, 10, 13, 19].map(|hour| awake(hour).count()), [1, 3, 1, 2]);
+        assert_eq!([6, 10, 13, 20].map(|hour| awake(hour).count()), [1, 3, 1, 2]);
     }
 }

@@ -167,8 +167,8 @@ mod tests {
             sample(7, ALONE, 20.0),
             sample(7, "desktop", 10.0),
             sample(7, "laptop", 9.0),
-            sample(19, ALONE, 16.0),
-            sample(19, "laptop", 4.0),
+            sample(20, ALONE, 16.0),
+            sample(20, "laptop", 4.0),
         ];
         let report = Report::new(vec!["m".into()], samples);
         let ratios: Vec<_> = report.ratios.iter().map(|one| (one.machine, one.desktop_is_on, one.median)).collect();
