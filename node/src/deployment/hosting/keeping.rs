@@ -118,7 +118,15 @@ impl HostingHandles {
             let (revision, offered) = (state.borrow_and_update().revision, Instant::now());
             census.mark_unchanged();
             blobs.mark_unchanged();
-            let mut entries = state.clone();
+            let (mut entries, mut peers, asked) =
+                (state.clone(), self.view.gossip().peers(), self.view.members_there());
+            // A peer that is only suspected is not asked, although the census has it as up.
+            let others_are_up = async {
+                while self.view.members_there() == asked {
+                    peers.changed().await.ok()?;
+                }
+                Some(())
+            };
             self.offer.set_disk(disk.offered_bytes(model).await);
             let (kept_bytes, used_bytes) = disk.use_of(model).await;
             self.offer.set_disk_use(kept_bytes, used_bytes);
@@ -127,6 +135,7 @@ impl HostingHandles {
                     Ok(()) = census.changed() => {}
                     Ok(()) = blobs.changed() => {}
                     Ok(()) = entries.changed() => {}
+                    Some(()) = others_are_up => {}
                     // Promises expire unannounced.
                     () = sleep(Blobs::PROMISE) => {}
                 }
