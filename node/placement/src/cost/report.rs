@@ -99,7 +99,7 @@ impl SpeedReport {
         self.rows_s > 0 && sliced.chain([self.bytes_s]).all(|bytes_s| PLAUSIBLE_BYTES_S.contains(&bytes_s))
     }
 
-    fn is_like(self, other: Self) -> bool {
+    pub(crate) fn is_like(self, other: Self) -> bool {
         let is_near = |a: u64, b: u64| a.max(b) as f64 <= SPEED_NEWS * a.min(b) as f64;
         is_near(self.bytes_s, other.bytes_s) && is_near(self.rows_s, other.rows_s)
     }

@@ -16,6 +16,7 @@ use super::placing::as_plan;
 use super::rollout::{Rollout, Step};
 use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
+use crate::budget::speed_report::SpeedReport;
 use crate::cost::report::HomeReport;
 use crate::facts::devices::Resources;
 use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
@@ -28,6 +29,8 @@ const SETTLE_FOR: Duration = Duration::from_secs(600);
 const LARGE_GAIN: f64 = 1.5;
 /// Even then they stay this long. It doubles with each move that measurements caused in the last hour.
 const HOLD_FOR: Duration = Duration::from_secs(15);
+/// A smaller gain also waits until no node's speed has changed for this long.
+const STEADY_FOR: Duration = Duration::from_secs(300);
 /// How long a plan waits for the first round trip to a new member.
 const PING_WAIT: Duration = Duration::from_secs(2);
 
@@ -83,6 +86,8 @@ pub(super) struct Staging {
     deployed: Option<(Stages, Instant)>,
     /// When measurements moved layers, within the last hour.
     moved: Vec<Instant>,
+    /// Each node's speed, and since when it has been about that.
+    speeds: BTreeMap<NodeId, (SpeedReport, Instant)>,
     /// Since when a plan has been waiting for a round trip.
     unpinged_since: Option<Instant>,
     /// `--split experts` was in force when there last was no target.
@@ -131,7 +136,7 @@ impl Staging {
             routing: facts.state.record(model.id).routing.as_deref().cloned(),
             resources,
         };
-        let seen = (reports.clone(), self.gain_min(now), deployment.stages.clone());
+        let seen = (reports.clone(), self.gain_min(reports, now), deployment.stages.clone());
         let change = match &self.target {
             Some(target) => target.goal.change_to(&goal, &facts.state),
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
@@ -208,12 +213,18 @@ impl Staging {
     }
 
     /// The gain for which measurements alone may move layers now.
-    fn gain_min(&mut self, now: Instant) -> f64 {
+    fn gain_min(&mut self, reports: &BTreeMap<NodeId, HomeReport>, now: Instant) -> f64 {
+        let speeds = reports.iter().filter_map(|(&node, report)| {
+            let (speed, known) = (report.speed?, self.speeds.get(&node).copied());
+            Some((node, known.filter(|(old, _)| old.is_like(speed)).unwrap_or((speed, now))))
+        });
+        self.speeds = speeds.collect();
+        let is_steady = self.speeds.values().all(|(_, since)| now >= *since + STEADY_FOR);
         self.moved.retain(|at| now < *at + HOUR);
         let hold = HOLD_FOR * 2u32.pow(self.moved.len().min(8) as u32);
         match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
             age if age < hold => f64::INFINITY,
-            age if age < SETTLE_FOR => LARGE_GAIN,
+            age if age < SETTLE_FOR || !is_steady => LARGE_GAIN,
             _ => SETTLED_GAIN,
         }
     }

@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 
 use coel_store::NodeId;
 
-use super::Proposal;
 use super::pipeline::{PipelinePlan, alternatives};
+use super::{Proposal, Share};
 use crate::stages::{Decision, Merit, Mode, SLOWDOWN_MAX, StageInput};
 
 /// The newest nodes, up to this many, are each left out to see what they cost.
 const LEFT_OUT_MAX: usize = 6;
+
+/// About how many times as long a more precise copy may take before requests stay on their own node.
+const PRECISE_SLOWDOWN_MAX: f64 = 1.5;
 
 /// Completes the description of `decision`.
 pub(super) fn annotate(
@@ -27,25 +30,32 @@ pub(super) fn annotate(
         let is_set = devices.iter().any(|it| !it.grows_kv && sizes.kv_tokens(it.kv_tokens) == tokens);
         sizes.context_advice(tokens, devices[0].kv, input.context_floor, is_set)
     });
-    if let Some(merit) = &decision.merit {
-        pipeline.tradeoff = tradeoff(input, merit, name);
+    if let Some(mut merit) = decision.merit.clone() {
         if matches!(decision.mode, Mode::Whole(_)) && merit.tokens_s.len() > 1 {
-            forward(&mut proposal, input, merit);
+            forward(&mut proposal, input, &mut merit);
         }
+        pipeline.tradeoff = tradeoff(input, &merit, name);
     }
     (proposal, pipeline)
 }
 
-/// Gives each home the speed of the copy that its requests go to.
-fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &Merit) {
+/// Gives each home the speed of the copy that its requests go to. Those that keep to a less precise copy of their own are taken
+/// out of `merit`.
+fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
     let own = proposal.homes.clone();
     for home in &mut proposal.homes {
         let host = merit.first_hops.get(&home.node).filter(|host| **host != home.node);
         let Some(host) = own.iter().find(|other| Some(&other.node) == host) else { continue };
         let round_trip_s = input.links.round_trip_s(home.node, host.node);
+        let forwarded = |there: Share| there.tokens_s.map(|tokens_s| 1.0 / (1.0 / tokens_s + round_trip_s));
+        let is_much_faster = home.planned.tokens_s > forwarded(host.planned).map(|it| it * PRECISE_SLOWDOWN_MAX);
+        if is_much_faster && home.planned.experts == input.experts.len() {
+            merit.tokens_s.remove(&home.node);
+            continue;
+        }
         for (share, there) in [(&mut home.now, host.now), (&mut home.planned, host.planned)] {
             if there.experts == input.experts.len() {
-                share.tokens_s = there.tokens_s.map(|tokens_s| 1.0 / (1.0 / tokens_s + round_trip_s));
+                share.tokens_s = forwarded(there);
                 (share.prompt_tokens_s, share.remote_rounds) = (there.prompt_tokens_s, 0.0);
             }
         }
@@ -65,7 +75,10 @@ fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> St
                 .then(|| format!("a context of {} tokens instead of {}", planned.context, other.context)),
         ];
         let gains = gains.into_iter().flatten().reduce(|one, other| format!("{one} and {other}"))?;
-        let slowdowns = other.tokens_s.iter().map(|(node, faster)| (*node, 1.0 - planned.tokens_s[node] / faster));
+        let slowdowns = other
+            .tokens_s
+            .iter()
+            .filter_map(|(node, faster)| Some((*node, 1.0 - planned.tokens_s.get(node)? / faster)));
         let (node, lost) = slowdowns.max_by(|a, b| a.1.total_cmp(&b.1)).filter(|(_, lost)| *lost > SLOWDOWN_MAX)?;
         Some(format!("For {gains}, requests to {} decode {:.0} % slower than", name(node), 100.0 * lost))
     };

@@ -169,10 +169,11 @@ impl Planner<'_> {
     /// The best contender; the first of equals.
     fn pick(&self, mut all: Vec<Contender>) -> Option<Contender> {
         prefer(&mut all, |one| self.input.is_held && one.is_incumbent);
-        let deployed = self.baseline(&all);
-        let gains = |new: &Contender| deployed.as_ref().is_none_or(|old| self.gains_quality(&old.merit, &new.merit));
-        if let Some(old) = &deployed {
-            all.retain(|new| self.keeps_quality(old, new) && (gains(new) || self.keeps_speed(&old.merit, new)));
+        let baseline = self.baseline(&all);
+        let gains = |new: &Contender| baseline.as_ref().is_none_or(|old| self.gains_quality(old, &new.merit));
+        if let Some(old) = &baseline {
+            let is_fast = |new: &Contender| !old.is_deployed || self.keeps_speed(&old.merit, new);
+            all.retain(|new| self.keeps_quality(old, new) && (gains(new) || is_fast(new)));
         }
         prefer(&mut all, |one| !one.merit.pages);
         if all.iter().any(gains) {
@@ -190,8 +191,12 @@ impl Planner<'_> {
     }
 
     /// The best way to go on with the deployed layout: with the context that it has, then by precision, context and speed.
+    /// Without one, chains are held against the complete copies.
     fn baseline(&self, all: &[Contender]) -> Option<Contender> {
         let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
+        if deployed.is_empty() && self.has_hysteresis() {
+            deployed.extend(all.iter().filter(|one| one.chain().is_none() && !one.merit.pages).cloned());
+        }
         let stages = self.input.incumbents.first().into_iter().flat_map(Stages::values);
         let reserved = stages.map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
         prefer(&mut deployed, |one| one.merit.context >= reserved);
@@ -226,13 +231,14 @@ impl Planner<'_> {
     }
 
     /// Whether `new` has enough more context or precision to be worth a move, and a slower decode.
-    fn gains_quality(&self, old: &Merit, new: &Merit) -> bool {
+    fn gains_quality(&self, old: &Contender, new: &Merit) -> bool {
         let (floor, is_free) = (self.input.context_floor, !self.has_hysteresis());
-        let is_needed = old.context < floor || new.context >= self.input.sizes.context_wanted(floor);
-        let is_much_longer = new.context as f64 >= CONTEXT_ALIKE * old.context as f64;
+        let (context, old) = (if is_free { old.merit.context } else { old.offered_tokens }, &old.merit);
+        let is_needed = context < floor || new.context >= self.input.sizes.context_wanted(floor);
+        let is_much_longer = new.context as f64 >= CONTEXT_ALIKE * context as f64;
         let is_worth_bits = new.loss * LOSS_ALIKE < old.loss && new.request_s < WORTH_BITS * old.request_s;
         let is_more_precise = !self.prefers_speed() && new.is_more_precise_than(old);
-        (new.context > old.context && (is_free || is_needed || is_much_longer))
+        (new.context > context && (is_free || is_needed || is_much_longer))
             || (is_more_precise && (is_free || self.is_best(new.loss) || is_worth_bits))
     }
 

@@ -114,13 +114,14 @@ impl Planner<'_> {
                     let level = Level { trunk, fill: fill.min(most), overflow, is_strict, tokens_min };
                     search(&self.reserving(tokens), level)
                 };
-                let fitting = |index| Some(at(index, Overflow::Nowhere, FILL_MAX)).filter(|found| !found.is_empty());
-                let (top, found) = highest(0..ladder.len(), fitting).unzip();
+                let top_under = |most: f64| {
+                    let fitting = |index| Some(at(index, Overflow::Nowhere, most)).filter(|found| !found.is_empty());
+                    highest(0..ladder.len(), fitting)
+                };
+                let (tops, found): (Vec<_>, Vec<_>) = self.fill_ceilings().map_while(top_under).unzip();
+                let top = tops.first().copied();
                 all.extend(found.into_iter().flatten());
-                if let Some(top) = top {
-                    let lower = self.fill_ceilings().filter(|most| *most < ladder[top].level.fill);
-                    all.extend(lower.flat_map(|most| at(top, Overflow::Nowhere, most)));
-                } else {
+                if top.is_none() {
                     all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at(0, to, FILL_MAX)));
                 }
                 if top.unwrap_or(0) < lossless && is_strict == is_mixed {

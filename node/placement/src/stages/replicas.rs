@@ -38,8 +38,11 @@ impl Planner<'_> {
                 let Some(stage) = kept.get(&budget.slot) else { continue };
                 let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
                 if layers.end <= self.layers.count() && layers.clone().all(|layer| count(&all, layer) < copies) {
+                    // A piece was judged together with the others. Alone it would pay for a detour that no route takes.
+                    let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
+                        || chain.iter().all(|stage| stage.layers.end != layers.end);
                     let replica = self.copy(device, layers, chain, &all);
-                    all.extend(replica.filter(|replica| self.is_useful(chain, std::slice::from_ref(replica), STAYS)));
+                    all.extend(replica.filter(|it| is_piece || self.is_useful(chain, std::slice::from_ref(it), STAYS)));
                 }
             }
             for (index, stage) in chain.iter().enumerate() {

@@ -8,7 +8,7 @@ use super::narrow;
 use crate::cli::console::single_line;
 use crate::monitor::status::{DeploymentStatus, HopStatus, StageStatus};
 
-/// The lines on the split, the route, the context, entry-only nodes and a pending layout.
+/// The lines on the split, the route, entry-only nodes and a pending layout.
 pub(super) fn summary<'a>(
     out: &mut impl Write,
     deployment: &DeploymentStatus,
@@ -26,11 +26,6 @@ pub(super) fn summary<'a>(
     }
     if !stages.is_empty() || route.iter().any(|hop| hop.node != own) {
         line("route", if route.is_empty() { "none".into() } else { hops(route, " → ") })?;
-    }
-    match (deployment.context_tokens, &deployment.context_advice) {
-        (Some(tokens), Some(advice)) => line("context", format!("{tokens} tokens. {advice}"))?,
-        (Some(tokens), None) => line("context", format!("{tokens} tokens, the model's limit"))?,
-        (None, _) => {}
     }
     if !entry_only.is_empty() {
         line("entry", format!("no layers on {}; requests there go to other nodes", names(entry_only)))?;

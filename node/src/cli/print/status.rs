@@ -53,7 +53,8 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
     let others = if api == status.api { "" } else { ", and this machine's other addresses" };
     writeln!(out, "API       {}/v1{others}", line(&api))?;
     let context = model.and_then(|model| status.extra.context_tokens.get(&model.id));
-    context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens"))
+    let advice = status.extra.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
+    context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens{}", line(&advice)))
 }
 
 /// An address of the API that a client on this machine can open.

@@ -15,6 +15,8 @@ struct Service {
     rounding: f64,
     context: usize,
     tokens_s: BTreeMap<NodeId, f64>,
+    /// The complete copies that no best route uses.
+    lesser_copies: Vec<NodeId>,
 }
 
 fn service(mesh: &Mesh) -> Option<Service> {
@@ -49,6 +51,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
     Some(Service {
         loss,
         rounding: planner.expert_loss(&one) * layout.stages.len() as f64 + 1e-9,
+        lesser_copies: copies.into_keys().filter(|node| used[node] != *node).collect(),
         context: mesh.context_tokens(),
         tokens_s: input.forecast(&layout).into_iter().map(|(node, it)| (node, 1.0 / it.timing.token_s())).collect(),
     })
@@ -60,11 +63,21 @@ fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     let speedups = || old.tokens_s.iter().map(|(node, before)| new.tokens_s[node] / before);
     let (gains, is_slower) = (new.loss < old.loss - 1e-9 || new.context > old.context, speedups().any(|it| it < 0.95));
     let depends = was_alone && mesh.copies().next().is_none();
+    let is_unsaid = || {
+        let (plan, pipeline) = mesh.plan(None);
+        // A node keeps to a copy of its own if the more precise one is much slower.
+        let keeps_own = |node: &NodeId| {
+            let is_local = plan.homes.iter().any(|home| home.node == *node && home.waits_for.is_none());
+            is_local && new.lesser_copies.contains(node)
+        };
+        pipeline.tradeoff.is_none()
+            && old.tokens_s.keys().zip(speedups()).any(|(node, it)| it < 0.95 && !keeps_own(node))
+    };
     let rule = match () {
         () if new.loss > old.loss + new.rounding => "lower precision",
         () if new.context < old.context => "shorter context",
         () if is_slower && !gains => "slower for nothing",
-        () if is_slower && mesh.plan(None).1.tradeoff.is_none() => "slower without saying so",
+        () if is_slower && is_unsaid() => "slower without saying so",
         () if depends && !gains && speedups().all(|it| it < 1.05) && mesh.nodes.len() > 1 => "split for prefill",
         () => return None,
     };
@@ -148,4 +161,17 @@ fn a_plan_names_the_node_that_slows_it_and_the_gain() {
         said.starts_with("For higher precision, requests to node-1") && said.ends_with("without node-2."),
         "{said}"
     );
+}
+
+#[test]
+fn a_distant_laptop_is_not_worth_a_little_precision_whenever_it_joins() {
+    let (desktop, laptop) = (holding(GRANITE, 0.4), Node { speed: 0.2, ping_us: 200_000, ..holding(GRANITE, 0.08) });
+    let mut later = Mesh::settled(GRANITE, [desktop.clone()]);
+    later.start(2, laptop.clone());
+    later.report_of(1).written = 100_000;
+    later.settle();
+    let mut first = Mesh::new(GRANITE, [desktop, laptop]);
+    first.report_of(1).written = 100_000;
+    first.settle();
+    assert_eq!([first.stages(), later.stages()], [[], []]);
 }

@@ -150,7 +150,7 @@ fn measurements_move_layers_only_for_a_lasting_gain() {
             Some(SpeedReport { bytes_s: CORE.bytes_s * 10 / times, sliced_bytes_s, rows_s: CORE.rows_s * 10 / times });
     };
     for round in 0..30 {
-        slowed(&mut mesh, 1 + round % 2, 10 + round % 5);
+        slowed(&mut mesh, 1 + round % 2, 10 + round % 9);
         mesh.report_of(1).round_trip_us.insert(NodeId(2), 30 + 700 * (round as u32 % 4));
         if round % 10 == 0 {
             mesh.leader = Leader::default();
