@@ -19,6 +19,8 @@ use super::{
 
 /// The least time between two looks at a CPU clock, which takes a system call.
 const SLICE: Duration = Duration::from_millis(2);
+/// Work in a pool is charged for the whole process, also for what that did while the work waited.
+const BACKGROUND_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// The thread count, and whether the priority is low.
 static SETTINGS: Mutex<(usize, bool)> = Mutex::new((0, false));
@@ -45,10 +47,14 @@ pub fn threads_or_default(threads: usize) -> usize {
 /// In a process of low priority, pauses for other programs while `is_wanted`. Background work on `threads` threads calls it between steps.
 pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     thread_local! {
-        static GUEST: RefCell<Guest> = RefCell::new(Guest::new(false));
+        static GUEST: RefCell<Option<Guest>> = const { RefCell::new(None) };
     }
     if settings().1 {
-        GUEST.with_borrow_mut(|guest| guest.give_way(threads, |_| is_wanted()));
+        GUEST.with_borrow_mut(|guest| {
+            guest
+                .get_or_insert_with(|| Guest::new(threads == 1))
+                .give_way(threads, |paused| paused < BACKGROUND_PAUSE_MAX && is_wanted());
+        });
     }
 }
 
