@@ -11,6 +11,7 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId};
 
 use crate::membership::addresses::{is_tcp, split_peer};
+use crate::transport::traversal::is_relayed;
 
 /// Connections kept with one peer: one dialled by each side, each being replaced, twice. Members pass the limits of the
 /// swarm, so this bounds theirs.
@@ -130,6 +131,11 @@ impl Connections {
     /// Whether the peer has a connection over TCP.
     pub fn has_tcp(&self, peer: &PeerId) -> bool {
         self.0.get(peer).into_iter().flatten().any(|connection| is_tcp(&connection.remote))
+    }
+
+    /// How many of the peer's connections would break if its process ended.
+    pub fn direct_tcp(&self, peer: &PeerId) -> usize {
+        self.0.get(peer).into_iter().flatten().filter(|it| is_tcp(&it.remote) && !is_relayed(&it.remote)).count()
     }
 
     /// Whether the peer has a connection.
