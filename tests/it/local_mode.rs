@@ -39,6 +39,7 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
     other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
     coel_at(&desk, ["model", "import", other.dir().to_str().unwrap(), "--name", "new"]).await.printed();
     coel_at(&desk, ["model", "rm", "tiny"]).await.refused(1, &["laptop cannot be reached"]);
+
     let after = mesh.nodes()[1].status().await.unwrap();
     assert_eq!((after.applied, after.state_hash, after.leader), (before.applied, before.state_hash, None));
 
@@ -46,6 +47,7 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
     coel_at(&desk, ["weights", "gc"]).await.printed();
     mesh.node(1).start(&Start::Again).await.unwrap();
     serves(&desk, "new").await;
+    coel_at(&desk, ["model", "load", "new", "--pin"]).await.printed();
     let marks = |model: Value| json!([model["local"], model["unregistered"], model["loads"]]);
     assert_eq!(marks(listed(&desk, "new").await), json!([true, true, 1]));
 
@@ -64,5 +66,29 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
         is_back.set(true);
     };
     tokio::join!(requests, returning);
+    assert_eq!(listed(&laptop, "new").await["pinned"], false, "a local pin never reaches the log");
     assert_eq!(marks(listed(&desk, "new").await), json!([false, false, 1]), "it is not loaded a second time");
+}
+
+#[tokio::test]
+async fn a_client_without_a_quorum_is_served_by_a_live_peer() {
+    let _turn = turn().await;
+    let client = |name| NodeSpec { memory_bytes: 0, ..spec(name) };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(client("laptop")).await.unwrap();
+    let invite = mesh.invite(2).await.unwrap();
+    mesh.join(vec![spec("desk"), client("tablet")], &invite).await.unwrap();
+    let (desk, tablet) = (mesh.nodes()[1].data(), mesh.nodes()[2].data());
+    coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
+    coel_at(&tablet, ["model", "unload", "tiny"]).await.printed();
+    // The last one to be switched off keeps the vote.
+    for index in [2, 1, 0] {
+        mesh.node(index).stop().await;
+    }
+    for index in [1, 2] {
+        mesh.node(index).start(&Start::Again).await.unwrap();
+    }
+    until(&mut mesh, 2, "a peer that would load it", |status| status.leader.is_none() && status.readiness.ready).await;
+    serves(&tablet, "tiny").await;
+    assert_eq!(listed(&desk, "tiny").await["local"], true);
 }

@@ -105,8 +105,8 @@ impl ReadinessView {
 
     /// Whether there is no leader, and this node cannot load the model without one.
     fn lacks_planner(&self) -> bool {
-        let is_local = |model| self.view.fork(|fork| fork.is_local(model));
-        self.view.leader().is_none() && !self.view.mesh().default.is_some_and(is_local)
+        let can_load = |model| self.view.fork(|fork| fork.can_load(model));
+        self.view.leader().is_none() && !self.view.mesh().default.is_some_and(can_load)
     }
 
     fn why_leaderless(&self) -> String {

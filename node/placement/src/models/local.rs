@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{ModelId, NodeId, Wish};
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId, Placement, Resident, Wish};
 
+use super::demand::Demand;
 use super::facts::ResidencyFacts;
 use crate::facts::disks::Disks;
 use crate::facts::inputs::{PlanFacts, is_serving};
@@ -39,23 +40,43 @@ pub struct Prospect {
     is_loading: bool,
     /// A node that cannot serve it alone has a request, which this node and its live peers can serve under the agreed placement.
     pub needs_peers: bool,
-    /// The longest wait of this node's requests.
+    /// This node cannot serve it, but a live peer loads it on demand.
+    pub has_host: bool,
+    /// That peer, once it is ready, unless the agreed placement has a route.
+    pub borrowed_from: Option<NodeId>,
+    /// The longest wait of the requests of this node and its guests.
     waited: Option<Duration>,
     is_running: bool,
 }
 
 /// The [`Prospect`] of every model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Prospects(BTreeMap<ModelId, Prospect>);
+pub struct Prospects {
+    models: BTreeMap<ModelId, Prospect>,
+    /// The live peers that cannot serve a model, and rely on this node for it.
+    guests: BTreeSet<(ModelId, NodeId)>,
+}
 
 impl Prospects {
     /// `facts` may have a fork of the `agreed` state.
     pub fn of(facts: &ResidencyFacts, agreed: &MeshState, is_loading: impl Fn(ModelId, NodeId) -> bool) -> Self {
-        let prospect = |(&id, record): (&ModelId, &Arc<ModelRecord>)| {
-            let own =
-                facts.demand(id).find(|(node, _)| *node == facts.node).map(|(_, demand)| *demand).unwrap_or_default();
+        let mut all = Self::default();
+        let down = facts.down();
+        for (&id, record) in &facts.state.models {
+            let (able, unable): (Vec<_>, Vec<_>) =
+                facts.live().map(|(node, _)| node).partition(|node| can_serve_alone(facts, *node, id));
+            let is_ready = |host: &NodeId| facts.demand(id).any(|(node, it)| node == *host && it.ready.is_some());
+            let (is_servable, has_route) =
+                (able.contains(&facts.node), serves(facts, agreed, id, |node| down.contains(node)));
+            // Every live node comes to the same choice.
+            let hosts = able.into_iter().filter(|host| !has_route || serves(facts, agreed, id, |node| node != host));
+            let host = hosts.min_by_key(|host| (!is_ready(host), *host));
+            all.guests.extend(unable.into_iter().filter(|_| host == Some(facts.node)).map(|guest| (id, guest)));
+            let own = all.demand(facts, id);
             let prospect = Prospect {
-                is_servable: can_serve_alone(facts, facts.node, id),
+                is_servable,
+                has_host: !is_servable && host.is_some(),
+                borrowed_from: host.filter(|host| !is_servable && !has_route && is_ready(host)),
                 cover: cover(facts, agreed, id, |node| is_loading(id, node)),
                 is_wanted: record.resident.is_some() || matches!(record.wish, Some(Wish::Load | Wish::Added)),
                 is_loading: facts.live().any(|(node, _)| is_loading(id, node)),
@@ -63,25 +84,65 @@ impl Prospects {
                 waited: (own.waiting > 0).then(|| Duration::from_millis(own.waited_ms)),
                 is_running: own.running > 0,
             };
-            (id, prospect)
-        };
-        Self(facts.state.models.iter().map(prospect).collect())
+            all.models.insert(id, prospect);
+        }
+        all
+    }
+
+    /// The demand of this node and its guests together.
+    fn demand(&self, facts: &ResidencyFacts, model: ModelId) -> Demand {
+        let mut sum = facts.nodes.get(&facts.node).and_then(|own| own.demand.get(&model)).copied().unwrap_or_default();
+        for (_, guest) in facts.demand(model).filter(|(node, _)| self.guests.contains(&(model, *node))) {
+            sum.waiting = sum.waiting.saturating_add(guest.waiting);
+            sum.running = sum.running.saturating_add(guest.running);
+            sum.waited_ms = sum.waited_ms.max(guest.waited_ms);
+            sum.idle_ms = sum.idle_ms.into_iter().chain(guest.idle_ms).min();
+        }
+        sum
+    }
+
+    /// The facts by which a node that plans alone loads models.
+    pub fn residency_facts(&self, mut facts: ResidencyFacts) -> ResidencyFacts {
+        for id in facts.state.clone().models.keys().copied() {
+            let demand = self.demand(&facts, id);
+            let waiting = if self.get(id).is_servable { demand.waiting } else { 0 };
+            if let Some(own) = facts.nodes.get_mut(&facts.node) {
+                own.demand.insert(id, Demand { waiting, ..demand });
+            }
+        }
+        facts.alone()
+    }
+
+    /// The models whose requests go to a peer that has loaded them by itself.
+    pub fn borrowed(&self) -> impl Iterator<Item = (ModelId, NodeId)> {
+        self.models.iter().filter_map(|(id, it)| Some((*id, it.borrowed_from?)))
+    }
+
+    /// Shows each borrowed model as loaded on its host, under the number `load`.
+    pub fn show_borrowed(&self, state: &mut MeshState, load: u64) {
+        for (model, host) in self.borrowed() {
+            let Some(record) = state.models.get_mut(&model).map(Arc::make_mut) else { continue };
+            let (epoch, deployment) = (record.epoch(), &mut record.deployment);
+            (deployment.stages, deployment.running, deployment.pending) = Default::default();
+            record.placement = Some(Placement { epoch, model, replicas: BTreeMap::new(), trunk_ready: [host].into() });
+            record.resident = Some(Resident::new(load, Some(BTreeMap::new())));
+        }
     }
 
     pub fn get(&self, model: ModelId) -> Prospect {
-        self.0.get(&model).copied().unwrap_or_default()
+        self.models.get(&model).copied().unwrap_or_default()
     }
 
     pub fn servable(&self) -> BTreeSet<ModelId> {
-        self.0.keys().copied().filter(|id| self.get(*id).is_servable).collect()
+        self.models.keys().copied().filter(|id| self.get(*id).is_servable).collect()
     }
 
     /// Whether the node is to plan by itself, once the quorum has been `lost_for` this long. It keeps to the agreed placement
     /// while that serves, and returns to it for a model that only the live nodes together can hold.
     pub fn plans_alone(&self, is_alone: bool, lost_for: Duration) -> bool {
-        let is_sharing = self.0.values().any(|it| it.cover == Cover::Peers);
-        let needs_peers = self.0.values().any(|it| it.needs_peers);
-        let mut servable = self.0.values().filter(|it| it.is_servable);
+        let is_sharing = self.models.values().any(|it| it.cover == Cover::Peers);
+        let needs_peers = self.models.values().any(|it| it.needs_peers);
+        let mut servable = self.models.values().filter(|it| it.is_servable);
         if is_alone {
             return !needs_peers || servable.any(|it| it.waited.is_some() || it.is_running);
         }
@@ -96,7 +157,7 @@ impl Prospects {
 
     /// Whether time alone can change [`Self::plans_alone`].
     pub fn is_timed(&self, lost_for: Duration) -> bool {
-        lost_for < COVER_AFTER || self.0.values().any(|it| it.waited.is_some())
+        lost_for < COVER_AFTER || self.models.values().any(|it| it.waited.is_some())
     }
 
     /// Prepares `model` for plans that `node` makes by itself. What the node has loaded stays if it is of use without the others.
@@ -213,14 +274,16 @@ impl PlanFacts {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{Precision, Resident, Slot, Stage};
+    use coel_store::internal::ModelRecord;
+    use coel_store::{Precision, Slot, Stage};
 
     use super::*;
 
     const LONG: Duration = Duration::from_secs(60);
 
     fn all(models: &[Prospect]) -> Prospects {
-        Prospects((0..).map(|index| ModelId([index; 32])).zip(models.iter().copied()).collect())
+        let models = (0..).map(|index| ModelId([index; 32])).zip(models.iter().copied()).collect();
+        Prospects { models, ..Prospects::default() }
     }
 
     fn loaded(cover: Cover, is_servable: bool) -> Prospect {

@@ -35,7 +35,10 @@ impl Deployments {
             if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
                 return Err(why);
             }
-            self.wish(id, Wish::Load).await?;
+            // In local mode, the wait below is what asks a peer to load it.
+            if !self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable) {
+                self.wish(id, Wish::Load).await?;
+            }
         }
         deployment.admitter.wait().await.map(drop).map_err(|error| error.to_string())
     }

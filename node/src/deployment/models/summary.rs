@@ -173,7 +173,8 @@ impl Deployment {
         let of_peer =
             || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
         let (local, unregistered) = view.fork(|fork| (fork.is_local(id), fork.unregistered(id).is_some()));
-        let no_quorum = || view.quorum_lost().filter(|_| !local);
+        let unregistered = unregistered && !view.agreed().models.contains_key(&id);
+        let no_quorum = || view.quorum_lost().filter(|_| !view.fork(|fork| fork.can_load(id)));
         let problem = match state {
             ModelState::Unloaded => view.why_not_loadable(id),
             ModelState::Loading => view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(no_quorum),

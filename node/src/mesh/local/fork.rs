@@ -1,5 +1,6 @@
 //! What a node without a quorum shows instead of the agreed state. Pure.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_placement::internal::{Cover, Prospects};
@@ -47,7 +48,7 @@ impl Fork {
     /// Whether `model` can be loaded although there is no quorum.
     pub fn can_load(&self, model: ModelId) -> bool {
         let prospect = self.prospects.get(model);
-        prospect.is_servable || prospect.needs_peers
+        prospect.is_servable || prospect.needs_peers || prospect.has_host
     }
 
     pub fn unregistered(&self, model: ModelId) -> Option<&Unregistered> {
@@ -73,9 +74,19 @@ impl Fork {
             let models = if was_alone { &servable - &before } else { state.models.keys().copied().collect() };
             models.into_iter().for_each(|model| prospects.take_over(&mut state, node, model));
         }
-        let is_forked = is_alone || !self.unregistered.is_empty();
+        for (model, _) in prospects.borrowed() {
+            state.models.entry(model).and_modify(|record| Arc::make_mut(record).resident = None);
+        }
+        let is_forked = is_alone || prospects.borrowed().next().is_some() || !self.unregistered.is_empty();
         self.era += u64::from((is_forked, is_alone) != (was_forked, was_alone) || (is_alone && servable != before));
         (self.state, self.is_alone, self.prospects) = (is_forked.then_some(state), is_alone, prospects);
+    }
+
+    /// What the view shows, unless that is the agreed state.
+    pub fn shown(&self) -> Option<MeshState> {
+        let mut state = self.state.clone()?;
+        self.prospects.show_borrowed(&mut state, LOCAL_NUMBERS);
+        Some(state)
     }
 
     /// Returns to the agreed state.

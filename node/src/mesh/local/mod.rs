@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use coel_placement::internal::{PlanFacts, Prospects, ResidencyFacts};
 use coel_store::internal::{MeshState, mesh_state, show_fork};
-use coel_store::{Command, ModelId, NodeId, Outcome, ProposeError, Update, UpdateRefusal, Wish};
+use coel_store::{Command, Holdings, ModelId, NodeId, Outcome, ProposeError, Slice, Update, UpdateRefusal, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tracing::info;
@@ -65,7 +65,7 @@ impl MeshView {
         let mut result = None;
         self.local.fork.send_modify(|fork| {
             result = Some(change(fork));
-            show_fork(self.log(), fork.state.clone());
+            show_fork(self.log(), fork.shown());
         });
         result.expect("the closure has run")
     }
@@ -107,15 +107,36 @@ impl MeshView {
 
     /// The facts by which models are loaded.
     pub(crate) fn residency_inputs(&self) -> ResidencyFacts {
-        let mut facts = self.model_inputs();
-        self.fork(|fork| {
-            if !fork.is_alone {
-                return ResidencyFacts { leader: facts.leader.filter(|_| fork.state.is_none()), ..facts };
+        let facts = self.model_inputs();
+        self.fork(|fork| match &fork.state {
+            Some(state) if fork.is_alone => {
+                fork.prospects.residency_facts(ResidencyFacts { state: Arc::new(state.clone()), ..facts })
             }
-            let demand = facts.nodes.values_mut().flat_map(|node| &mut node.demand);
-            demand.filter(|(id, _)| !fork.places(**id)).for_each(|(_, demand)| demand.waiting = 0);
-            facts.alone()
+            Some(_) => ResidencyFacts { leader: None, ..facts },
+            None => facts,
         })
+    }
+
+    /// The facts without the offers of members that have lost the files of some part, such as a checkpoint that was moved.
+    fn intact_inputs(&self) -> ResidencyFacts {
+        let mut facts = self.model_inputs();
+        for (id, manifest) in &facts.manifests {
+            for (node, (_, advert)) in self.adverts(Some(*id)) {
+                let lists = advert.and_then(|advert| advert.offer.holds.clone().zip(advert.disk?.lost));
+                let Some((holds, lost)) = lists else { continue };
+                let is_whole = |parts: usize, has: fn(&Holdings, usize, Slice) -> bool| {
+                    (0..parts).all(|part| {
+                        [Slice::Exact, Slice::Base].into_iter().any(|it| has(&holds, part, it) && !has(&lost, part, it))
+                    })
+                };
+                if !is_whole(manifest.trunk.len(), Holdings::has_trunk)
+                    || !is_whole(manifest.experts.len(), Holdings::has)
+                {
+                    facts.nodes.entry(node).and_modify(|member| drop(member.offers.remove(id)));
+                }
+            }
+        }
+        facts
     }
 
     /// The facts by which a request for `model` would be served.
@@ -174,7 +195,7 @@ impl MeshView {
                 members.get(&node).is_some_and(|it| it.bytes_held < it.bytes_assigned && it.problem.is_none())
             };
             let agreed = view.agreed();
-            let prospects = Prospects::of(&view.model_inputs(), &agreed, is_loading);
+            let prospects = Prospects::of(&view.intact_inputs(), &agreed, is_loading);
             (agreed, prospects)
         })
         .await;

@@ -48,12 +48,11 @@ impl MeshView {
         apply(&mut next, self.node(), &update).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
-            // Importing a model again brings its weights to this node.
-            Update::RegisterModel { id, .. } if agreed.models.contains_key(id) => {
-                let is_same = next.record(*id).details.files == agreed.record(*id).details.files;
-                return if is_same { Ok(()) } else { Err(refusal()) };
-            }
+            // A model that the log lists is stored too: the mesh may have removed it meanwhile.
             Update::RegisterModel { id, .. } => {
+                if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {
+                    return Err(refusal());
+                }
                 let (aliases, imported_ms) =
                     stored(*id).map_or(([].into(), now_ms()), |it| (it.aliases, it.imported_ms));
                 let record = next.record(*id);
@@ -125,7 +124,7 @@ impl MeshView {
         let waiting = |model: &Unregistered| {
             let refusal = agreed.check_registration(model.id, &model.name_in(&agreed)).err();
             let fate = refusal.map_or("is registered when the quorum returns".to_owned(), |refusal| {
-                format!("cannot be registered yet: {}", UpdateError::Refused(refusal))
+                format!("cannot be registered or served yet: {}", UpdateError::Refused(refusal))
             });
             format!("'{}' was imported on this node without a quorum, and {fate}", model.model.name)
         };
@@ -135,7 +134,7 @@ impl MeshView {
                  memory, and loads, unloads and pins apply to it alone"
                     .to_owned()
             });
-            mode.into_iter().chain(fork.unregistered.iter().map(waiting)).chain(fork.notices.iter().cloned()).collect()
+            mode.into_iter().chain(fork.unregistered.iter().filter(|it| !agreed.models.contains_key(&it.id)).map(waiting)).chain(fork.notices.iter().cloned()).collect()
         })
     }
 }
