@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use crate::base::lifecycle::Lifecycle;
-use crate::base::system::{open_files_max, raise_open_files, run_blocking};
+use crate::base::system::{limit_free_heap, open_files_max, raise_open_files, run_blocking};
 use crate::base::workers::spawn_for_clients;
 use crate::base::{beat, ids};
 pub use crate::compat::in_runtime::*;
@@ -184,6 +184,7 @@ pub(crate) async fn run_until(
     // Left by a node that was killed, or copied with the folder.
     NodeFile::remove(&data);
     raise_open_files();
+    limit_free_heap(config.limits.memory_bytes);
     set_cpu_use(config.threads, config.priority == Priority::Low);
     drop_ballast(&data);
     let (request, devices) = (Request::of(&config), config.devices().to_vec());

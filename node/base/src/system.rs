@@ -70,6 +70,23 @@ pub fn trim_heap() {
     }
 }
 
+/// Bounds the free memory at the top of each thread's arena, which [`trim_heap`] cannot return, by a share of `budget_bytes`.
+///
+/// glibc keeps up to 64 MiB there. A node with a large budget needs that, or each layer of a prefill faults its buffers in again.
+#[doc(hidden)]
+pub fn limit_free_heap(budget_bytes: u64) {
+    const GLIBC_MAX: u64 = 64 << 20;
+    let kept_bytes = (budget_bytes / 32).max(1 << 20);
+    if kept_bytes < GLIBC_MAX {
+        // SAFETY: mallopt takes only numbers. Setting one threshold stops glibc from raising the other, so both are set.
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        unsafe {
+            libc::mallopt(libc::M_TRIM_THRESHOLD, kept_bytes as libc::c_int);
+            libc::mallopt(libc::M_MMAP_THRESHOLD, (GLIBC_MAX / 2) as libc::c_int);
+        }
+    }
+}
+
 /// Processor time of this process so far. The compute thread uses nearly all of it.
 pub fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
