@@ -169,8 +169,12 @@ impl Planner<'_> {
         let (mut stages, mut spill) = (chain.to_vec(), Spill::default());
         if chain.iter().any(|stage| stage.excess > 0.0) {
             spill = self.spill(chain, level, !kept.is_empty() && self.input.incumbents.first() == Some(kept))?;
-        } else {
+        } else if chain.iter().all(|stage| self.input.devices[stage.device].grows_kv) {
             stages.extend(self.replicas(chain, kept));
+        } else {
+            // Replicas reserve the chain's context, which `--kv-tokens` may have set apart from the rung's.
+            let context = chain.iter().map(|stage| self.context(stage.device)).min()?;
+            stages.extend(self.reserving(context).replicas(chain, kept));
         }
         let merit = self.merit(chain, &stages, &spill)?;
         Some(Contender {
