@@ -309,7 +309,7 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::HidesWaitingRequests, 1, "is not served"),
         (Bug::KeepsBlobsAfterARestart, 6, "still on the disk"),
         (Bug::LeavesWithLastCopies, 11, "last copy"),
-        (Bug::AssumesAnyTrunk, 24, "is not served"),
+        (Bug::AssumesAnyTrunk, 70, "is not served"),
         (Bug::UsesPeersOnlyAfterAPin, 15, "on a joiner"),
         (Bug::StopsUnannounced, 86, "after a clean shutdown"),
         (Bug::IgnoresPressure, 4, "under pressure"),
