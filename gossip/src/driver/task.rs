@@ -218,35 +218,28 @@ impl Driver {
         let done = loop {
             let due = if *beats.borrow() { self.due_before_beat() } else { Some(self.ticked + TICK) };
             tokio::select! {
-                            command = commands.recv() => match command {
-                                Some(Command::Dial { addresses, peer, reply }) => self.dial_requested(&addresses, peer, reply),
-                                Some(Command::Doubt(peer)) => {
-                                    // What came in before must not end the doubt.
-                                    self.take_heard(peer);
-                                    // Only who is watched can be doubted.
-                                    self.feed_state(state::Input::Used(peer));
-            // Each doubt of a member that is merely slow adds a connection, until the limit closes one that is in use.
-            if self.connections.direct_tcp(&peer) < 2 { self.feed_detector(liveness::Input::Doubted(peer)); } else { self.ask_connections(peer); }
-                                }
-                                Some(Command::Shutdown { done }) => break Some(done),
-                                None => break None,
-                            },
-                            Ok(()) = desired.changed() => {
-                                let desired = desired.borrow_and_update().clone();
-                                self.on_desired(desired);
-                            }
-                            event = self.swarm.select_next_some() => self.on_swarm(event),
-                            Some(event) = neighbours.recv() => self.on_neighbour(event),
-                            Some(peer) = wanted.recv() => self.reach(peer),
-                            () = tokio::time::sleep_until(due.unwrap_or(self.ticked).into()), if due.is_some() => {
-                                beats.mark_unchanged();
-                                self.on_tick(false);
-                            }
-                            Ok(()) = beats.changed(), if due.is_none() => {
-                                self.state.advance_pulse(beat::PERIOD, Instant::now());
-                                self.on_tick(true);
-                            }
-                        }
+                command = commands.recv() => match command {
+                    Some(Command::Dial { addresses, peer, reply }) => self.dial_requested(&addresses, peer, reply),
+                    Some(Command::Doubt(peer)) => self.on_doubt(peer),
+                    Some(Command::Shutdown { done }) => break Some(done),
+                    None => break None,
+                },
+                Ok(()) = desired.changed() => {
+                    let desired = desired.borrow_and_update().clone();
+                    self.on_desired(desired);
+                }
+                event = self.swarm.select_next_some() => self.on_swarm(event),
+                Some(event) = neighbours.recv() => self.on_neighbour(event),
+                Some(peer) = wanted.recv() => self.reach(peer),
+                () = tokio::time::sleep_until(due.unwrap_or(self.ticked).into()), if due.is_some() => {
+                    beats.mark_unchanged();
+                    self.on_tick(false);
+                }
+                Ok(()) = beats.changed(), if due.is_none() => {
+                    self.state.advance_pulse(beat::PERIOD, Instant::now());
+                    self.on_tick(true);
+                }
+            }
             if self.urgent {
                 self.publish();
             }
@@ -269,6 +262,19 @@ impl Driver {
         drop(self);
         if let Some(done) = done {
             let _ = done.send(()); // the caller may have gone
+        }
+    }
+
+    fn on_doubt(&mut self, peer: PeerId) {
+        // What came in before must not end the doubt.
+        self.take_heard(peer);
+        // Only who is watched can be doubted.
+        self.feed_state(state::Input::Used(peer));
+        // Each doubt of a member that is merely slow adds a connection, until the limit closes one that is in use.
+        if self.connections.direct_tcp(&peer) < 2 {
+            self.feed_detector(liveness::Input::Doubted(peer));
+        } else {
+            self.ask_connections(peer);
         }
     }
 
