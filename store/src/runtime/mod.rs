@@ -70,6 +70,11 @@ pub(crate) fn sleep_near(deadline: Instant) -> Sleep {
     }
 }
 
+/// Whether [`sleep_near`] can differ from [`sleep_until`].
+pub(crate) fn has_shared_timer() -> bool {
+    SHARED_TIMER.get().is_some() && Simulation::current().is_none()
+}
+
 /// Like [`timeout`], with the precision of [`sleep_near`].
 pub(crate) fn timeout_near<F: Future>(duration: Duration, future: F) -> Timeout<F> {
     Timeout { future: Box::pin(future), sleep: sleep_near(now() + duration) }

@@ -163,11 +163,11 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
         let due = lock(&elections.election).due();
         // Each heartbeat postpones the deadline, so only one that is close needs a timer of its own.
         let is_close = !electorate(&local).leads && due < runtime::now() + local.timing.heartbeat() * 7 / 4;
-        let tick = if is_close { sleep_until(due) } else { runtime::sleep_near(due) };
         drop(local);
         input = tokio::select! {
             biased;
-            () = tick => Input::Tick,
+            () = runtime::sleep_near(due) => Input::Tick,
+            () = async { sleep_until(due).await }, if is_close && runtime::has_shared_timer() => Input::Tick,
             () = elections.changed.notified() => Input::Tick,
             Some(answer) = answers.next() => answer,
         };
