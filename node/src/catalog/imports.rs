@@ -2,10 +2,14 @@
 //!
 //! Owns [`Imports`]. Invariant: at most one import runs at a time, and it is shown from its beginning to its end.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, Weak};
 
+use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::work::{Purpose, Step, Task, Work};
 
 /// How far an import is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,100 +66,117 @@ pub struct Imports(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     turn: Arc<Mutex<()>>,
-    running: watch::Sender<Option<ImportProgress>>,
-    helped: watch::Sender<Help>,
+    work: Work,
+    helped: std::sync::Mutex<Weak<Help>>,
 }
 
 /// What this node pulls for other members.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Help {
-    /// How often it was asked to.
-    guards: usize,
-    progress: Option<ImportProgress>,
+    task: Task,
+    done: AtomicU64,
+    total: u64,
 }
 
 /// A member is being helped; over when dropped.
 #[derive(Debug)]
-pub(crate) struct HelpGuard(Imports);
+pub(crate) struct HelpGuard(Arc<Help>);
 
 impl HelpGuard {
     /// Notes that so many bytes more have come here.
     pub fn came(&self, bytes: u64) {
-        self.0.0.helped.send_modify(|help| {
-            if let Some(progress) = &mut help.progress {
-                progress.done = progress.total.min(progress.done + bytes);
-            }
-        });
-    }
-}
-
-impl Drop for HelpGuard {
-    fn drop(&mut self) {
-        self.0.0.helped.send_modify(|help| {
-            help.guards -= 1;
-            if help.guards == 0 {
-                help.progress = None;
-            }
-        });
+        let Help { task, done, total } = &*self.0;
+        let done = done.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        task.set("pulled by this node so far, bytes", done.min(*total), *total);
     }
 }
 
 /// The import that runs; over when dropped.
 #[derive(Debug)]
 pub(crate) struct ImportGuard {
-    imports: Imports,
+    task: Task,
     _turn: OwnedMutexGuard<()>,
 }
 
 impl ImportGuard {
     /// Shows how far the import is.
     pub fn set(&self, what: &str, done: u64, total: u64) {
-        self.imports.0.running.send_if_modified(|import| {
-            let Some(import) = import else { return false };
-            (import.what, import.done, import.total) = (what.to_owned(), done, total);
-            true
-        });
+        self.task.set(what, done, total);
     }
 }
 
 impl Imports {
+    /// Imports that are shown as part of `work`.
+    pub(crate) fn within(work: Work) -> Self {
+        Self(Arc::new(Inner { work, ..Inner::default() }))
+    }
+
+    /// Shows work on a registered model that its requests wait for.
+    pub(crate) fn foreground(&self, model: ModelId) -> Task {
+        self.0.work.begin(Purpose::Load(model))
+    }
+
+    /// Shows work that goes on while the model serves.
+    pub(crate) fn background(&self, model: ModelId) -> Task {
+        self.0.work.begin(Purpose::Background(model))
+    }
+
+    fn find(&self, source_of: impl Fn(Purpose) -> Option<String>) -> Option<ImportProgress> {
+        self.0.work.steps().into_iter().find_map(|Step { purpose, what, done, total, .. }| {
+            Some(ImportProgress { source: source_of(purpose)?, what, done, total })
+        })
+    }
+
+    fn running(&self) -> Option<ImportProgress> {
+        self.find(|purpose| if let Purpose::Import(source) = purpose { Some(source) } else { None })
+    }
+
+    fn helping(&self) -> Option<ImportProgress> {
+        self.find(|purpose| if let Purpose::Help(source) = purpose { Some(source) } else { None })
+    }
+
     /// Whether an import runs, here or on a member that this node helps.
     pub fn is_running(&self) -> bool {
-        self.0.turn.try_lock().is_err() || self.0.helped.borrow().guards > 0
+        self.0.turn.try_lock().is_err() || self.helping().is_some()
     }
 
     /// Waits until no import runs.
     pub(crate) async fn until_idle(&self) {
+        let mut changes = self.0.work.changes();
         while self.is_running() {
             drop(self.0.turn.lock().await);
-            let _ = self.0.helped.subscribe().wait_for(|help| help.guards == 0).await;
+            if self.helping().is_some() {
+                let _ = changes.changed().await;
+            }
         }
     }
 
     /// Notes that this node helps a member to pull so many bytes from `source`.
     pub(crate) fn help(&self, source: &str, total: u64) -> HelpGuard {
-        self.0.helped.send_modify(|help| {
-            help.guards += 1;
-            help.progress.get_or_insert_with(|| {
-                let what = "pulled by this node so far, bytes".into();
-                ImportProgress { source: source.to_owned(), what, done: 0, total }
-            });
-        });
-        HelpGuard(self.clone())
+        let mut helped = self.0.helped.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = HelpGuard(helped.upgrade().unwrap_or_else(|| {
+            Arc::new(Help { task: self.0.work.begin(Purpose::Help(source.to_owned())), done: 0.into(), total })
+        }));
+        *helped = Arc::downgrade(&guard.0);
+        guard.came(0);
+        guard
     }
 
     /// Waits while this node helps another one to pull from `source`, and shows what it has done for it.
     pub(crate) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&ImportProgress)) {
-        let is_over = |help: &Help| {
-            let same = help.progress.as_ref().filter(|progress| progress.source == source);
-            same.map(&mut shown).is_none()
-        };
-        let _ = self.0.helped.subscribe().wait_for(is_over).await;
+        let (mut changes, mut last) = (self.0.work.changes(), None);
+        while let Some(same) = self.helping().filter(|progress| progress.source == source) {
+            // Showing it may itself be a change of the work.
+            if last.replace(same.done) != Some(same.done) {
+                shown(&same);
+            }
+            let _ = changes.changed().await;
+        }
     }
 
     /// How far the running import is, or else what this node has done for another's.
     pub fn progress(&self) -> Option<ImportProgress> {
-        self.0.running.borrow().clone().or_else(|| self.0.helped.borrow().progress.clone())
+        self.running().or_else(|| self.helping())
     }
 
     /// Begins an import from `source`. An import from the same place that runs already is waited for and `shown`: the next one finds
@@ -168,10 +189,9 @@ impl Imports {
         source: &str,
         mut shown: impl FnMut(&ImportProgress),
     ) -> Result<Arc<ImportGuard>, String> {
-        let mut running = self.0.running.subscribe();
+        let mut running = self.0.work.changes();
         loop {
-            let now = running.borrow_and_update().clone();
-            match now {
+            match self.running() {
                 Some(other) if other.source != source => {
                     return Err(format!("this node is importing another model ({other}); wait until that is done"));
                 }
@@ -180,19 +200,13 @@ impl Imports {
             }
             tokio::select! {
                 turn = self.0.turn.clone().lock_owned() => {
-                    let (source, what) = (source.to_owned(), "reading the checkpoint's headers".to_owned());
-                    self.0.running.send_replace(Some(ImportProgress { source, what, done: 0, total: 0 }));
-                    return Ok(Arc::new(ImportGuard { imports: self.clone(), _turn: turn }));
+                    let task = self.0.work.begin(Purpose::Import(source.to_owned()));
+                    task.set("reading the checkpoint's headers", 0, 0);
+                    return Ok(Arc::new(ImportGuard { task, _turn: turn }));
                 }
                 changed = running.changed() => changed.map_err(|error| error.to_string())?,
             }
         }
-    }
-}
-
-impl Drop for ImportGuard {
-    fn drop(&mut self) {
-        self.imports.0.running.send_replace(None);
     }
 }
 

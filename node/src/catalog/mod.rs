@@ -6,3 +6,4 @@ pub(crate) mod imports;
 pub mod inventory;
 pub mod registry;
 pub(crate) mod unregistered;
+pub(crate) mod work;

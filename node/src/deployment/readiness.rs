@@ -72,7 +72,7 @@ impl ReadinessView {
         let experts = replicas.len();
         let model = state.default;
         let layers = self.layers(model);
-        let waiting_for = self.waiting_for(&state, &progress, &layers, &absent);
+        let waiting_for = self.waiting_for(&state, &progress, &layers, &absent).map(|why| self.view.with_progress(why));
         let is_dense = || model.and_then(|id| self.view.model_meta(id)).is_some_and(|meta| meta.sizes.is_dense());
         let coverage = match experts {
             0 => f64::from(matches!(layers, Layers::Running) && is_dense()),
@@ -160,10 +160,10 @@ impl ReadinessView {
             });
         }
         if state.models.is_empty() {
-            return Some(match self.imports.progress() {
-                Some(importing) => format!("importing {importing}"),
-                None => "no model is registered; import one with `coel model import DIR`".into(),
-            });
+            // A helper may be asked before it has heard of the import.
+            let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
+            let none = || "no model is registered; import one with `coel model import DIR`".into();
+            return Some(self.view.import_progress(None).or_else(helping).unwrap_or_else(none));
         }
         let (assigned, held) = (Size(progress.bytes_assigned), Size(progress.bytes_held));
         if self.is_store_only() {

@@ -10,6 +10,7 @@ pub(super) mod heard;
 pub(super) mod models;
 mod own;
 mod publisher;
+pub(super) mod work;
 
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use super::admission::handshake::ADDRESSES_MAX;
 use super::api_address::ApiAddress;
 use super::members::parse_addresses;
 use crate::budget::{Offer, StageOffer};
+use crate::catalog::work::Step;
 use crate::placement::Allowance;
 use crate::placement::models::NodeBudget;
 use models::ModelAdverts;
@@ -70,6 +72,9 @@ pub struct Facts {
     /// This is the last advert of a node that shuts down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_last: bool,
+    /// The long steps that it is taking.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    work: Vec<Step>,
     /// For a model that is listed here, this replaces the offer and what belongs to it.
     #[serde(default)]
     models: ModelAdverts,

@@ -9,6 +9,7 @@
 //! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
 //! - `models`: views of single models, and what the members say of each.
+//! - `progress`: the imports, loads and background work of all members.
 //! - `census`: what every member's disk has, including those that are switched off.
 //! - `sources`: which members have which weights, and where this node may get a blob.
 //! - [`updates`]: proposes updates through the view.
@@ -44,6 +45,7 @@ pub mod members;
 mod models;
 pub mod original;
 pub(crate) mod orphan;
+pub(crate) mod progress;
 pub mod questions;
 pub mod quorum;
 pub mod raft_network;

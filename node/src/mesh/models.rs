@@ -75,7 +75,10 @@ impl MeshView {
     }
 
     /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`].
-    fn each_member<T>(&self, mut read: impl FnMut(NodeId, Option<&PeerView>) -> Option<T>) -> BTreeMap<NodeId, T> {
+    pub(super) fn each_member<T>(
+        &self,
+        mut read: impl FnMut(NodeId, Option<&PeerView>) -> Option<T>,
+    ) -> BTreeMap<NodeId, T> {
         let (state, peers) = (self.mesh(), self.peers());
         let each = state.members.iter().filter_map(|(&node, member)| {
             let peer = if node == self.node() { None } else { Some(peers.get(&ids::peer_id(&member.peer)?)?) };

@@ -76,8 +76,8 @@ pub(super) struct Parts {
 pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let Node { config, limits, broker, gossip, log, blobs, newcomer, lifecycle } = node;
     let limits = *limits;
-    let (metrics, imports, answers) = (Arc::new(Metrics::default()), Imports::default(), AnswerGate::default());
-    let offer = OwnOffer::new(&limits);
+    let (metrics, answers, offer) = (Arc::new(Metrics::default()), AnswerGate::default(), OwnOffer::new(&limits));
+    let imports = Imports::within(offer.work().clone());
     offer.set_devices(config.devices().len(), config.kv_tokens_is_default());
     if config.store_only {
         offer.set_store_only();

@@ -14,6 +14,7 @@ use tracing::debug;
 use super::blobs::WantedPart;
 use super::{COUNT_PERIOD, HostingError, HostingHandles};
 use crate::catalog::registry::ModelMeta;
+use crate::catalog::work::TRANSFERRING;
 use crate::config::Size;
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::{Likelihood, Priority};
@@ -51,15 +52,18 @@ impl HostingHandles {
         if missing.is_empty() {
             return Ok(());
         }
-        let bytes = missing.iter().map(|(_, _, exact)| exact.bytes).sum();
+        let bytes: u64 = missing.iter().map(|(_, _, exact)| exact.bytes).sum();
         debug!(parts = missing.len(), bytes = %Size(bytes), "storing weights for the other nodes");
         let coming: Vec<_> = missing.iter().map(|(_, _, exact)| exact.id).collect();
         let fetches: Vec<_> =
             missing.into_iter().map(|(_, part, exact)| self.copy(state, &meta, part, exact)).collect();
         let count = async {
+            let task = self.imports.background(meta.id);
             loop {
                 sleep(COUNT_PERIOD).await;
-                self.loaded.set_bytes(all, here + coming.iter().map(|blob| self.arrived(blob)).sum::<u64>());
+                let arrived: u64 = coming.iter().map(|blob| self.arrived(blob)).sum();
+                task.set(TRANSFERRING, arrived, bytes);
+                self.loaded.set_bytes(all, here + arrived);
             }
         };
         // A part that nobody has any more keeps no other one waiting.

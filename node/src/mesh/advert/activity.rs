@@ -9,7 +9,7 @@ use crate::placement::models::Demand;
 /// How long a model is idle before that is said, which ends its turn. Its client may be about to send the next request.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// The least time between adverts that only tell the progress of a download.
-const PROGRESS_GAP: Duration = Duration::from_secs(1);
+pub(super) const PROGRESS_GAP: Duration = Duration::from_secs(1);
 /// The same for request counts.
 const COUNTS_GAP: Duration = Duration::from_secs(5);
 /// The time constant of the request count, which makes it a rate per minute.

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::models::{ModelAdvert, ModelAdverts};
 use super::{Facts, decode};
+use crate::catalog::work::Step;
 use crate::mesh::census::Census;
 use crate::placement::models::NodeBudget;
 
@@ -71,6 +72,13 @@ impl Heard {
 
     pub fn budget(&self, node: NodeId, view: &PeerView) -> Option<NodeBudget> {
         self.read(node, view, |member| member.gossiped.as_ref()?.budget)
+    }
+
+    /// The long steps that `node` is taking, as of now.
+    pub fn steps(&self, node: NodeId, view: &PeerView) -> Vec<Step> {
+        let said = self.read(node, view, |member| Some(member.gossiped.as_ref()?.work.clone()));
+        let age = view.facts_said.map(|at| at.elapsed()).unwrap_or_default();
+        said.into_iter().flatten().map(|step| step.aged(age)).collect()
     }
 
     /// Whether `node` has announced its shutdown.

@@ -13,6 +13,7 @@ use super::activity::{Activity, Progress};
 use super::models::{Basis, DiskAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
 use crate::budget::{Holdings, Offer, StageOffer};
+use crate::catalog::work::Work;
 use crate::config::Limits;
 use crate::mesh::api_address::ApiAddress;
 use crate::placement::models::NodeBudget;
@@ -41,6 +42,7 @@ struct Node {
     activity: watch::Sender<()>,
     /// The latest adverts that said anything new of a model.
     said: watch::Sender<Arc<ModelAdverts>>,
+    work: Work,
 }
 
 /// Marks a model as held by a training run, until it is dropped.
@@ -107,8 +109,8 @@ impl OwnOffer {
             ..Offer::default()
         };
         let part = Part::new(offer, limits.vram_bytes, Allowance::default());
-        let (models, devices, api, offers, activity, said) = Default::default();
-        let node = Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said };
+        let (models, devices, api, offers, activity, said, work) = Default::default();
+        let node = Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said, work };
         Self { node: Arc::new(node), part }
     }
 
@@ -141,6 +143,11 @@ impl OwnOffer {
 
     fn rest(&self) -> MutexGuard<'_, Rest> {
         lock(&self.part.rest)
+    }
+
+    /// The long steps that this node is taking, which its adverts tell.
+    pub(crate) fn work(&self) -> &Work {
+        &self.node.work
     }
 
     /// What this node says for people.

@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::activity::Activity;
 use super::models::ModelAdverts;
-use super::{Facts, OwnOffer, encode};
+use super::{Facts, OwnOffer, encode, work};
 use crate::budget::Offer;
 use crate::mesh::admission::formats;
 use crate::mesh::members::own_addresses;
@@ -158,6 +158,7 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Facts {
         stage_loads: own.stage_loads(),
         api: own.api(),
         budget: Some(own.budget()),
+        work: work::shown(own.work().steps()),
         models,
         ..Facts::default()
     }
@@ -184,7 +185,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             }
         }
         changes.mark_unchanged();
-        let is_news = said.update(&own, &models);
+        let (is_news, steps) = (said.update(&own, &models), own.work().changes());
         latest.1 = Facts {
             log: Some((log.mesh_id(), log.node_id(), log.progress())),
             has_lost_log: standing.borrow_and_update().is_lost(),
@@ -202,6 +203,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             let changed = tokio::select! {
                 changed = changes.changed() => break changed,
                 () = said.until_due(&own, &models, may_evict(&log)) => break Ok(()),
+                () = work::until_due(own.work(), steps.clone(), &latest.1.work, said.at) => break Ok(()),
                 changed = standing.changed() => break changed,
                 changed = listening.changed() => break changed,
                 changed = leader.changed() => changed,

@@ -271,6 +271,7 @@ impl Driver {
             let mut trunk = Vec::new();
             for part in trunk_parts(meta, role, *precision) {
                 trunk.push(self.interruptible(node.get(&part, &state, meta)).await??);
+                self.note_read(&part);
             }
             Ok(trunk)
         };

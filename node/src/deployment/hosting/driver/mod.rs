@@ -5,6 +5,7 @@ mod experts;
 mod progress;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::engine::Engine;
@@ -41,6 +42,8 @@ struct Driver {
     exchange: Mutex<()>,
     /// Held while an expert is fetched to a nearly full disk, so that what it replaces goes before the next one comes.
     disk: Mutex<()>,
+    /// What has been read of the trunk that is being loaded.
+    trunk_bytes_read: AtomicU64,
 }
 
 /// Why an action did not complete.
@@ -61,9 +64,9 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
     let devices = settings.devices.iter().copied().zip(settings.broker.devices()).collect();
     let is_store_only = node.offer.get().store_only;
     let setup = Setup { request: settings.request, devices, split: settings.split, is_store_only };
-    let (interrupt, waiting, started, exchange, disk) = Default::default();
+    let (interrupt, waiting, started, exchange, disk, trunk_bytes_read) = Default::default();
     let (lease, loads) = (settings.broker.lease(), Semaphore::new(LOADS_MAX));
-    let driver = Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk };
+    let driver = Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk, trunk_bytes_read };
     let HostingHandles { loaded, offer, .. } = &driver.node;
     let mut machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
     tokio::select! {

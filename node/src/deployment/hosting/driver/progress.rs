@@ -1,57 +1,99 @@
 //! How far loading is, for people and for the metrics.
 
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use coel_store::BlobEntry;
 use tokio::time::sleep;
 
-use super::super::blobs::trunk_parts;
+use super::super::blobs::{WantedPart, trunk_parts};
 use super::super::{COUNT_PERIOD, steps};
 use super::Driver;
+use crate::catalog::work::{LOADING, TRANSFERRING};
+
+/// Counting visits every expert, so each count is followed by a pause of so many times its duration.
+const PAUSE_PER_COUNT: u32 = 100;
+
+/// Bytes of the assigned weights.
+#[derive(Default)]
+pub(super) struct Count {
+    all: u64,
+    /// Loaded or received, or for a trunk, on the disk.
+    here: u64,
+    /// Read into memory.
+    loaded: u64,
+    /// Received from others since the node started.
+    arrived: u64,
+    has_partial_blob: bool,
+}
 
 impl Driver {
-    /// Counts what arrives while `work` runs.
+    /// Counts what arrives while `work` runs, and shows it to the mesh unless it is over at once.
     pub(super) async fn counting<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
-        self.count();
-        let before = self.node.loaded.progress().bytes_held;
+        let task = self.meta().ok().map(|meta| self.node.imports.foreground(meta.id));
+        self.trunk_bytes_read.store(0, Ordering::Relaxed);
+        let (Count { here: before, mut arrived, .. }, mut pause) = (self.count(), COUNT_PERIOD);
         loop {
             tokio::select! {
                 done = &mut work => {
                     self.count();
                     return done;
                 }
-                () = sleep(COUNT_PERIOD) => self.count(),
+                () = sleep(pause) => {}
+            }
+            let (began, count) = (Instant::now(), self.count());
+            pause = (began.elapsed() * PAUSE_PER_COUNT).clamp(COUNT_PERIOD, 4 * COUNT_PERIOD);
+            let is_transferring =
+                std::mem::replace(&mut arrived, count.arrived) < count.arrived || count.has_partial_blob;
+            let (what, done) = if is_transferring { (TRANSFERRING, count.here) } else { (LOADING, count.loaded) };
+            if let Some(task) = &task {
+                task.set(what, done, count.all);
             }
             // An earlier failure is no problem while weights arrive.
-            if self.node.loaded.progress().bytes_held > before {
+            if count.here > before {
                 self.node.loaded.set_problem(None);
             }
         }
     }
 
+    /// Counts a part of a trunk that is in memory, but not yet in its engine.
+    pub(super) fn note_read(&self, part: &WantedPart<'_>) {
+        let bytes = part.blobs().unwrap_or_default().iter().map(|(_, blob)| blob.bytes).sum();
+        self.trunk_bytes_read.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     /// Notes how many of the assigned bytes are loaded, on the disk or received.
-    pub(super) fn count(&self) {
-        let (node, held, Ok(meta)) = (&self.node, self.node.loaded.held(), self.meta()) else { return };
+    pub(super) fn count(&self) -> Count {
+        let (node, held, Ok(meta)) = (&self.node, self.node.loaded.held(), self.meta()) else {
+            return Count::default();
+        };
         // The manifest and the files are here, or nothing of this would be known.
         let files = meta.manifest_bytes + meta.manifest.files.iter().map(|file| file.blob.bytes).sum::<u64>();
-        let (mut all, mut here) = (files, files);
+        let loaded = files + self.trunk_bytes_read.load(Ordering::Relaxed);
+        let mut count = Count { all: files, here: files, loaded, ..Count::default() };
+        let mut add = |blob: &BlobEntry, is_loaded: bool, is_here: bool| {
+            let arrived = node.fetcher.watch().arrived(&blob.id);
+            count.all += blob.bytes;
+            count.here += if is_here { blob.bytes } else { arrived.unwrap_or(0) };
+            count.loaded += if is_loaded { blob.bytes } else { 0 };
+            count.arrived += arrived.unwrap_or(0);
+            count.has_partial_blob |= !is_here && arrived.is_some_and(|bytes| bytes < blob.bytes);
+        };
         for model in self.engines() {
             let (serves, parts) =
                 (node.loaded.stage(model.device).is_some(), trunk_parts(&meta, &model.role, model.trunk));
             for (_, blob) in parts.iter().flat_map(|part| part.blobs().unwrap_or_default()) {
-                all += blob.bytes;
-                here += if serves || node.blobs.has(&blob.id) { blob.bytes } else { node.arrived(&blob.id) };
+                add(blob, serves, serves || node.blobs.has(&blob.id));
             }
         }
         for (expert, precision) in &steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default()
         {
-            let bytes = meta.sizes.expert_bytes(*expert, *precision);
-            all += bytes;
-            here += if held.get(expert) == Some(precision) {
-                bytes
-            } else {
-                let blobs = meta.manifest.experts.get(expert).and_then(|slices| slices.at(*precision));
-                blobs.into_iter().flatten().map(|(_, blob)| node.arrived(&blob.id)).sum()
-            };
+            let is_held = held.get(expert) == Some(precision);
+            let blobs = meta.manifest.experts.get(expert).map(|slices| slices.nearest(*precision).1);
+            blobs.into_iter().flatten().for_each(|(_, blob)| add(blob, is_held, is_held));
         }
-        node.loaded.set_bytes(all, here);
+        node.loaded.set_bytes(count.all, count.here);
+        count
     }
 }

@@ -1,0 +1,208 @@
+//! The long steps that this node is taking for models, each with its progress and the time that is left.
+//!
+//! Whoever does the work holds a [`Task`] and counts. Nothing here runs by itself.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_store::ModelId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// A rate is taken over one to two of these, so that it follows a link or a machine that gets busy.
+const RATE_WINDOW: Duration = Duration::from_secs(15);
+/// A rate over less time is noise.
+const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
+/// A step that has not counted for so long may have stalled.
+const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(120);
+
+/// The step of a node that receives the weights that it was assigned.
+pub(crate) const TRANSFERRING: &str = "transferring weights, bytes";
+/// The step of a node that reads them from its own disk.
+pub(crate) const LOADING: &str = "loading weights, bytes";
+
+/// What a task is for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Purpose {
+    /// Registering the model at this source.
+    Import(String),
+    /// Pulling a share of another member's import.
+    Help(String),
+    /// Getting a registered model into memory.
+    Load(ModelId),
+    /// What no request waits for.
+    Background(ModelId),
+}
+
+/// How far a task is. It is gossiped, so fields are only ever added, with a default.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    pub purpose: Purpose,
+    /// The phase, and after a comma the unit of `done` and `total`.
+    pub what: String,
+    pub done: u64,
+    /// 0 if it is not known.
+    pub total: u64,
+    pub left: Option<Duration>,
+}
+
+impl Step {
+    /// The same step when its count is `age` old.
+    pub fn aged(self, age: Duration) -> Self {
+        Self { left: self.left.filter(|_| age < ESTIMATE_AGE_MAX).and_then(|left| left.checked_sub(age)), ..self }
+    }
+}
+
+/// Splits the wording of a step into its phase and its unit.
+pub(crate) fn phase_and_unit(what: &str) -> (&str, Option<&str>) {
+    what.rsplit_once(", ").map_or((what, None), |(phase, unit)| (phase, Some(unit)))
+}
+
+/// `about 12 s left`.
+pub(crate) fn time_left(left: Duration) -> String {
+    match left.as_secs_f64().ceil().max(1.0) {
+        seconds @ ..100.0 => format!("about {seconds} s left"),
+        seconds @ ..6000.0 => format!("about {:.0} min left", seconds / 60.0),
+        seconds => format!("about {:.1} h left", seconds / 3600.0),
+    }
+}
+
+/// Estimates the time that is left of a phase from its recent rate. Pure.
+#[derive(Debug, Default)]
+pub(crate) struct Pace {
+    what: String,
+    /// Two earlier counts. The rate is taken since the first, which the second replaces in time.
+    marks: Option<[(Instant, u64); 2]>,
+}
+
+impl Pace {
+    /// Takes a count. `None` until there is a rate, and while nothing advances.
+    pub fn left(&mut self, what: &str, done: u64, total: u64, now: Instant) -> Option<Duration> {
+        if self.what != what || self.marks.is_some_and(|[_, (_, before)]| done < before) {
+            *self = Self { what: what.to_owned(), marks: None };
+        }
+        let marks = self.marks.get_or_insert([(now, done); 2]);
+        if now.duration_since(marks[1].0) >= RATE_WINDOW {
+            *marks = [marks[1], (now, done)];
+        }
+        let (span, advance) = (now.duration_since(marks[0].0), done - marks[0].1);
+        let seconds = total.checked_sub(done)? as f64 * span.as_secs_f64() / advance as f64;
+        Duration::try_from_secs_f64(seconds).ok().filter(|_| span >= RATE_SPAN_MIN)
+    }
+}
+
+/// The tasks of one node. Cloning is cheap.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Work(Arc<watch::Sender<Tasks>>);
+
+#[derive(Debug, Default)]
+pub(crate) struct Tasks(BTreeMap<u64, Counted>);
+
+#[derive(Debug, Default)]
+struct Counted {
+    /// The latest count, and its time.
+    step: Option<(Step, Instant)>,
+    pace: Pace,
+}
+
+impl Work {
+    pub fn begin(&self, purpose: Purpose) -> Task {
+        let mut key = 0;
+        self.0.send_if_modified(|Tasks(tasks)| {
+            key = tasks.last_key_value().map_or(0, |(last, _)| last + 1);
+            tasks.insert(key, Counted::default());
+            false
+        });
+        Task { work: self.clone(), key, purpose }
+    }
+
+    /// The present step of each task, oldest task first.
+    pub fn steps(&self) -> Vec<Step> {
+        let tasks = self.0.borrow();
+        tasks.0.values().filter_map(|task| task.step.clone()).map(|(step, at)| step.aged(at.elapsed())).collect()
+    }
+
+    /// Tells when a step begins, advances or ends.
+    pub fn changes(&self) -> watch::Receiver<Tasks> {
+        self.0.subscribe()
+    }
+}
+
+/// Shown from its first [`set`](Self::set) until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Task {
+    work: Work,
+    key: u64,
+    purpose: Purpose,
+}
+
+impl Task {
+    /// Reports `done` of `total`. `what` is worded as in [`Step::what`].
+    pub fn set(&self, what: &str, done: u64, total: u64) {
+        self.work.0.send_if_modified(|Tasks(tasks)| {
+            let (task, now) = (tasks.entry(self.key).or_default(), Instant::now());
+            let left = task.pace.left(what, done, total, now);
+            let step = Step { purpose: self.purpose.clone(), what: what.to_owned(), done, total, left };
+            let is_news = task.step.as_ref().is_none_or(|(before, _)| *before != step);
+            task.step = Some((step, now));
+            is_news
+        });
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.work.0.send_if_modified(|Tasks(tasks)| tasks.remove(&self.key).is_some_and(|task| task.step.is_some()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_left_follows_the_recent_rate_of_the_present_phase() {
+        let (mut pace, start) = (Pace::default(), Instant::now());
+        let mut left = |what, second, done| {
+            pace.left(what, done, 10_000, start + Duration::from_secs(second)).map(|left| left.as_secs())
+        };
+        assert_eq!(left("a", 0, 4000), None, "what an earlier run did has no rate");
+        assert_eq!(left("a", 15, 5500), Some(45));
+        assert_eq!(left("a", 30, 5650), Some(435), "ten times as slow");
+        assert_eq!(left("a", 45, 5650), None, "stalled");
+        assert_eq!([left("a", 46, 0), left("a", 47, 1000)], [None, Some(9)], "begun again");
+        assert_eq!([left("b", 48, 2000), left("b", 49, 6000), left("b", 50, 10_001)], [None, Some(1), None]);
+    }
+
+    #[test]
+    fn an_estimate_counts_down_until_it_is_overdue_or_stale() {
+        let aged = |left_s, age_s| {
+            let (purpose, left) = (Purpose::Import("a".into()), Some(Duration::from_secs(left_s)));
+            let step = Step { purpose, what: LOADING.into(), done: 1, total: 2, left };
+            step.aged(Duration::from_secs(age_s)).left.map(time_left).unwrap_or_default()
+        };
+        assert_eq!(
+            [aged(10, 3), aged(10, 11), aged(610, 10), aged(9000, 0), aged(9000, 200)],
+            ["about 7 s left", "", "about 10 min left", "about 2.5 h left", ""]
+        );
+    }
+
+    #[test]
+    fn only_a_task_that_has_counted_is_shown_and_only_changes_are_told() {
+        let (work, purpose) = (Work::default(), Purpose::Load(ModelId([1; 32])));
+        let (mut changes, task) = (work.changes(), work.begin(purpose.clone()));
+        let mut seen = || {
+            let is_told = changes.borrow_and_update().has_changed();
+            (is_told, work.steps().len())
+        };
+        drop(work.begin(purpose));
+        assert_eq!(seen(), (false, 0));
+        for is_told in [true, false] {
+            task.set(LOADING, 1, 4);
+            assert_eq!(seen(), (is_told, 1));
+        }
+        drop(task);
+        assert_eq!(seen(), (true, 0));
+    }
+}

@@ -1,0 +1,77 @@
+//! Which of a node's steps its advert carries, and how soon a change of them is worth one.
+
+use std::time::{Duration, Instant};
+
+use coel_base::text::abridged;
+use tokio::sync::watch;
+use tokio::time::sleep_until;
+
+use super::activity::PROGRESS_GAP;
+use crate::catalog::work::{Purpose, Step, Tasks, Work};
+
+/// An import, and two tasks for each of eight models.
+const STEPS_MAX: usize = 17;
+const TEXT_CHARS_MAX: usize = 200;
+/// The least time between adverts that only tell the progress of background work, which may last for hours.
+const BACKGROUND_GAP: Duration = Duration::from_secs(5);
+
+/// The steps that the mesh shows, bounded in number and size. A helper's share is counted by the member that it helps.
+pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
+    let shorten = |text: &mut String| {
+        if text.chars().count() > 2 * TEXT_CHARS_MAX {
+            *text = abridged(text, TEXT_CHARS_MAX).into_owned();
+        }
+    };
+    steps.retain(|step| !matches!(step.purpose, Purpose::Help(_)));
+    steps.truncate(STEPS_MAX);
+    for step in &mut steps {
+        shorten(&mut step.what);
+        if let Purpose::Import(source) = &mut step.purpose {
+            shorten(source);
+        }
+    }
+    steps
+}
+
+/// Resolves when it is time to tell the `changes` since the advert that `said` these steps. Without one it sets no timer.
+pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, said: &[Step], said_at: Instant) {
+    let _ = changes.changed().await;
+    let mut due = said_at;
+    while due < said_at + gap(said, &shown(work.steps())) {
+        due += PROGRESS_GAP;
+        sleep_until(due.into()).await;
+    }
+}
+
+fn gap(said: &[Step], now: &[Step]) -> Duration {
+    let goes_on = |(said, now): (&Step, &Step)| matches!(now.purpose, Purpose::Background(_)) && said.what == now.what;
+    if said.len() == now.len() && said.iter().zip(now).all(goes_on) { BACKGROUND_GAP } else { PROGRESS_GAP }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::ModelId;
+
+    use super::*;
+
+    fn step(purpose: Purpose, what: &str) -> Step {
+        Step { purpose, what: what.into(), done: 1, total: 2, left: None }
+    }
+
+    #[test]
+    fn only_background_work_that_goes_on_is_told_slowly() {
+        let background = |what| [step(Purpose::Background(ModelId([1; 32])), what)];
+        let (slicing, load) = (background("slicing"), [step(Purpose::Load(ModelId([1; 32])), "loading")]);
+        assert_eq!(gap(&slicing, &slicing), BACKGROUND_GAP);
+        let others = [gap(&[], &slicing), gap(&slicing, &[]), gap(&background("other"), &slicing), gap(&load, &load)];
+        assert_eq!(others, [PROGRESS_GAP; 4]);
+    }
+
+    #[test]
+    fn steps_are_bounded_alike_by_sender_and_receiver() {
+        let long = "é".repeat(10_000);
+        let sent = shown(vec![step(Purpose::Import(long.clone()), &long); 100]);
+        assert!(sent.len() == STEPS_MAX && format!("{:?}", sent[0]).len() < 1000, "{:?}", sent[0]);
+        assert_eq!(shown(sent.clone()), sent);
+    }
+}
