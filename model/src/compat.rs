@@ -124,6 +124,7 @@ pub mod decoder {
 pub mod device {
     pub use crate::serve::device::{Device, DeviceError};
 
+    #[cfg(feature = "gpu")]
     pub mod vulkan {
         pub use crate::gpu::vulkan::{Opened, open};
     }
@@ -415,6 +416,7 @@ pub(crate) mod in_kernels {
 
     #[doc(hidden)]
     #[deprecated(note = "moved to `gpu::kernels`")]
+    #[cfg(feature = "gpu")]
     pub mod cube {
         pub use coel_gpu::kernels::compat::{Backend, Cube, CubeCache, CubeMatrix, CubeVector, CudaCube, VulkanCube};
     }

@@ -16,6 +16,9 @@
 //!
 //! It has no optimizer and owns no parameters. See `docs/design/autodiff.md`.
 
+// Outside tests, only CUDA runs the generic blocks and the operations that they use.
+#![cfg_attr(not(feature = "gpu"), allow(dead_code, unused_imports))]
+
 pub use self::{
     batch::{Batch, Packed, Segment, pack},
     error::Error,

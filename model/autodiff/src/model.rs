@@ -10,15 +10,13 @@ use std::{
 
 use coel_adapters::{AdapterError, LayerAdapter};
 use coel_autodiff_cpu::Threads;
-use coel_burn::internals::Gpu;
-use coel_gpu::cuda;
 use coel_kernels::fault::DeviceFault;
 use coel_weights::{config::ModelSpec, layout};
 
 use crate::{
     Batch, Error, Forward, Keep, Label, Loss, Part, Source, Tape, Target,
     batch::Layout,
-    blocks::{Fused, Generic},
+    blocks::Fused,
     error::require,
     passes::{Passes, Runner},
     source::borrow,
@@ -66,11 +64,20 @@ impl Model {
         let threads = Arc::new(threads);
         let passes: Box<dyn Passes> = match device {
             Device::Cpu { .. } => Box::new(Runner::new(spec, Fused(threads.clone()), threads)),
+            #[cfg(not(feature = "gpu"))]
             Device::Cuda(index) => {
+                let why = coel_gpu::internal::CPU_ONLY;
+                return Err(Error::Device(format!("cannot train on CUDA device {index}: {why}")));
+            }
+            #[cfg(feature = "gpu")]
+            Device::Cuda(index) => {
+                use coel_burn::internals::Gpu;
+                use coel_gpu::cuda;
+
                 cuda::probe(index)
                     .map_err(|why| Error::Device(format!("cannot train on CUDA device {index}: {why}")))?;
                 let gpu = guarded(|| Ok(cuda::with_kernel_cache(index, || Gpu::open(index))))?;
-                Box::new(Runner::new(spec, Generic(Arc::new(gpu)), threads))
+                Box::new(Runner::new(spec, crate::blocks::Generic(Arc::new(gpu)), threads))
             }
         };
         Ok(Self::with(spec, source, passes))

@@ -25,12 +25,13 @@ pub use self::{
     decoder::Decoder,
     scratch::{scratch_buffers, scratch_bytes},
 };
-use self::{cpu::Cpu, cuda::Gpu, kernels::BurnKernels, platform::Plain};
+use self::{cpu::Cpu, kernels::BurnKernels, platform::Plain};
 
 mod array;
 mod attention;
 mod cache;
 mod cpu;
+#[cfg(feature = "gpu")]
 mod cuda;
 mod decoder;
 mod kernels;
@@ -45,9 +46,10 @@ mod states;
 /// The mathematics and platforms that `coel-autodiff` builds on. Not part of the stable interface.
 #[doc(hidden)]
 pub mod internals {
+    #[cfg(feature = "gpu")]
+    pub use crate::cuda::Gpu;
     pub use crate::{
         array::Array,
-        cuda::Gpu,
         matrix::{DEVICE_TILE, Matrix},
         ops::{angles, linear, rms_norm, rotate, silu, softmax},
         platform::{Plain, Platform},
@@ -60,8 +62,9 @@ pub fn on_cpu(threads: usize) -> Box<dyn DynKernels> {
 }
 
 /// Kernels of the class `burn-cuda`. The caller must have probed the device, since burn-cuda panics without a driver.
+#[cfg(feature = "gpu")]
 pub fn on_cuda(index: usize) -> Box<dyn DynKernels> {
-    Box::new(BurnKernels::new("burn-cuda", Arc::new(Gpu::open(index))))
+    Box::new(BurnKernels::new("burn-cuda", Arc::new(cuda::Gpu::open(index))))
 }
 
 /// Kernels of the class `burn` on any backend. They keep weights in its tensors and use only its standard operations.

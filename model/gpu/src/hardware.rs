@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+pub(crate) const CPU_ONLY: &str = "this is a CPU-only build (for GPUs, build coel without --no-default-features)";
+
 /// How a device relates to the machine's memory and processors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]

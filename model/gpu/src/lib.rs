@@ -11,54 +11,47 @@
 //! | `tables` | where matrices lie and which rows pass them, as kernels read it |
 //! | `queue`, `launch`, [`watch`] | uploads, launches and reads; how they fail |
 //! | [`pools`], [`reclaim`] | what temporary buffers cost; freeing the memory of an ended thread |
+//! | `absent` | the backends of a build without the `gpu` feature, which find no device |
 //!
 //! The invariant is every kernel class's: a row's bits are the same alone and in any batch. Nothing here knows sessions, or
 //! where else an expert is.
 
+#[cfg(not(all(feature = "gpu", target_os = "linux")))]
+mod absent;
+#[cfg(feature = "gpu")]
 mod arena;
+#[cfg(feature = "gpu")]
 mod cache;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "gpu", target_os = "linux"))]
 pub mod cuda;
+#[cfg(feature = "gpu")]
 mod device;
 pub mod hardware;
+#[doc(hidden)]
+pub mod internal;
+#[cfg(feature = "gpu")]
 pub mod kernels;
+#[cfg(feature = "gpu")]
 mod kv_cache;
+#[cfg(feature = "gpu")]
 mod launch;
+#[cfg(feature = "gpu")]
 pub mod matrix;
 pub mod pools;
+#[cfg(feature = "gpu")]
 mod queue;
+#[cfg(feature = "gpu")]
 mod ranges;
+#[cfg(feature = "gpu")]
 pub mod reclaim;
+#[cfg(feature = "gpu")]
 mod state_pool;
+#[cfg(feature = "gpu")]
 mod tables;
+#[cfg(feature = "gpu")]
 pub mod vulkan;
+#[cfg(feature = "gpu")]
 pub mod watch;
 
-/// CUDA elsewhere than on Linux.
-#[cfg(not(target_os = "linux"))]
-pub mod cuda {
-    use super::hardware::{DeviceMemory, GpuInfo, Unavailable};
-
-    const REASON: &str = "CUDA is used on Linux only";
-
-    pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
-        Err(Unavailable::new(REASON, false))
-    }
-
-    /// Always says that CUDA is used on Linux only.
-    pub fn probe(_device: usize) -> Result<(), String> {
-        Err(REASON.into())
-    }
-
-    pub fn compiler() -> Option<String> {
-        None
-    }
-
-    pub fn memory(_device: usize) -> Option<DeviceMemory> {
-        None
-    }
-
-    pub fn with_kernel_cache<T>(_device: usize, start: impl FnOnce() -> T) -> T {
-        start()
-    }
-}
+#[cfg(not(all(feature = "gpu", target_os = "linux")))]
+pub use absent::*;

@@ -3,10 +3,9 @@
 //! A buffer goes to the first pool that accepts its size, and a pool grows by whole pages. Weights and KV caches are allocated
 //! outside the pools.
 
-use cubecl::MemoryConfiguration;
-use cubecl_runtime::memory_management::{MemoryPoolOptions, PoolType};
-
-use crate::queue::SMALL_BUFFERS;
+/// The most words that a queue keeps for reuse: in one buffer, and in all.
+pub(crate) const KEPT_WORDS_MAX: usize = 1 << 17;
+pub(crate) const KEPT_TOTAL_MAX: usize = 1 << 21;
 
 const MIB: u64 = 1 << 20;
 
@@ -47,7 +46,10 @@ impl Pools {
     }
 
     /// CubeCL's configuration for these pools, on a device that binds at most `binding_max` bytes.
-    pub(crate) fn configuration(&self, binding_max: u64) -> MemoryConfiguration {
+    #[cfg(feature = "gpu")]
+    pub(crate) fn configuration(&self, binding_max: u64) -> cubecl::MemoryConfiguration {
+        use cubecl_runtime::memory_management::{MemoryPoolOptions, PoolType};
+
         let page = binding_max / 512 * 512;
         let smaller = self.0.iter().copied().filter(|pool| pool.page < page);
         let sliced = smaller
@@ -56,13 +58,13 @@ impl Pools {
         // An empty buffer cannot be a slice of a page.
         let types = [PoolType::ExclusivePages { max_alloc_size: 0 }].into_iter().chain(sliced);
         let pool_options = types.map(|pool_type| MemoryPoolOptions { pool_type, dealloc_period: None }).collect();
-        MemoryConfiguration::Custom { pool_options }
+        cubecl::MemoryConfiguration::Custom { pool_options }
     }
 
     /// The bytes that the pools reserve for `buffers`, which are live at the same time, and for the small buffers that the
     /// kernels keep. Each size is a maximum: smaller batches leave pages behind in every smaller pool, and these count too.
     pub fn bytes_for(&self, buffers: &[u64]) -> u64 {
-        let (kept_bytes, kept_count) = SMALL_BUFFERS;
+        let (kept_bytes, kept_count) = (4 * KEPT_WORDS_MAX as u64, KEPT_TOTAL_MAX / KEPT_WORDS_MAX + 1);
         let mut buffers: Vec<u64> = buffers.iter().copied().chain((0..kept_count).map(|_| kept_bytes)).collect();
         buffers.sort_unstable_by(|a, b| b.cmp(a));
         let (mut reserved, mut below) = (0, 0);

@@ -20,11 +20,10 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime, bytes::Bytes, client::ComputeClient, prelude::ArrayArg, server::Handle};
 
-use crate::watch::{self, FAULTS, Lost, attempt, block_on, checked};
-
-/// What a queue keeps for reuse, at most: the bytes of a buffer, and how many of that size.
-pub(crate) const SMALL_BUFFERS: (u64, usize) =
-    (4 * Scratch::WORDS_MAX as u64, Scratch::TOTAL_MAX / Scratch::WORDS_MAX + 1);
+use crate::{
+    pools::{KEPT_TOTAL_MAX, KEPT_WORDS_MAX},
+    watch::{self, FAULTS, Lost, attempt, block_on, checked},
+};
 
 /// Cubes along the first axis of a launch that has more.
 const CUBES_WIDE: usize = 32768;
@@ -187,21 +186,17 @@ struct Scratch {
 }
 
 impl Scratch {
-    /// Most words of one buffer, and of all.
-    const WORDS_MAX: usize = 1 << 17;
-    const TOTAL_MAX: usize = 1 << 21;
-
     /// A buffer that nobody holds. Queued launches may still use it: they run before any later one.
     fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
         let faults = FAULTS.load(Ordering::Relaxed);
-        if self.faults != faults || self.words > Self::TOTAL_MAX {
+        if self.faults != faults || self.words > KEPT_TOTAL_MAX {
             *self = Self { faults, ..Self::default() };
         }
         if let Some(free) = self.buffers.get(&words).into_iter().flatten().find(|buffer| buffer.0.can_mut()) {
             return free.clone();
         }
         let buffer = allocate();
-        if words <= Self::WORDS_MAX {
+        if words <= KEPT_WORDS_MAX {
             self.words += words;
             self.buffers.entry(words).or_default().push(buffer.clone());
         }

@@ -6,12 +6,15 @@
 use std::{fmt, str::FromStr};
 
 pub use coel_gpu::hardware::DeviceMemory;
+#[cfg(feature = "gpu")]
 use coel_gpu::{
     cuda,
     kernels::{TensorCores, on_cuda, on_vulkan},
+    vulkan,
+};
+use coel_gpu::{
     pools::Pools,
     reclaim::{self, Gpu},
-    vulkan,
 };
 use coel_kernels::{
     DynKernels,
@@ -125,9 +128,14 @@ pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Resu
         reclaim::reuse_stream(gpu);
     }
     Ok(match (device, executor) {
+        #[cfg(feature = "gpu")]
         (Device::Cuda(index), ExecutorKind::Tuned) => on_cuda(index, TensorCores::Auto),
+        #[cfg(feature = "gpu")]
         (Device::Cuda(index), ExecutorKind::Burn) => cuda::with_kernel_cache(index, || coel_burn::on_cuda(index)),
+        #[cfg(feature = "gpu")]
         (Device::Vulkan(number), _) => on_vulkan(vulkan::open(number)?, TensorCores::Auto),
+        #[cfg(not(feature = "gpu"))]
+        (Device::Cuda(_) | Device::Vulkan(_), _) => return Err(coel_gpu::internal::CPU_ONLY.into()),
         (Device::Emulated { mb_s, mflop_s }, _) => {
             Box::new(EmulatedKernels::new(f64::from(mb_s) * 1e6, f64::from(mflop_s) * 1e6))
         }

@@ -155,6 +155,7 @@ impl LocalArgs {
 
     /// The device that was asked for.
     pub fn device(&self) -> Result<Device, Failure> {
+        crate::config::check_vram(self.vram()).map_err(Failure::usage)?;
         match crate::config::parse_devices(&self.device).map_err(Failure::usage)?[..] {
             [device] => Ok(device),
             _ => Err(Failure::usage(format!(

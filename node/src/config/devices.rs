@@ -1,5 +1,6 @@
 //! The value of `--device`: one device, or a list of GPUs that each run a pipeline stage.
 
+use coel_model::gpu::internal::{CPU_ONLY, HAS_BACKENDS};
 use coel_model::serve::device::Device;
 use coel_store::Slot;
 
@@ -29,6 +30,14 @@ pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, String> {
         }
     }
     Ok(devices)
+}
+
+/// Refuses `--vram` in a build without GPU backends, where no `--device` could help.
+pub(crate) fn check_vram(vram_bytes: Option<u64>) -> Result<(), String> {
+    match vram_bytes {
+        Some(_) if !HAS_BACKENDS => Err(format!("--vram is set, but {CPU_ONLY}")),
+        _ => Ok(()),
+    }
 }
 
 /// Reads `device` of `coel.toml`, a string or a list of strings, as the text that the flag would have.

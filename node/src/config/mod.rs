@@ -38,7 +38,7 @@ use coel_base::system;
 pub use crate::compat::in_config::*;
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
-pub(crate) use devices::parse_devices;
+pub(crate) use devices::{check_vram, parse_devices};
 pub(crate) use flags::Flags;
 pub use folder::user_folder;
 pub(crate) use remembered::Settings;
@@ -334,6 +334,9 @@ impl NodeConfig {
         }
         if self.gate_kl.is_some() && self.is_gate_biased() {
             return fault("--gate-kl fits the bias that --gate-bias sets by hand; set one of them to 0".into());
+        }
+        if let Err(why) = check_vram(self.limits.vram_bytes) {
+            return fault(format!("{why}; start without --vram (`--reset vram` if it is remembered)"));
         }
         if let (Some(vram), Device::Cpu) = (self.limits.vram_bytes, self.device) {
             return fault(format!(

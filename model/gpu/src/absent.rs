@@ -1,0 +1,63 @@
+//! The backends that this build lacks. Their probes fail with the reason, so callers need no conditional code for them.
+
+/// CUDA without the `gpu` feature, or elsewhere than on Linux.
+pub mod cuda {
+    use crate::hardware::{CPU_ONLY, DeviceMemory, GpuInfo, Unavailable, has_nvidia_gpu};
+
+    const REASON: &str = if cfg!(target_os = "linux") { CPU_ONLY } else { "CUDA is used on Linux only" };
+
+    pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
+        Err(Unavailable::new(REASON, has_nvidia_gpu()))
+    }
+
+    pub fn probe(_device: usize) -> Result<(), String> {
+        Err(REASON.into())
+    }
+
+    pub fn compiler() -> Option<String> {
+        None
+    }
+
+    pub fn memory(_device: usize) -> Option<DeviceMemory> {
+        None
+    }
+
+    pub fn with_kernel_cache<T>(_device: usize, start: impl FnOnce() -> T) -> T {
+        start()
+    }
+}
+
+/// Vulkan without the `gpu` feature.
+#[cfg(not(feature = "gpu"))]
+pub mod vulkan {
+    use crate::hardware::{CPU_ONLY, DeviceMemory, GpuInfo, Unavailable};
+
+    pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
+        Err(Unavailable::new(CPU_ONLY, false))
+    }
+
+    pub fn describe(_number: usize) -> Result<GpuInfo, String> {
+        Err(CPU_ONLY.into())
+    }
+
+    pub fn memory(_number: usize) -> Option<DeviceMemory> {
+        None
+    }
+}
+
+/// No device opens without the `gpu` feature, so there is no memory to reclaim.
+#[cfg(not(feature = "gpu"))]
+pub mod reclaim {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub enum Gpu {
+        Cuda(usize),
+        Vulkan(usize),
+    }
+
+    pub fn retire_this_thread(_gpu: Gpu) {}
+
+    pub fn reclaim(_gpu: Gpu) {}
+
+    pub fn reuse_stream(_gpu: Gpu) {}
+}
