@@ -160,13 +160,17 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     let loading = json!({
         "id": "1", "name": "big", "state": "loading", "aliases": [], "nodes": ["a"], "bytes_held": 1024, "bytes_assigned": 4096,
     });
-    let part =
-        json!({ "all": [loading], "importing": { "source": "org/new", "what": "downloading", "done": 1, "total": 2 } });
+    let import = json!({ "kind": "import", "model": "org/new", "text": "downloading", "done": 1, "total": 2 });
+    let background = json!({ "kind": "background", "model_id": "1", "text": "<b>slicing", "done": 3, "total": 4 });
+    let part = json!({ "all": [loading], "progress": [import, background] });
     let script = format!(
         "import('/page/models.js').then((models) => (models.showModels({part}), \
          [...document.querySelectorAll('#models progress')].map((bar) => [bar.position, bar.nextSibling.textContent])))"
     );
-    assert_eq!(browser.value(&script).await, json!([[0.25, "1.0 KiB of 4.0 KiB"], [0.5, "downloading"]]));
+    assert_eq!(
+        browser.value(&script).await,
+        json!([[0.25, "1.0 KiB of 4.0 KiB"], [0.75, "<b>slicing"], [0.5, "downloading"]])
+    );
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }
 

@@ -71,7 +71,10 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         request["model"] = model.into();
     }
     if let Some(status) = &status {
-        let no_model = || Failure::new("no model is registered in this mesh; start one with `coel run MODEL`");
+        let no_model = || match status.any_import() {
+            Some(import) => Failure::new(format!("no model is ready yet; {}", import.with_model())),
+            None => Failure::new("no model is registered in this mesh; start one with `coel run MODEL`"),
+        };
         let model = status.selected_model().ok_or_else(no_model)?;
         (model_name, request["model"]) = (model.name.clone(), model.id.as_str().into());
         local = Some(Node {

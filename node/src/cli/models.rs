@@ -86,9 +86,11 @@ pub async fn list(client: ClientArgs) -> Result<(), Failure> {
     }
     let (status, mut out) = (status.labelled(), std::io::stdout());
     match &status.model_list()[..] {
+        [] if status.any_import().is_some() => {}
         [] => note(format_args!("The mesh {NO_MODELS}.")),
         models => print::models::list(&mut out, models)?,
     }
+    print::models::progress(&mut out, &status.extra.progress)?;
     Ok(print::models::removals(&mut out, &status.extra.removals)?)
 }
 
@@ -101,11 +103,12 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         return print::json(&models);
     }
     match &models[..] {
+        [] if status.any_import().is_some() => {}
         [] if status.models.is_empty() => note(format_args!("The mesh {NO_MODELS}.")),
         [] => note("No model is loaded. `coel ls` lists those that a request can load."),
         models => print::models::brief(&mut std::io::stdout(), models, &status)?,
     }
-    Ok(())
+    Ok(print::models::progress(&mut std::io::stdout(), &status.extra.progress)?)
 }
 
 impl Named {

@@ -19,10 +19,12 @@ use serde::Serialize;
 
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
+use crate::catalog::work::{Pace, phase_and_unit, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
+pub(super) use status::shell_word;
 pub use status::status;
 
 /// Moves listed in text output. The JSON documents have all that the log keeps.
@@ -152,12 +154,19 @@ pub struct Progress {
     what: String,
     /// The last line.
     line: Instant,
+    pace: Pace,
 }
 
 impl Progress {
     /// Nothing is shown yet.
     pub fn new() -> Self {
-        Self { bar: ProgressBar::hidden(), started: Instant::now(), what: String::new(), line: Instant::now() }
+        Self {
+            bar: ProgressBar::hidden(),
+            started: Instant::now(),
+            what: String::new(),
+            line: Instant::now(),
+            pace: Pace::default(),
+        }
     }
 
     /// Prints a line above the bar.
@@ -170,10 +179,12 @@ impl Progress {
         if coel_cloud::Wait::is_message(what) {
             return self.note(what);
         }
-        let label = bar_label(what.rsplit_once(", ").map_or(what, |(label, _unit)| label));
+        let label = bar_label(phase_and_unit(what).0);
         if !std::io::stderr().is_terminal() {
+            let left = self.pace.left(what, done, total, Instant::now());
             if self.line.elapsed() >= LINE_PERIOD && total > 0 {
-                note(format_args!("{label}: {} %", u128::from(done) * 100 / u128::from(total)));
+                let left = left.map(|left| format!(", {}", time_left(left))).unwrap_or_default();
+                note(format_args!("{label}: {} %{left}", u128::from(done) * 100 / u128::from(total)));
                 self.line = Instant::now();
             }
             return;
@@ -182,7 +193,7 @@ impl Progress {
             self.bar.finish_and_clear();
             let template = match what.ends_with("bytes") {
                 true => "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left",
-                false => "{msg} {wide_bar} {percent} %",
+                false => "{msg} {wide_bar} {percent} %, {eta} left",
             };
             let style = ProgressStyle::with_template(template).expect("constant templates");
             self.bar = ProgressBar::hidden().with_style(style).with_message(label).with_position(done);

@@ -13,8 +13,10 @@ use super::console::note;
 use super::paths;
 use super::print::Progress;
 use super::{Failure, client, interruptible, models, until_interrupted};
+use crate::catalog::work::LOADING;
 use crate::control::models::ModelRequest;
 use crate::control::{ControlError, Request, Scope, ask};
+use crate::mesh::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
 
@@ -104,7 +106,7 @@ impl fmt::Display for WantedModel {
 ///
 /// Unless it `gives_up`, it waits for as long as it takes: nodes that join later may bring the missing memory.
 pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
-    let status = interruptible(settled_status(data)).await?;
+    let status = interruptible(settled_status(data, wanted)).await?;
     let model = match status.models.is_empty() {
         true => register(data, wanted).await?,
         false => find_or_add(data, wanted, &status, gives_up).await?,
@@ -180,6 +182,9 @@ fn announce(model: &ModelInfo, status: &FullStatus) {
         .map(|tokens| format!(", with a KV cache of {tokens} tokens"))
         .unwrap_or_default();
     note(format_args!("Serving {} at {}/v1{kv}", model.name, status.api));
+    for work in status.extra.progress.iter().filter(|work| work.is_for(WorkKind::Background, &model.id)) {
+        note(format_args!("Still {work}; see `coel status`."));
+    }
     if status.selected_summary().is_some_and(|model| model.local) {
         note("The mesh has no quorum, so it runs on this node alone; see `coel status`.");
     }
@@ -216,12 +221,21 @@ fn takes_imports(status: &FullStatus) -> bool {
     status.leader.is_some() || status.extra.local
 }
 
-/// The status once the node can tell whether the mesh has a model.
-async fn settled_status(data: &Path) -> Result<FullStatus, Failure> {
-    let deadline = Instant::now() + LEADER_TIMEOUT;
+/// The status once the node can tell whether the mesh has the model. A name may be that of an import which still runs.
+async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus, Failure> {
+    let (deadline, mut progress) = (Instant::now() + LEADER_TIMEOUT, Progress::new());
     loop {
         let status = Scope::from(data).status().await?;
-        if !status.models.is_empty() || takes_imports(&status) || Instant::now() > deadline {
+        let mut import = None;
+        if let WantedModel::Name(name) = wanted {
+            import = status.extra.progress.iter().find(|work| work.may_register(name));
+            if import.is_some() && !status.models.is_empty() && named(data, name).await.is_ok() {
+                return Ok(status);
+            }
+        }
+        if let Some(import) = import {
+            progress.set(&import.what(), import.done, import.total);
+        } else if !status.models.is_empty() || takes_imports(&status) || Instant::now() > deadline {
             return Ok(status);
         }
         sleep(POLL_PERIOD).await;
@@ -238,7 +252,9 @@ async fn wait_until_ready(
     let mut progress = Progress::new();
     let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
     loop {
-        let status = scope.status().await?;
+        let (asked, status) = (Instant::now(), scope.status().await?);
+        // A status lists every expert, and must not take the CPU from the load.
+        let pause = (10 * asked.elapsed()).clamp(POLL_PERIOD, 10 * POLL_PERIOD);
         let is_unloaded = |model: &ModelSummary| match model.state {
             // A node may take a model over only on demand.
             ModelState::Loading => model.local,
@@ -262,7 +278,11 @@ async fn wait_until_ready(
         if readiness.ready || is_enough(&status) {
             return Ok(status);
         }
-        let now = Some((readiness.bytes_held, readiness.coverage));
+        let (steps, id) = (&status.extra.progress, status.selected_model().map_or("", |model| model.id.as_str()));
+        // A load that keeps failing begins again and again, which is no progress.
+        let is_sound = status.selected_summary().is_some_and(|model| model.problem.is_none());
+        let now =
+            Some((readiness.bytes_held, readiness.coverage, if is_sound { WorkStatus::advance(steps, id) } else { 0 }));
         if reached != now {
             (reached, since) = (now, Instant::now());
         }
@@ -272,12 +292,15 @@ async fn wait_until_ready(
             )));
         }
         if since.elapsed() < EXPLAIN_AFTER {
-            progress.set("loading weights, bytes", readiness.bytes_held, readiness.bytes_assigned);
+            match WorkStatus::leading(steps, id) {
+                Some(step) => progress.set(&step.what(), step.done, step.total),
+                None => progress.set(LOADING, readiness.bytes_held, readiness.bytes_assigned),
+            }
         } else if explained != reached {
             (progress, explained) = (Progress::new(), reached);
             note(format_args!("Not ready yet: {readiness}"));
         }
-        sleep(POLL_PERIOD).await;
+        sleep(pause).await;
     }
 }
 

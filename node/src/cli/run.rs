@@ -1,13 +1,25 @@
 //! `coel run`: from a model's name to a chat. A node that it starts runs in this process and stops with it.
 
+use std::path::Path;
+
 use clap::Args;
+use coel_api::service::ModelInfo;
 
 use super::chat::{self, ChatArgs};
+use super::console::note;
+use super::print::shell_word;
 use super::provision::{self, WantedModel};
 use super::up::{self, Lifetime};
-use super::{Failure, interruptible};
+use super::{Failure, interruptible, models};
 use crate::config::{DataArgs, StartArgs};
 use crate::control::Scope;
+use crate::control::models::ModelRequest;
+use crate::monitor::q8_gain::Q8Gain;
+
+/// The file in the data folder that lists the models for which Q8 has been suggested.
+const HINTS_FILE: &str = "q8-hints";
+/// Ranges, because a node remembers its flags, and its other models may have or need fewer bits.
+const Q8_FLAGS: &str = "--precision ..q8 --trunk ..q8";
 
 /// `coel run`.
 #[derive(Debug, Args)]
@@ -28,16 +40,60 @@ impl Run {
         let (flags, api_key) = (self.node.flags.clone(), self.node.args.api_key.clone());
         let mut startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let data = &startup.config.data.clone();
-        let work = async {
-            let model = provision::provide(data, &wanted, true).await?;
-            chat::chat(Scope::new(data, &model.id), self.chat, api_key).await
+        let (wanted, chat) = (&wanted, self.chat);
+        let work = move |is_own_node| async move {
+            let model = provision::provide(data, wanted, true).await?;
+            suggest_q8(data, &model, is_own_node).await;
+            chat::chat(Scope::new(data, &model.id), chat, api_key).await
         };
         up::block_on(async {
             if interruptible(up::uses_running_node(data, &flags)).await? {
-                return work.await;
+                return work(false).await;
             }
             startup.avoid_taken_ports();
-            up::with_node(&startup, up::origin_for(&wanted, data)?, Lifetime::Command, work).await
+            up::with_node(&startup, up::origin_for(wanted, data)?, Lifetime::Command, work(true)).await
         })
+    }
+}
+
+/// Says what Q8 would gain, once for each model. The chat goes on whatever fails here.
+async fn suggest_q8(data: &Path, model: &ModelInfo, is_own_node: bool) {
+    let file = data.join(HINTS_FILE);
+    let told = std::fs::read_to_string(&file).unwrap_or_default();
+    if !told.contains(&model.id)
+        && let Ok(Some(gain)) = models::ask(Scope::new(data, &model.id), ModelRequest::Q8Gain).await
+    {
+        note(q8_hint(gain, &model.name, is_own_node));
+        let _ = std::fs::write(file, format!("{told}{}\n", model.id));
+    }
+}
+
+fn q8_hint(Q8Gain { all_weights, experts_only, has_peers }: Q8Gain, model: &str, is_own_node: bool) -> String {
+    let how = match (has_peers, is_own_node) {
+        (false, true) => "run this command",
+        (false, false) => "restart the node",
+        (true, _) => "restart each node",
+    };
+    let at_once = experts_only.filter(|_| !is_own_node).map(|gain| {
+        let command = format!("coel model precision ..q8 --model {}", shell_word(model));
+        format!("\nWithout a restart, `{command}` changes only the experts ({gain:.1} times).")
+    });
+    format!(
+        "The weights are exact. Q8 would decode about {all_weights:.1} times as fast, with slightly different output.\n\
+         To use it, {how} with `{Q8_FLAGS}`.{}",
+        at_once.unwrap_or_default()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_names_only_commands_that_work_afterwards() {
+        let gain = Q8Gain { all_weights: 1.74, experts_only: Some(1.4), has_peers: false };
+        let (own, running) = (q8_hint(gain, "my model", true), q8_hint(gain, "my model", false));
+        assert!(own.contains("1.7 times") && own.contains("run this command") && !own.contains("coel model"), "{own}");
+        assert!(running.contains("restart the node") && running.contains("--model 'my model'`"), "{running}");
     }
 }

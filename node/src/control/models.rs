@@ -14,6 +14,8 @@ use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::import::pull::registered_as;
 use crate::mesh::MeshView;
+use crate::mesh::progress::WorkStatus;
+use crate::monitor::q8_gain::Q8Gain;
 
 /// Names that always mean the default model.
 const RESERVED: [&str; 2] = ["default", "coel"];
@@ -49,6 +51,9 @@ pub(crate) enum ModelRequest {
     /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, if any.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
+    /// Replies with a [`Q8Gain`], if there is one worth telling.
+    #[serde(rename = "model_q8_gain")]
+    Q8Gain,
 }
 
 impl ModelRequest {
@@ -104,6 +109,7 @@ pub(super) async fn handle(
     };
     Ok(match request {
         ModelRequest::Identify { dir } => json!(registered_as(importer, &dir.into()).await?),
+        ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
         ModelRequest::Load { pin } => {
             let (id, deployment) = find()?;
             load(conversation, deployments, id, &deployment, pin).await?;
@@ -207,13 +213,13 @@ async fn with_progress<T>(
         }
         let model = deployment.summary();
         let is_registered = deployment.model.is_some_and(|id| deployment.view.mesh().models.contains_key(&id));
-        let now = Some((is_registered, model.state, model.bytes_held));
+        let steps = deployment.view.work();
+        let now = Some((is_registered, model.state, model.bytes_held, WorkStatus::advance(&steps, &model.id)));
         if last != now {
             (last, since, explained) = (now, Instant::now(), false);
         }
-        if model.state == ModelState::Loading && model.bytes_assigned > 0 {
-            let (done, total) = (model.bytes_held, model.bytes_assigned);
-            conversation.say(&Reply::Progress { what: "loading weights, bytes".into(), done, total }).await;
+        if let Some(step) = WorkStatus::leading(&steps, &model.id).filter(|_| model.state == ModelState::Loading) {
+            conversation.say(&Reply::Progress { what: step.what(), done: step.done, total: step.total }).await;
         }
         if since.elapsed() >= QUIET_WAIT && !std::mem::replace(&mut explained, true) {
             let what = if is_registered { reason(&model) } else { "Waiting for the nodes to free their disks.".into() };

@@ -60,6 +60,11 @@ impl WorkStatus {
         self.kind == WorkKind::Import && !name.is_empty() && self.model.to_lowercase().contains(&name)
     }
 
+    /// A number that changes whenever a load of the model advances on any member.
+    pub fn advance(all: &[Self], model_id: &str) -> u64 {
+        all.iter().filter(|work| work.is_for(WorkKind::Load, model_id)).map(|work| work.done).fold(0, u64::wrapping_add)
+    }
+
     /// The wording of a step for a progress bar.
     pub fn what(&self) -> String {
         format!("{} on {}, {}", self.phase, self.name, self.unit.as_deref().unwrap_or_default())

@@ -1,4 +1,5 @@
 //! Status and dashboard. They read the rest of the node, and the serving path never imports them.
 
 pub mod dashboard;
+pub(crate) mod q8_gain;
 pub mod status;

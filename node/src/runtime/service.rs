@@ -73,6 +73,10 @@ impl Service for NodeService {
         self.requests.node().view.until_level_with_peers().boxed()
     }
 
+    fn import_progress(&self, model: Option<&str>) -> Option<String> {
+        self.deployments.view().import_progress(model)
+    }
+
     fn adapters(&self) -> Vec<AdapterInfo> {
         self.deployments.all().iter().flat_map(|it| it.requests.adapters()).collect()
     }

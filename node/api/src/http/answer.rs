@@ -63,10 +63,14 @@ pub(super) struct Target {
 
 impl Target {
     /// # Errors
-    /// 404.
+    /// 404, or 503 while the model is being imported.
     pub async fn find(app: &App, asked: Option<&str>, prompt_field: &'static str) -> Result<Self, ApiError> {
         let catalog = Catalog::for_name(app, asked).await;
-        let found = catalog.find(asked).map_err(|error| refusal(&error, prompt_field, || app.service.readiness()))?;
+        let found = catalog.find(asked).map_err(|unknown| {
+            let error = app.service.import_progress(asked).map_or(unknown, ServiceError::NotReady);
+            // The node's own progress would be that of another model.
+            refusal(&error, prompt_field, || Readiness { ready: true, ..app.service.readiness() })
+        })?;
         Ok(Self {
             name: asked.map_or_else(|| found.public_id(&catalog.models), str::to_owned),
             id: found.model.id.clone(),

@@ -339,6 +339,11 @@ pub trait Service: Send + Sync + 'static {
         async {}.boxed()
     }
 
+    /// How far an import is that may register `_model`, which is unknown so far. A request for it then gets 503 instead of 404.
+    fn import_progress(&self, _model: Option<&str>) -> Option<String> {
+        None
+    }
+
     /// The other nodes that a client can fail over to, nearest first.
     fn other_nodes(&self) -> Vec<NodeApi> {
         Vec::new()

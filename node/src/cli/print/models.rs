@@ -6,6 +6,7 @@ use comfy_table::Table;
 
 use super::{line, narrow, table};
 use crate::config::Size;
+use crate::mesh::progress::WorkStatus;
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary, RemovalStatus};
 
 type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);
@@ -60,6 +61,11 @@ fn problems(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// A line for each member's phase with each model.
+pub(in crate::cli) fn progress(out: &mut impl Write, all: &[WorkStatus]) -> io::Result<()> {
+    all.iter().try_for_each(|work| writeln!(out, "progress  {}", line(&work.with_model())))
 }
 
 /// A line for each removed model whose weights some nodes still have.

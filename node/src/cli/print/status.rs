@@ -9,6 +9,7 @@ use super::narrow::wrapped;
 use super::{line, models, nodes, stages};
 use crate::config::Size;
 use crate::mesh::now_ms;
+use crate::mesh::progress::without_progress;
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary, StatusDetails};
 
 /// `coel status` for people.
@@ -38,7 +39,7 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
 }
 
 fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
-    let what = model.map_or("none".into(), |model| {
+    let what = model.map_or(status.any_import().map_or("none", |_| "importing").into(), |model| {
         let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
         let weights = weights.map(|name| format!(" ({name})")).unwrap_or_default();
         let state = match model.state {
@@ -76,7 +77,7 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
         }
         _ if is_blocked && !down.is_empty() => format!("run `coel up` on {down}, or `coel doctor` here"),
         _ if is_blocked && !incompatible.is_empty() => format!("run the same release here and on {incompatible}"),
-        None if status.importing.is_none() => {
+        None if status.importing.is_none() && status.any_import().is_none() => {
             "add a model with `coel pull ORG/NAME` or `coel model import PATH`".into()
         }
         Some(model) if is_ready => {
@@ -91,7 +92,7 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
     }
 }
 
-fn shell_word(text: &str) -> String {
+pub(in crate::cli) fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
@@ -103,11 +104,13 @@ fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Optio
 /// What is wrong or under way. Several sources may report one cause, which is shown once.
 fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
     let own = &status.extra.own;
-    let importing = status.importing.as_ref().map(ToString::to_string);
+    // A node of an older release lists no progress.
+    let importing = status.importing.as_ref().filter(|_| status.any_import().is_none()).map(ToString::to_string);
     let waiting = status.readiness.waiting_for.as_ref().filter(|_| model.is_some() || status.leader.is_none());
+    let waiting = waiting.map(|reason| without_progress(reason).to_owned());
     let causes = [
         ("problem", problem(status, model)),
-        ("not ready", waiting),
+        ("not ready", waiting.as_ref()),
         ("planner", status.planner.as_ref()),
         ("import", importing.as_ref()),
     ];
@@ -120,6 +123,7 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
             shown.extend((label != "warning").then_some(text.as_str()));
         }
     }
+    models::progress(out, &status.extra.progress)?;
     if !status.awaited.is_empty() {
         let names: Vec<_> = status.awaited.iter().map(|&node| name_of(status, node)).collect();
         writeln!(out, "waiting   for {} to return, before other nodes take over", line(&names.join(", ")))?;

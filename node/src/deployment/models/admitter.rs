@@ -14,6 +14,7 @@ use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
 use crate::deployment::readiness::ReadinessView;
 use crate::mesh::local::LOCAL_NUMBERS;
+use crate::mesh::progress::WorkStatus;
 use crate::mesh::{MeshView, ModelMember};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 
@@ -273,12 +274,20 @@ impl Admitter {
         let waits_for_memory = self.0.readiness.waits_for_memory();
         let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
+        // A load that keeps failing begins again and again, which is no progress.
+        let advance = self
+            .0
+            .model
+            .filter(|_| problem.is_none())
+            .map_or(0, |model| WorkStatus::advance(&view.work(), &model.to_string()));
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
             blocked: is_stuck.then(|| readiness.to_string()).or(failing),
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
             status: problem.unwrap_or_else(|| readiness.to_string()),
-            progress: members.values().fold(readiness.bytes_held, |sum, it| sum.wrapping_add(it.bytes_held)),
+            progress: members
+                .values()
+                .fold(readiness.bytes_held.wrapping_add(advance), |sum, it| sum.wrapping_add(it.bytes_held)),
             ..Observed::default()
         }
     }

@@ -196,7 +196,8 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
             let mut overview =
                 page.update(&status, &own.scoped(deployment), channels.iter().copied().any(is_watched)).await;
             if let Some(overview) = &mut overview {
-                parts::put_models(overview, &deployments.summaries(), status.readiness.imports.progress().as_ref());
+                let importing = status.readiness.imports.progress();
+                parts::put_models(overview, &deployments.summaries(), importing.as_ref(), &status.view.work());
             }
             channels.into_iter().for_each(|channel| show(channel, overview.clone()));
         }

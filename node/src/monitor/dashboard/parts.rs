@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `health` | which node speaks, who leads, whether requests are served, the replica and precision settings |
 //! | `words` | the names of model, machines and devices, warnings, what is waited for, `moves` with names; for key holders only |
-//! | `models` | every model with its state and progress, and the import that runs on this node; for key holders only |
+//! | `models` | every model with its state, and the progress of imports, loads and background work; for key holders only |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens a second, round trips |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
@@ -28,7 +28,8 @@ use super::stats::{ExpertStats, NodeStats, Tier};
 use crate::budget::Offer;
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
-use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
+use crate::mesh::progress::WorkStatus;
+use crate::monitor::status::{DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
 use coel_api::service::{Audience, Overview, Readiness};
 
 /// Once homes have chosen so many experts for each that a layer has, their choices count, and before that those of the import's text.
@@ -125,8 +126,15 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
 }
 
 /// Adds the `models` part.
-pub(super) fn put_models(overview: &mut Overview, all: &[ModelSummary], importing: Option<&ImportProgress>) {
-    overview.put("models", Audience::KeyHolders, &json!({ "all": all, "importing": importing }));
+pub(super) fn put_models(
+    overview: &mut Overview,
+    all: &[ModelSummary],
+    importing: Option<&ImportProgress>,
+    work: &[WorkStatus],
+) {
+    let with_text = |work: &WorkStatus| Extended { base: work.clone(), extra: json!({ "text": work.to_string() }) };
+    let progress: Vec<_> = work.iter().map(with_text).collect();
+    overview.put("models", Audience::KeyHolders, &json!({ "all": all, "importing": importing, "progress": progress }));
 }
 
 /// The parts about experts. They are long, and follow from the log and from what the nodes said of experts alone.

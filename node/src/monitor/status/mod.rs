@@ -41,6 +41,7 @@ pub(crate) use single_copies::SingleCopy;
 
 use crate::base::system::Allowance;
 use crate::catalog::imports::ImportProgress;
+use crate::mesh::progress::WorkStatus;
 use crate::placement::Proposal;
 use coel_api::service::{ModelInfo, Readiness};
 
@@ -79,6 +80,9 @@ pub struct StatusDetails {
     /// The models with weights that exist on one disk only.
     #[serde(default)]
     pub(crate) single_copies: Vec<SingleCopy>,
+    /// The imports, loads and background work of all members.
+    #[serde(default)]
+    pub(crate) progress: Vec<WorkStatus>,
     /// The longest request of each model, by id. For text output only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) context_tokens: BTreeMap<String, usize>,

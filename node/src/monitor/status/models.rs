@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::devices::{sum_ledgers, total_ledger};
 use super::{FullStatus, ModelState, ModelSummary, StatusView};
 use crate::deployment::{Deployment, Deployments};
+use crate::mesh::progress::{WorkKind, WorkStatus};
 
 /// A model that has been removed from the mesh, but not yet from every disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +76,11 @@ impl FullStatus {
     /// The model that the document describes. A node of an older release does not say so, and has only one.
     pub(crate) fn selected_model(&self) -> Option<&ModelInfo> {
         self.extra.selected_model.as_ref().or(self.model.as_ref()).or(self.models.first())
+    }
+
+    /// An import that runs on any member.
+    pub(crate) fn any_import(&self) -> Option<&WorkStatus> {
+        self.extra.progress.iter().find(|work| work.kind == WorkKind::Import)
     }
 
     /// Its entry in the list of models.

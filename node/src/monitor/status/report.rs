@@ -88,6 +88,7 @@ impl StatusView {
                 removals: Vec::new(),
                 local: self.view.is_local(),
                 single_copies: super::SingleCopy::all(&self.view),
+                progress: self.view.work(),
                 context_tokens: BTreeMap::new(),
             },
         }

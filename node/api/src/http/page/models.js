@@ -8,7 +8,7 @@ export const picker = document.querySelector("#picker");
 
 /** The id that the user picked. Until then the page follows the default model. */
 let picked;
-let models = [], importing;
+let models = [], steps = [];
 
 /** What the button of a model does, by its state. */
 const ACTIONS = { unloaded: "Load", unloading: "Load", loading: "Unload", loaded: "Unload" };
@@ -27,21 +27,21 @@ export const chosenModel = () => models.find(({ id }) => id === picked) ?? model
 
 export function showModels(part) {
   models = part?.all ?? [];
-  importing = part?.importing;
+  steps = part?.progress ?? [];
   if (part && !models.some(({ id }) => id === picked)) picked = undefined;
   const chosen = chosenModel();
   picker.hidden = models.length < 2;
   document.querySelector("#model").hidden = !picker.hidden;
   renew(picker, ...models.map(({ id, name }) => element("option", { value: id }, name)));
   if (chosen && picker.value !== chosen.id) picker.value = chosen.id;
-  section.hidden = document.querySelector("nav [href='#models']").hidden = !models.length && !importing;
+  section.hidden = document.querySelector("nav [href='#models']").hidden = !models.length && !steps.length;
   showRows();
 }
 
 function showRows() {
   const chosen = chosenModel(), focused = section.querySelector("button:focus")?.value;
   const rows = models.map((model) => modelRow(model, model === chosen && models.length > 1));
-  renew(section.querySelector("tbody"), ...rows, ...(importing ? [importRow(importing)] : []));
+  renew(section.querySelector("tbody"), ...rows, ...steps.filter(({ kind }) => kind === "import").map(importRow));
   [...section.querySelectorAll("button")].find(({ value }) => value === focused)?.focus({ preventScroll: true });
 }
 
@@ -87,7 +87,8 @@ function modelRow(model, isChosen) {
 
 function stateCell({ id, name, state, nodes, problem, bytes_held: held, bytes_assigned: assigned, requests_running: running, requests_waiting: waiting }) {
   const isPresent = state === "loaded" || state === "loading";
-  const isDownloading = isPresent && held < assigned;
+  const own = steps.filter(({ model_id }) => model_id === id);
+  const isDownloading = isPresent && held < assigned && !own.some(({ kind }) => kind === "load");
   const notes = [isDownloading && `${bytes(held)} of ${bytes(assigned)}`, running && `${count(running, "request")} running`, waiting && `${count(waiting, "request")} waiting`];
   return element(
     "td",
@@ -96,15 +97,18 @@ function stateCell({ id, name, state, nodes, problem, bytes_held: held, bytes_as
     isPresent && nodes.length ? ` on ${list(nodes)}` : "",
     isDownloading ? progress(name, held, assigned) : "",
     element("small", {}, notes.filter(Boolean).join(", ")),
+    ...own.flatMap(stepView),
     problem ? element("small", { class: "problem" }, ...prose(problem)) : "",
     failure(id, state),
   );
 }
 
-function importRow({ source, what, done, total }) {
-  const state = element("td", {}, element("span", { class: "state" }, "importing"), progress(source, done, total), element("small", {}, what.split(",")[0]));
-  return element("tr", { class: "importing" }, element("th", { scope: "row" }, element("b", {}, source)), state, element("td", { colspan: 2 }));
+function importRow(step) {
+  const state = element("td", {}, element("span", { class: "state" }, "importing"), ...stepView(step));
+  return element("tr", { class: "importing" }, element("th", { scope: "row" }, element("b", {}, step.model)), state, element("td", { colspan: 2 }));
 }
+
+const stepView = ({ model, name, done, total, text }) => [progress(`${model} on ${name}`, done, total), element("small", {}, text)];
 
 /** Without a total, the bar only shows that something goes on. */
 const progress = (name, done, total) => element("progress", { "aria-label": `Progress of ${name}`, ...(total && { value: done, max: total }) });

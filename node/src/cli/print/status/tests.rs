@@ -82,3 +82,28 @@ fn long_and_wide_names_fit_80_columns_and_stay_text() {
         assert!(!text.contains('\x1b') && text.matches("word").count() == 60, "{text}");
     }
 }
+
+#[test]
+fn each_phase_of_any_member_is_shown_once_with_its_time_left() {
+    let mut document = document("qwen", "attic");
+    let step = |kind, phase, unit, done: u64, total: u64| {
+        json!({"node": 2, "name": "attic", "kind": kind, "model": "qwen", "phase": phase, "unit": unit, "done": done,
+               "total": total, "seconds_left": 12})
+    };
+    let words = |document: &Value| text(document, false).split_whitespace().collect::<Vec<_>>().join(" ");
+    document["readiness"]["waiting_for"] = "layers 4-7 are missing; now transferring weights on attic".into();
+    document["progress"] = json!([
+        step("load", "transferring weights", "bytes", 3 << 27, 3 << 29),
+        step("background", "calibrating\x1b", "layers", 3, 24)
+    ]);
+    let expected = "not ready layers 4-7 are missing \
+                    progress qwen: transferring weights on attic, 25 % of 1.5 GiB, about 12 s left \
+                    progress qwen: calibrating␛ in the background on attic, 3 of 24 layers, about 12 s left";
+    assert!(words(&document).contains(expected), "{}", words(&document));
+
+    document["model_details"] = json!([]);
+    document["progress"] = json!([step("import", "hashing weights", "bytes", 0, 0)]);
+    let text = words(&document);
+    assert!(text.starts_with("model importing") && text.contains("next wait"), "{text}");
+    assert!(text.contains("progress importing qwen: hashing weights on attic, about"), "{text}");
+}

@@ -87,12 +87,16 @@ impl Driver {
                 add(blob, serves, serves || node.blobs.has(&blob.id));
             }
         }
+        let mut unsliced = 0;
         for (expert, precision) in &steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default()
         {
             let is_held = held.get(expert) == Some(precision);
-            let blobs = meta.manifest.experts.get(expert).map(|slices| slices.nearest(*precision).1);
-            blobs.into_iter().flatten().for_each(|(_, blob)| add(blob, is_held, is_held));
+            match meta.manifest.experts.get(expert).and_then(|slices| slices.at(*precision)) {
+                Some(blobs) => blobs.into_iter().for_each(|(_, blob)| add(blob, is_held, is_held)),
+                None => unsliced += meta.sizes.expert_bytes(*expert, *precision),
+            }
         }
+        count.all += unsliced;
         node.loaded.set_bytes(count.all, count.here);
         count
     }

@@ -1,0 +1,106 @@
+//! How much faster a model that runs on exact weights would decode at Q8, on the same route.
+//!
+//! A token takes the time to read its weights and the KV cache at each device's measured speeds, and its round trips.
+
+use std::collections::BTreeMap;
+
+use coel_model::kernels::kv::KvPrecision;
+use coel_store::Precision::{self, Exact, Q8};
+use coel_store::{Bounds, NodeId, Preference};
+use serde::{Deserialize, Serialize};
+
+use super::status::{DeploymentStatus, HopStatus};
+use crate::deployment::Deployment;
+
+/// The gain for which `--prefer speed` gives up precision.
+const GAIN_MIN: f64 = 1.1;
+/// A short chat.
+const CONTEXT_TOKENS: usize = 256;
+
+/// Decode speed at Q8, over the present one.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Q8Gain {
+    pub all_weights: f64,
+    /// With an exact trunk, if that is still worth it.
+    pub experts_only: Option<f64>,
+    /// Whether the mesh has other members, whose settings matter too.
+    pub has_peers: bool,
+}
+
+/// Seconds that a token takes in one stage. Pairs are for exact weights and for Q8.
+struct Cost {
+    trunk_s: [f64; 2],
+    experts_s: [f64; 2],
+    rest_s: f64,
+}
+
+impl Q8Gain {
+    /// `None` if the gain is small or unknown, if some weights are not exact, or if the user has chosen a precision.
+    pub fn of(Deployment { view, loaded, model, .. }: &Deployment) -> Option<Self> {
+        let (id, facts, round_trips_us) = ((*model)?, view.plan_facts(), view.round_trips_us());
+        let (meta, state, status) = (view.model_meta(id)?, view.mesh(), DeploymentStatus::of(view, loaded));
+        let (settings, replicas) = (state.precision(), &state.placement()?.replicas);
+        let is_default =
+            (settings.bounds, settings.preference) == (Bounds::AUTO, Preference::Exact) && settings.frozen.is_none();
+        if !is_default || replicas.values().flat_map(|hosts| hosts.values()).any(|it| it.precision != Exact) {
+            return None;
+        }
+        let round_trip_s = |node: &NodeId| round_trips_us.get(node).map_or(0.0, |us| *us as f64 / 1e6);
+        let cost = |hop: &HopStatus| {
+            let offer = facts.members.get(&hop.node)?.offer.as_ref().filter(|offer| offer.accepts.has(Q8))?;
+            let stage = status.stages.iter().find(|stage| stage.hop == *hop);
+            stage.map(|stage| stage.trunk).or(offer.trunk).filter(|trunk| *trunk == Exact)?;
+            let [first, end] = hop.layers.map(usize::from);
+            let sizes = (first < end && end <= status.layers).then(|| meta.sizes.of_range(first..end))?;
+            let speed = offer.speed?;
+            let (exact_bytes_s, q8_bytes_s) = (speed.bytes_s as f64, speed.sliced_bytes_s?[1] as f64);
+            let seconds = |bytes: &dyn Fn(Precision) -> u64| {
+                // Weights that are quantized already stay as they are.
+                let bytes_s = if bytes(Q8) < bytes(Exact) { q8_bytes_s } else { exact_bytes_s };
+                [bytes(Exact) as f64 / exact_bytes_s, bytes(Q8) as f64 / bytes_s]
+            };
+            // One call in each layer that has experts elsewhere.
+            let calls: BTreeMap<_, _> = replicas
+                .iter()
+                .filter(|(expert, hosts)| hop.range().contains(&expert.layer) && !hosts.contains_key(&hop.node))
+                .filter_map(|(expert, hosts)| Some((expert.layer, hosts.keys().next()?)))
+                .collect();
+            let network_s: f64 = calls.into_values().chain([&hop.node]).map(round_trip_s).sum();
+            let kv_bytes = |tokens| sizes.kv_bytes(tokens, offer.kv.unwrap_or(KvPrecision::F16));
+            Some(Cost {
+                trunk_s: seconds(&|at| sizes.trunk_bytes_read(at)),
+                experts_s: seconds(&|at| sizes.pairs_per_token() * sizes.largest_expert_bytes(at)),
+                // A pool also has parts of a fixed size, which a token does not read.
+                rest_s: network_s
+                    + kv_bytes(2 * CONTEXT_TOKENS).saturating_sub(kv_bytes(CONTEXT_TOKENS)) as f64 / exact_bytes_s,
+            })
+        };
+        Self::from_costs(&status.route.iter().map(cost).collect::<Option<Vec<_>>>()?, state.members.len() > 1)
+    }
+
+    fn from_costs(stages: &[Cost], has_peers: bool) -> Option<Self> {
+        let token_s = |trunk: usize, experts: usize| -> f64 {
+            stages.iter().map(|stage| stage.trunk_s[trunk] + stage.experts_s[experts] + stage.rest_s).sum()
+        };
+        let gain = |trunk| Some(token_s(0, 0) / token_s(trunk, 1)).filter(|gain| gain.is_finite() && *gain >= GAIN_MIN);
+        Some(Self { all_weights: gain(1)?, experts_only: gain(0), has_peers })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gain_depends_on_where_a_token_spends_its_time() {
+        let gain = |trunk_s, experts_s, rest_s| {
+            Q8Gain::from_costs(&[Cost { trunk_s, experts_s, rest_s }], false)
+                .map(|it| (it.all_weights, it.experts_only))
+        };
+        assert_eq!(gain([4.0, 2.0], [8.0, 4.0], 0.0), Some((2.0, Some(1.5))));
+        assert_eq!(gain([4.0, 2.0], [0.0, 0.0], 2.0), Some((1.5, None)), "a dense model");
+        assert_eq!(gain([4.0, 2.0], [8.0, 4.0], 100.0), None, "a slow link");
+        assert_eq!(gain([4.0, 4.0], [8.0, 8.0], 0.0), None, "quantized already");
+        assert_eq!(Q8Gain::from_costs(&[], false), None, "no route");
+    }
+}
