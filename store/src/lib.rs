@@ -60,6 +60,7 @@ pub use log::{
 pub use manifest::{BlobEntry, BlobHasher, CHUNK_BYTES, FileEntry, Manifest, ManifestError, PartEntry, Slice, Slices};
 pub use precision::{Bounds, Precision, Preference};
 pub use state::apply::apply;
+pub use state::attachments::{AttachedManifest, Attachment, Preparation};
 pub use state::command::{Assignment, Command, Origin, Outcome, Refusal};
 pub use state::extensions::apply::{apply_command, apply_update};
 pub use state::extensions::{

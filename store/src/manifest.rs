@@ -8,6 +8,8 @@
 //! names and not paths, no expert is listed twice, a refine slice comes with its base, and encoding it again gives the same
 //! bytes.
 //!
+//! A new model is identified by its [source](Manifest::source), and the manifest with its slices is attached through the log.
+//!
 //! Format 3 differs only in its chunk values, which are plain hashes and do not add up to the blob's id. It is read as it
 //! is, because converting it would change the model's id.
 //!
@@ -420,8 +422,21 @@ impl Manifest {
     }
 
     /// The slices of every part of the trunk, then of every expert.
-    fn slices(&self) -> impl Iterator<Item = &Slices> {
+    pub fn slices(&self) -> impl Iterator<Item = &Slices> {
         self.trunk.iter().map(|part| &part.slices).chain(self.experts.values())
+    }
+
+    /// Like [`Self::slices`].
+    pub fn slices_mut(&mut self) -> impl Iterator<Item = &mut Slices> {
+        self.trunk.iter_mut().map(|part| &mut part.slices).chain(self.experts.values_mut())
+    }
+
+    /// The manifest of the files and exact weights alone. Its hash is the id of a new model.
+    #[must_use]
+    pub fn source(&self) -> Self {
+        let mut source = self.clone();
+        source.slices_mut().for_each(|slices| (slices.base, slices.refine) = (None, None));
+        source
     }
 
     /// A file by name.

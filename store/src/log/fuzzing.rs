@@ -121,6 +121,8 @@ fn sample_details() -> ModelDetails {
         files: [("a.json".into(), "{}".into())].into(),
         wire_kl: [("int8".into(), 0.5)].into(),
         gate_energy: vec![vec![0.5, 2.0]],
+        attached: Some(crate::AttachedManifest::new(ModelId([4; 32]), 9)),
+        preparation: Some(crate::Preparation::new(NodeId(1), &[None, Some([5, 4])]).into()),
     }
 }
 

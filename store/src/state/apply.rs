@@ -83,7 +83,7 @@ fn authority(change: Change) -> Authority {
             Place(..) | Prepare(_) | Deploy(..) | Considered(_) => Authority::Leader,
             Routing(_) | RoutingCheckpoint(_) | Moves(_) => Authority::Leader,
             Ready { node, .. } | NotReady(node, _) | Fetched(node, _) | Running(node, _) => Authority::Node(node),
-            Precisions(..) | Prefer(..) | Freeze(_) | Context(_) | Adapter { .. } => Authority::Member,
+            Precisions(..) | Prefer(..) | Freeze(_) | Context(_) | Attach(_) | Adapter { .. } => Authority::Member,
         },
     }
 }

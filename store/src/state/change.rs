@@ -2,6 +2,7 @@
 //!
 //! [`Command`] and [`Update`] are the encodings, and document each variant. A change borrows its data from them.
 
+use super::attachments::Attachment;
 use super::command::{Assignment, Command};
 use super::extensions::{
     AdapterVersion, Layout, Move, ResidencyChange, RunningStage, Split, Update, UpdateRefusal, Wish,
@@ -47,6 +48,7 @@ pub(super) enum ModelChange<'a> {
     Prefer(&'a [ExpertId], Precision),
     Freeze(bool),
     Context(u32),
+    Attach(&'a Attachment),
     Routing(&'a [Vec<u32>]),
     RoutingCheckpoint(&'a [Vec<u32>]),
     Moves(&'a [Move]),
@@ -110,6 +112,7 @@ impl<'a> Change<'a> {
             Update::Deploy { expect, model, layout } => Self::Model(*model, Deploy(*expect, layout)),
             Update::Considered { model, offers } => Self::Model(*model, Considered(offers)),
             Update::Context { model, tokens } => Self::Model(*model, ModelChange::Context(*tokens)),
+            Update::Attach { model, attachment } => Self::Model(*model, ModelChange::Attach(attachment)),
             Update::Running { model, node, stages } => Self::Model(*model, Running(*node, stages)),
             Update::Adapter { model, name, expect, versions } => {
                 Self::Model(*model, Adapter { name, expect, versions })

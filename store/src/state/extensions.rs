@@ -15,6 +15,7 @@ pub use deployment::{
 pub use models::{Drain, Removed, ResidencyChange, Resident, Shares, Wish};
 pub use moves::{Cause, Move};
 
+use super::attachments::Attachment;
 use super::command::{Command, Outcome, Refusal};
 use super::{Model, ModelDetails};
 use crate::ids::{Epoch, ModelId, NodeId};
@@ -194,6 +195,13 @@ pub enum Update {
         /// 0 removes the floor.
         tokens: u32,
     },
+    /// Adds precisions or a calibration to a model.
+    Attach {
+        /// A registered model.
+        model: ModelId,
+        /// What is added.
+        attachment: Attachment,
+    },
 }
 
 impl Update {
@@ -221,6 +229,7 @@ impl Update {
             Self::Freed { .. } => "freed",
             Self::Considered { .. } => "considered",
             Self::Context { .. } => "context",
+            Self::Attach { .. } => "attach",
             Self::Sync => "sync",
             Self::Command { command, .. } => command.name(),
         }
@@ -286,6 +295,9 @@ pub enum UpdateRefusal {
     /// The command with this name does not apply to the model that [`Update::Command`] names.
     #[error("the command {0} does not apply to that model")]
     NotForModel(String),
+    /// The model's attached manifest is not the expected one.
+    #[error("other precisions have been attached to model {0} in the meantime")]
+    ManifestChanged(ModelId),
 }
 
 impl UpdateRefusal {
@@ -307,6 +319,7 @@ impl UpdateRefusal {
             Self::BeingRemoved(_) => "wait until `coel model ls` no longer lists it, then import it again",
             Self::NotLoaded(_) => "load it first (coel model load NAME)",
             Self::StaleResidency { .. } | Self::Residency(_) => "read the residency again and plan from that",
+            Self::ManifestChanged(_) => "extend its present manifest, and retry",
             Self::NotForModel(_) => "propose it as a plain command",
         }
     }

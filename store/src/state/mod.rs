@@ -16,6 +16,7 @@
 //! replica is `ready` only by its own node's word, at the precision that the node said; only the leader places.
 
 pub mod apply;
+pub(crate) mod attachments;
 mod change;
 pub mod command;
 pub mod extensions;
@@ -26,6 +27,7 @@ mod queries;
 
 pub use crate::compat::views::{Replicated, State};
 
+use self::attachments::{AttachedManifest, Preparation};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer};
 use crate::precision::Precision;
 use serde::{Deserialize, Serialize};
@@ -136,6 +138,12 @@ pub struct ModelDetails {
     /// The sum of the squared gate weights of each expert's rows in the calibration text, shaped like [`Model::popularity`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gate_energy: Vec<Vec<f32>>,
+    /// The manifest with further precisions than the one that the model's id hashes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attached: Option<AttachedManifest>,
+    /// Set if the model was registered before it was sliced or calibrated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<Box<Preparation>>,
 }
 
 impl ModelDetails {
@@ -157,6 +165,13 @@ impl ModelDetails {
         }
         if !newer.gate_energy.is_empty() {
             self.gate_energy.clone_from(&newer.gate_energy);
+        }
+        self.attached = self.attached.or(newer.attached);
+        match (&mut self.preparation, &newer.preparation) {
+            (Some(known), Some(newer)) => (known.importer, known.problem) = (newer.importer, None),
+            (Some(known), None) if !newer.gate_energy.is_empty() => known.problem = None,
+            (Some(_), None) => {}
+            (known @ None, newer) => known.clone_from(newer),
         }
     }
 }

@@ -90,9 +90,19 @@ impl MeshState {
         }
     }
 
+    /// Each id that selects a model, with that model: first their own, then those of attached manifests.
+    pub fn ids(&self) -> impl Iterator<Item = (ModelId, ModelId)> {
+        let attached = self.models.iter().filter_map(|(id, record)| Some((record.details.attached?.id, *id)));
+        self.models.keys().map(|id| (*id, *id)).chain(attached.filter(|(id, _)| !self.models.contains_key(id)))
+    }
+
     /// The model with this id, name or alias.
     pub fn find(&self, text: &str) -> Option<ModelId> {
-        let by_id = text.parse().ok().filter(|id| self.models.contains_key(id));
+        let by_id = text
+            .parse()
+            .ok()
+            .and_then(|asked: ModelId| self.ids().find(|(id, _)| *id == asked))
+            .map(|(_, model)| model);
         by_id.or_else(|| self.named(text)).or_else(|| self.aliases.get(text).copied())
     }
 

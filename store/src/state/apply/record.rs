@@ -56,6 +56,7 @@ pub(super) fn step(
         ModelChange::Freeze(true) => freeze(record)?,
         ModelChange::Freeze(false) => record.precision.frozen = None,
         ModelChange::Context(tokens) => record.deployment.context_floor = tokens,
+        ModelChange::Attach(attachment) => super::registration::attach(record, id, attachment)?,
         ModelChange::Routing(counts) => {
             (record.routing, record.routing_checkpoint) = (Some(checked_counts(record, id, counts)?), None);
         }

@@ -3,6 +3,8 @@
 use super::residency::staying;
 use super::{MODELS_MAX, NAME_BYTES_MAX, Step, at_most};
 use crate::ids::ModelId;
+use crate::manifest::{BLOB_BYTES_MAX, MANIFEST_BYTES_MAX};
+use crate::state::attachments::{Attachment, Preparation};
 use crate::state::command::{Origin, Refusal};
 use crate::state::extensions::{Resident, UpdateRefusal, Wish};
 use crate::state::mesh::{MeshState, ModelRecord};
@@ -28,13 +30,7 @@ pub(super) fn register(
     if announces && state.models.contains_key(&id) {
         staying(state, id)?;
     }
-    check_details(details)?;
-    check_gate_energy(model, &details.gate_energy)?;
-    at_most("bytes of the model's name", model.name.len(), NAME_BYTES_MAX)?;
-    at_most("layers of the model", model.popularity.len(), usize::from(u16::MAX))?;
-    let widest = model.popularity.iter().map(Vec::len).max().unwrap_or(0);
-    at_most("experts of a layer", widest, usize::from(u16::MAX))?;
-    check_sensitivity(model)?;
+    check(model, details)?;
     if let Some(record) = state.models.get_mut(&id) {
         return Ok(register_again(Arc::make_mut(record), id, model, details)?);
     }
@@ -53,6 +49,48 @@ pub(super) fn register(
         state.revision += 1;
     }
     state.models.insert(id, Arc::new(record));
+    Ok(())
+}
+
+fn check(model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
+    check_details(details)?;
+    check_gate_energy(model, &details.gate_energy)?;
+    at_most("bytes of the model's name", model.name.len(), NAME_BYTES_MAX)?;
+    at_most("layers of the model", model.popularity.len(), usize::from(u16::MAX))?;
+    let widest = model.popularity.iter().map(Vec::len).max().unwrap_or(0);
+    at_most("experts of a layer", widest, usize::from(u16::MAX))?;
+    check_sensitivity(model)
+}
+
+pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachment) -> Step<()> {
+    let mut details = ModelDetails::clone(&record.details);
+    let preparation = details.preparation.iter_mut();
+    match attachment {
+        Attachment::Manifest { manifest, .. } if details.attached == Some(*manifest) => return Ok(()),
+        Attachment::Manifest { expect, manifest } => {
+            if details.attached.replace(*manifest).map(|known| known.id) != *expect {
+                return Err(UpdateRefusal::ManifestChanged(id));
+            }
+            preparation.for_each(|it| it.problem = None);
+        }
+        Attachment::Calibration(measured) if details.gate_energy.is_empty() => return calibrate(record, id, measured),
+        Attachment::Calibration(_) => return Ok(()),
+        Attachment::Urgency => preparation.for_each(|it| it.is_urgent = true),
+        Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
+    }
+    check_details(&details)?;
+    record.details = Arc::new(details);
+    Ok(())
+}
+
+fn calibrate(record: &mut ModelRecord, id: ModelId, (model, details): &(Model, ModelDetails)) -> Step<()> {
+    let model = Model { name: record.registration.name.clone(), ..model.clone() };
+    let (wire_kl, gate_energy) = (details.wire_kl.clone(), details.gate_energy.clone());
+    let details = ModelDetails { wire_kl, gate_energy, ..ModelDetails::default() };
+    check(&model, &details)?;
+    register_again(record, id, &model, &details)?;
+    // They were blended with a uniform popularity, and without gate weights.
+    (record.routing, record.routing_checkpoint) = (None, None);
     Ok(())
 }
 
@@ -82,7 +120,14 @@ pub(super) fn same_shape<A, B>(a: &[Vec<A>], b: &[Vec<B>]) -> bool {
     a.iter().map(Vec::len).eq(b.iter().map(Vec::len))
 }
 
-fn check_details(ModelDetails { files, wire_kl, .. }: &ModelDetails) -> Result<(), Refusal> {
+fn check_details(ModelDetails { files, wire_kl, attached, preparation, .. }: &ModelDetails) -> Result<(), Refusal> {
+    at_most("bytes of the attached manifest", attached.map_or(0, |it| it.bytes as usize), MANIFEST_BYTES_MAX)?;
+    if let Some(Preparation { problem, runs, .. }) = preparation.as_deref() {
+        at_most("bytes of the problem", problem.as_ref().map_or(0, String::len), Preparation::PROBLEM_BYTES_MAX)?;
+        at_most("parts of the model", runs.iter().map(|(parts, _)| *parts as usize).sum(), 2 * COUNTS_MAX)?;
+        let longest = runs.iter().filter_map(|(_, bytes)| *bytes).flatten().max().unwrap_or(0);
+        at_most("bytes of a slice", longest as usize, BLOB_BYTES_MAX as usize)?;
+    }
     let bytes = files.iter().map(|(name, text)| name.len() + text.len()).sum();
     at_most("bytes of the model's extra files", bytes, ModelDetails::FILE_BYTES_MAX)?;
     at_most("wire precisions", wire_kl.len(), WIRE_PRECISIONS_MAX)?;

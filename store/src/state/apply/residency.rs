@@ -136,6 +136,7 @@ fn remove(state: &mut MeshState, id: ModelId) {
         manifest_bytes: record.registration.manifest_bytes,
         adapters: record.deployment.adapters.values().flatten().map(|version| version.manifest).collect(),
         freed: BTreeSet::new(),
+        attached: record.details.attached,
     };
     state.removed.insert(id, removed);
     let oldest = state.removed.iter().min_by_key(|(_, removed)| removed.number).map(|(id, _)| *id);

@@ -1,6 +1,7 @@
 //! The values that say which models are loaded, draining or removed.
 
 use crate::ids::{BlobId, ModelId, NodeId};
+use crate::state::attachments::AttachedManifest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,6 +70,9 @@ pub struct Removed {
     pub adapters: BTreeSet<BlobId>,
     /// The members that have deleted it. Counting these instead of the rest covers a node that returns under a new id.
     pub freed: BTreeSet<NodeId>,
+    /// The manifest of its further precisions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attached: Option<AttachedManifest>,
 }
 
 impl Removed {

@@ -1,0 +1,146 @@
+//! What is added to a model after its registration: further precisions, and its calibration.
+
+use super::{Model, ModelDetails};
+use crate::ids::{ModelId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// A manifest that lists a model's source weights and further precisions of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AttachedManifest {
+    /// Its hash, which also selects the model.
+    pub id: ModelId,
+    /// Its encoded length.
+    pub bytes: u64,
+}
+
+impl AttachedManifest {
+    /// The reference to an encoded manifest.
+    pub const fn new(id: ModelId, bytes: u64) -> Self {
+        Self { id, bytes }
+    }
+}
+
+/// The work that an import has left for later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Preparation {
+    /// The node that does it, unless it is down.
+    pub importer: NodeId,
+    /// Whether a load or a command has waited for the slices.
+    pub is_urgent: bool,
+    /// Why the latest attempt failed.
+    pub problem: Option<String>,
+    /// [`Self::slice_bytes`], run-length encoded.
+    pub(super) runs: Vec<(u32, Option<[u64; 2]>)>,
+}
+
+impl Preparation {
+    /// The longest `problem`.
+    pub const PROBLEM_BYTES_MAX: usize = 2048;
+
+    /// A calibration, and slices of these [lengths](Self::slice_bytes).
+    pub fn new(importer: NodeId, slice_bytes: &[Option<[u64; 2]>]) -> Self {
+        let runs = slice_bytes.chunk_by(|a, b| a == b).map(|run| (run.len() as u32, run[0])).collect();
+        Self { importer, is_urgent: false, problem: None, runs }
+    }
+
+    /// The lengths of each part's base and refine slice, for the trunk and then the experts, in the manifest's order.
+    pub fn slice_bytes(&self) -> impl Iterator<Item = Option<[u64; 2]>> {
+        self.runs.iter().flat_map(|&(parts, bytes)| std::iter::repeat_n(bytes, parts as usize))
+    }
+
+    /// Whether any part gets slices.
+    pub fn has_slices(&self) -> bool {
+        self.runs.iter().any(|(_, bytes)| bytes.is_some())
+    }
+}
+
+/// An addition to a registered model. It changes neither the model's id nor its placement.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Attachment {
+    /// Further precisions.
+    Manifest {
+        /// The attached manifest that this one extends, so that concurrent additions do not overwrite each other.
+        expect: Option<ModelId>,
+        /// Nodes check that it has the model's source weights.
+        manifest: AttachedManifest,
+    },
+    /// The measurements in these parts of a registration. A model that is calibrated already keeps its own.
+    Calibration(Box<(Model, ModelDetails)>),
+    /// Sets [`Preparation::is_urgent`].
+    Urgency,
+    /// Sets [`Preparation::problem`].
+    Problem(Option<String>),
+}
+
+impl ModelDetails {
+    /// Whether slices are still to be attached.
+    pub fn awaits_slices(&self) -> bool {
+        self.attached.is_none() && self.preparation.as_deref().is_some_and(Preparation::has_slices)
+    }
+
+    /// Whether a load or a command waits for them.
+    pub fn needs_slices(&self) -> bool {
+        self.awaits_slices() && self.preparation.as_ref().is_some_and(|it| it.is_urgent)
+    }
+
+    /// Whether a calibration is still to be attached.
+    pub fn awaits_calibration(&self) -> bool {
+        self.preparation.is_some() && self.gate_energy.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::extensions::{Update, UpdateRefusal};
+    use crate::state::mesh::MeshState;
+
+    const MODEL: ModelId = ModelId([1; 32]);
+
+    fn registered() -> MeshState {
+        let model = Model { name: "a".into(), popularity: vec![vec![0; 2]], ..Model::default() };
+        let preparation = Some(Preparation::new(NodeId(1), &[None, Some([5, 4]), Some([5, 4])]).into());
+        let (mut state, details) = (MeshState::default(), ModelDetails { preparation, ..ModelDetails::default() });
+        state.apply_update(&Update::RegisterModel { id: MODEL, model, details }, None).unwrap();
+        state
+    }
+
+    fn attach(state: &mut MeshState, attachment: Attachment) -> Result<(), UpdateRefusal> {
+        state.apply_update(&Update::Attach { model: MODEL, attachment }, None).map(drop)
+    }
+
+    #[test]
+    fn an_attached_manifest_selects_the_model_and_is_only_replaced_knowingly() {
+        let (mut state, [first, second]) = (registered(), [2, 3].map(|byte| ModelId([byte; 32])));
+        let manifest = |expect, id| Attachment::Manifest { expect, manifest: AttachedManifest::new(id, 9) };
+        attach(&mut state, Attachment::Urgency).unwrap();
+        assert!(state.record(MODEL).details.needs_slices() && state.find(&first.to_string()).is_none());
+        for _ in 0..2 {
+            attach(&mut state, manifest(None, first)).unwrap();
+        }
+        assert_eq!(attach(&mut state, manifest(None, second)), Err(UpdateRefusal::ManifestChanged(MODEL)));
+        assert!(!state.record(MODEL).details.awaits_slices());
+        assert_eq!(state.find(&first.to_string()), Some(MODEL));
+        attach(&mut state, manifest(Some(first), second)).unwrap();
+        assert!(attach(&mut MeshState::default(), manifest(None, first)).is_err(), "a removed model stays removed");
+    }
+
+    #[test]
+    fn the_first_calibration_of_the_right_shape_stays() {
+        let measured = |counts: &[u32]| {
+            let details = ModelDetails { gate_energy: vec![vec![1.0; counts.len()]], ..ModelDetails::default() };
+            Attachment::Calibration(Box::new((Model { popularity: vec![counts.into()], ..Model::default() }, details)))
+        };
+        let mut state = registered();
+        assert!(attach(&mut state, measured(&[1, 2, 3])).is_err());
+        assert!(state.record(MODEL).details.awaits_calibration());
+        attach(&mut state, measured(&[1, 2])).unwrap();
+        attach(&mut state, measured(&[3, 4])).unwrap();
+        let record = state.record(MODEL);
+        assert_eq!(record.registration.popularity, [[1, 2]]);
+        assert!(!record.details.awaits_calibration() && record.details.awaits_slices());
+    }
+}
