@@ -13,7 +13,8 @@ const NICE: i32 = 10;
 #[cfg(target_os = "linux")]
 pub(crate) fn lower_priority() {
     // On Linux, no process means the calling thread.
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
+    let nice = rustix::process::getpriority_process(None).map_or(NICE, |inherited| inherited.max(NICE));
+    if let Err(error) = rustix::process::setpriority_process(None, nice) {
         tracing::debug!("the thread keeps its priority: {error}");
     }
 }

@@ -97,6 +97,9 @@ pub trait SurveySource {
 
     /// Told after each layer: how many are done, of how many. `false` gives the survey up.
     fn go_on(&mut self, done: usize, total: usize) -> bool;
+
+    /// Called between short steps. It may block to let other work run.
+    fn pause(&mut self) {}
 }
 
 /// Takes `tokens` through the model, with its exact trunk, on `threads` threads of this machine's CPU (0: one for each
@@ -198,6 +201,7 @@ fn run(
     let mut batches = Vec::new();
     let repeated = tokens.chunks(window).take(1).cycle().take(wires.len());
     for tokens in tokens.chunks(window).chain(repeated) {
+        source.pause();
         // A batch attends to its own rows in one layer at a time: a fresh cache for each layer never grows.
         let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let chunk = SequenceChunk { tokens: tokens.to_vec(), past: 0, pages: vec![0], wanted: 0 };
@@ -219,12 +223,15 @@ fn run(
             return Err(SurveyError::Stopped);
         }
         for (batch, outputs) in batches.iter_mut().zip(outputs) {
+            source.pause();
             let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
             ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None }.resume(batch, outputs)?;
         }
     }
     if !wires.is_empty() {
-        (found.wire, found.lossy) = wire::costs(kernels, &trunk, &batches[0], wires, &batches[surveyed..]);
+        batches.drain(1..surveyed);
+        (found.wire, found.lossy) =
+            wire::costs(kernels, &trunk, &batches[0], wires, &batches[1..], &mut || source.pause());
     }
     tensors.release();
     tensors.intact()?;
@@ -257,6 +264,7 @@ fn measure(
     }
     let threads = compute_threads();
     for (index, places) in places {
+        source.pause();
         give_way(threads, || true);
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();

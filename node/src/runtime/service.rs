@@ -90,6 +90,11 @@ impl Service for NodeService {
         state.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
     }
 
+    fn other_ids(&self) -> BTreeMap<String, String> {
+        let state = self.requests.node().view.mesh();
+        state.ids().filter(|(id, model)| id != model).map(|(id, model)| (id.to_string(), model.to_string())).collect()
+    }
+
     fn readiness(&self) -> Readiness {
         self.deployments.default().readiness.now()
     }

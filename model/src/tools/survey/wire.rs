@@ -105,8 +105,9 @@ pub(super) fn costs(
     exact: &Batch,
     trials: &[Trial],
     batches: &[Batch],
+    pause: &mut dyn FnMut(),
 ) -> (WireCosts, LossyCosts) {
-    let nats = divergences(kernels, trunk, exact, trials, batches);
+    let nats = divergences(kernels, trunk, exact, trials, batches, pause);
     let bytes = |index: usize| trials.iter().map(|trial| trial.bytes[index]).sum::<usize>().max(1) as f32;
     let measured = |index: usize| {
         let index = WireCosts::MEASURED.len() + index;
@@ -136,11 +137,13 @@ fn divergences(
     exact: &Batch,
     trials: &[Trial],
     batches: &[Batch],
+    pause: &mut dyn FnMut(),
 ) -> Vec<f32> {
     let (rows, vocab) = (exact.normed.dims()[0], trunk.config.vocab_size);
     let mut totals = vec![0.0; trials.len()];
     for first in (0..rows).step_by(ROWS) {
         let mut logits = |batch: &Batch| {
+            pause();
             let normed = kernels.select(&batch.normed, &[(first, ROWS.min(rows - first))]);
             let logits = trunk.blocks.logits(kernels, &normed);
             kernels.download(logits)

@@ -29,6 +29,7 @@ pub(super) struct Catalog {
     default: Option<String>,
     /// Each with the id of its model.
     pub aliases: BTreeMap<String, String>,
+    other_ids: BTreeMap<String, String>,
     adapters: Vec<AdapterInfo>,
 }
 
@@ -36,7 +37,13 @@ impl Catalog {
     pub fn of(app: &App) -> Self {
         let (mut models, default) = (app.service.models(), app.service.default_model());
         models.sort_by_key(|model| Some(&model.id) != default.as_ref());
-        Self { models, default, aliases: app.service.aliases(), adapters: app.service.adapters() }
+        Self {
+            models,
+            default,
+            aliases: app.service.aliases(),
+            other_ids: app.service.other_ids(),
+            adapters: app.service.adapters(),
+        }
     }
 
     /// The catalog in which to look up `asked`. A node that has just joined or returned may not have heard of it yet.
@@ -63,7 +70,7 @@ impl Catalog {
         let exact = self.models.iter().find(|model| model.id == asked || model.name == asked);
         let similar_alias = || self.aliases.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(asked));
         exact
-            .or_else(|| self.with_id(self.aliases.get(asked)?))
+            .or_else(|| self.with_id(self.aliases.get(asked).or(self.other_ids.get(asked))?))
             .or_else(|| ModelInfo::find(&self.models, Some(asked)))
             .or_else(|| self.with_id(similar_alias()?.1))
             .or_else(|| self.default_model().filter(|_| ALIASES.contains(&asked)))

@@ -250,6 +250,11 @@ pub trait Service: Send + Sync + 'static {
         BTreeMap::new()
     }
 
+    /// Further ids that select models and are not listed, each with the id that it stands for.
+    fn other_ids(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
     /// The state of the model with this id. [`Self::submit`] may wait for a load in any state but [`ModelState::Loaded`].
     fn model_state(&self, _model: &str) -> ModelState {
         ModelState::Loaded

@@ -173,10 +173,17 @@ impl PlanFacts {
         let (mut experts, from_all) = (from(&staying), from(&all));
         for (expert, bytes) in &mut experts {
             if *bytes == SizeByPrecision::of(&model.manifest.experts[expert]) {
-                *bytes = from_all[expert];
+                // The sizes also have the slices that are still to be attached.
+                *bytes = if from_all[expert] == *bytes { model.sizes.experts()[expert] } else { from_all[expert] };
             }
         }
         experts
+    }
+
+    /// The counts that precisions are planned by. They also change when a calibration is attached.
+    pub(crate) fn routing(&self, model: ModelId) -> Option<Vec<Vec<u32>>> {
+        let record = self.state.models.get(&model)?;
+        Some(record.routing.as_deref().unwrap_or(&record.registration.popularity).clone())
     }
 
     /// Bytes of trunk that a token reads at each of these nodes.
@@ -278,6 +285,10 @@ pub(crate) fn evidence(
 
 /// Why there is no plan, if the reason is not room but what can be obtained.
 pub(crate) fn why_unobtainable(model: &ModelFacts, experts: &ExpertSizes, candidates: &[Candidate]) -> Option<String> {
+    // Slices that are still to be attached are no obstacle.
+    if model.manifest.experts_bytes(Precision::Q4) != model.sizes.experts_bytes(Precision::Q4) {
+        return None;
+    }
     let roomy = candidates.iter().filter(|c| c.expert_bytes_max.max(c.page_bytes_max) > 0);
     let lowest = roomy.clone().map(|candidate| candidate.accepts.lowest()).min()?;
     let accepted = |precision| roomy.clone().any(|candidate| candidate.accepts.has(precision));

@@ -48,7 +48,7 @@ impl Leader {
         let candidates = facts.candidates(model, &absent, facts.state.precision().bounds)?;
         let leaving = facts.state.members.iter().filter(|(_, member)| member.leaving).map(|(&node, _)| node);
         let settings = Settings::of(&facts.state);
-        let routing = facts.state.record(model.id).routing.as_deref().cloned();
+        let routing = facts.routing(model.id);
         let (experts, copies) = (facts.experts(model, &absent), self.staging.copies.clone());
         let inputs = PlanInputs {
             loads: facts.loads(model, &candidates),

@@ -133,7 +133,7 @@ impl Staging {
             split: facts.state.settings.split,
             settings: Settings::of(&facts.state),
             pressure: facts.pressure(&resources.devices),
-            routing: facts.state.record(model.id).routing.as_deref().cloned(),
+            routing: facts.routing(model.id),
             resources,
         };
         let seen = (reports.clone(), self.gain_min(reports, now), deployment.stages.clone());

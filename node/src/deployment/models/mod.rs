@@ -161,9 +161,10 @@ fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
     let similar = || {
         let each = state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() });
         let models: Vec<_> = each.collect();
-        let mut prefixed = models.iter().filter(|model| asked.len() >= ID_PREFIX_MIN && model.id.starts_with(asked));
-        let found = ModelInfo::find(&models, Some(asked)).or_else(|| prefixed.next().filter(|_| prefixed.count() == 0));
-        state.find(&found?.id)
+        let mut prefixed =
+            state.ids().filter(|(id, _)| asked.len() >= ID_PREFIX_MIN && id.to_string().starts_with(asked));
+        let named = ModelInfo::find(&models, Some(asked)).and_then(|found| state.find(&found.id));
+        named.or_else(|| prefixed.next().filter(|_| prefixed.count() == 0).map(|(_, model)| model))
     };
     state.find(asked).or_else(default).or_else(similar)
 }
