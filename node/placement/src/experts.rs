@@ -1,6 +1,7 @@
 //! Covers every expert within the budgets, and chooses precisions, paging and safe steps. It knows nothing of speed.
 
 pub(crate) mod assign;
+mod displace;
 pub(crate) mod frozen;
 pub(crate) mod loss;
 pub(crate) mod obtainable;

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use coel_common::trace::RouteTrace;
 use coel_store::internal::MeshState;
-use coel_store::{Split, Update};
+use coel_store::{ExpertId, Split, Update};
 
 use crate::budget::{Limits, ModelSizes};
 use crate::models::{ModelPlanner, Step};
@@ -58,4 +58,14 @@ pub fn routing_update(
     now: Instant,
 ) -> Option<Update> {
     tracker.propose(facts, windows, now)
+}
+
+/// Whether time alone may change the tracker's next decision.
+pub fn is_routing_timed(tracker: &mut RoutingTracker, now: Instant) -> bool {
+    tracker.is_timed(now)
+}
+
+/// The expert's position in the manifest.
+pub fn expert_position(sizes: &ModelSizes, expert: ExpertId) -> Option<usize> {
+    sizes.expert_position(expert)
 }

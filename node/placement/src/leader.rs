@@ -115,6 +115,25 @@ pub struct Leader {
     moved: Vec<Instant>,
     staging: Staging,
     restart: Restart,
+    idle: Option<Idle>,
+}
+
+/// The inputs of a step that had nothing to do and no deadline. Comparing them looks at no expert.
+#[derive(Debug)]
+struct Idle {
+    facts: PlanFacts,
+    absent: [BTreeSet<NodeId>; 2],
+    reports_taken: Option<Instant>,
+    gain_min: f64,
+}
+
+impl PartialEq for Idle {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.facts.state, &other.facts.state)
+            && self.facts.has_same_offers(&other.facts)
+            && self.facts.reports.keys().eq(other.facts.reports.keys())
+            && (&self.absent, self.reports_taken, self.gain_min) == (&other.absent, other.reports_taken, other.gain_min)
+    }
 }
 
 impl Leader {
@@ -137,8 +156,14 @@ impl Leader {
             if is_due {
                 self.take_reports(facts, now);
             }
+            let mut idle = Some(Idle {
+                facts: facts.clone(),
+                absent: [unavailable.waited_for.clone(), unavailable.gone.clone()],
+                reports_taken: self.reports_taken,
+                gain_min: self.staging.gain_min(&self.reports, now),
+            });
             // A leader that has left still counts votes until another one leads, and plans no more.
-            if facts.state.members.contains_key(&facts.node) {
+            if self.idle != idle && facts.state.members.contains_key(&facts.node) {
                 let mut considered = considered(facts, &unavailable);
                 match self.staging.step(facts, &unavailable, &self.reports, self.restart.stages(), now) {
                     Step::Experts => {
@@ -148,7 +173,7 @@ impl Leader {
                         }
                         report.problem = report.problem.or_else(|| self.staging.rollout.failure().cloned());
                     }
-                    Step::Wait => considered = None,
+                    Step::Wait => (considered, idle) = (None, None),
                     Step::Staged(action) => {
                         (self.settled, self.target) = (None, None);
                         report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
@@ -157,12 +182,15 @@ impl Leader {
                     }
                 }
                 update = update.or(considered.filter(|_| effects.is_empty()));
+                let has_deadline = facts.state.default_record().deployment.pending.is_some()
+                    || self.staging.rollout.failure().is_some();
+                self.idle = idle.filter(|_| effects.is_empty() && update.is_none() && !has_deadline);
             }
             // After the plan, which is made of these facts: to bring voters up to date takes time, and facts age.
             effects.extend(membership);
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
-            (self.staging, self.restart) = Default::default();
+            (self.staging, self.restart, self.idle) = Default::default();
         }
         if report != self.report {
             self.report = report.clone();

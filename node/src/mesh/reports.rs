@@ -40,7 +40,7 @@ pub struct OwnTraffic(Arc<Mutex<Own>>);
 struct Own {
     recent: RecentTraffic,
     written: Written,
-    routing: RoutingWindow,
+    routing: Arc<RoutingWindow>,
     /// The latest window that each peer has sent to this node as its leader.
     received: BTreeMap<PeerId, Arc<RoutingWindow>>,
     /// Counts the changes of what is known, from a number of this process.
@@ -52,7 +52,7 @@ impl Default for Own {
         Self {
             recent: RecentTraffic::default(),
             written: Written::default(),
-            routing: RoutingWindow::default(),
+            routing: Arc::default(),
             received: BTreeMap::new(),
             version: rand::random(),
         }
@@ -73,7 +73,12 @@ impl OwnTraffic {
 
     /// Gives access to the routing counts that are not in the log yet.
     pub(super) fn with_routing<T>(&self, with: impl FnOnce(&mut RoutingWindow) -> T) -> T {
-        with(&mut self.lock().routing)
+        with(Arc::make_mut(&mut self.lock().routing))
+    }
+
+    /// Those counts. Unchanged ones compare equal by pointer.
+    pub(super) fn routing(&self) -> Arc<RoutingWindow> {
+        self.lock().routing.clone()
     }
 
     /// Gives access to the routing counts that peers have sent.

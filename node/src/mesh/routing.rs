@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::engine::Engine;
-use coel_placement::internal::{routing_base, routing_update};
+use coel_placement::internal::{is_routing_timed, routing_base, routing_update};
 use coel_store::{ModelId, NodeId, cbor};
 use tracing::{info, warn};
 
@@ -28,7 +28,7 @@ pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/routing/1", BYTES_MAX
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How often a node checks whether it has anything to send or to decide.
 const PERIOD: Duration = Duration::from_secs(2);
-/// How often the leader judges windows that have not changed.
+/// How often the leader judges windows that have not changed, while one of the tracker's timers runs.
 const RECHECK: Duration = Duration::from_secs(30);
 
 /// Keeps the windows of peers with the model that they name, until the swarm stops. Followers accept them too: the sender may
@@ -67,10 +67,6 @@ pub(crate) fn record_training(view: &MeshView, traffic: &OwnTraffic, tokens: &BT
     }
 }
 
-fn window(own: &OwnMeasurements) -> RoutingWindow {
-    own.traffic.with_routing(|window| window.clone())
-}
-
 fn base(view: &MeshView) -> Option<RoutingBase> {
     let state = view.mesh();
     routing_base(&state)
@@ -83,9 +79,12 @@ async fn send(own: &OwnMeasurements) {
         sleep(PERIOD).await;
         let Some(leader) = view.leader().filter(|leader| *leader != view.node()) else { continue };
         // With the term, because the same node may lead again after a restart.
-        let latest = (leader, view.log().term(), window(own));
-        let is_due = delivered.as_ref() != Some(&latest) && base(view).is_some_and(|base| latest.2.belongs_to(&base));
-        if is_due && deliver(view, leader, &latest.2).await.is_some() {
+        let latest = (leader, view.log().term(), own.traffic.routing());
+        if delivered.as_ref() == Some(&latest) {
+            continue;
+        }
+        let is_outdated = !base(view).is_some_and(|base| latest.2.belongs_to(&base));
+        if is_outdated || deliver(view, leader, &latest.2).await.is_some() {
             delivered = Some(latest);
         }
     }
@@ -101,7 +100,7 @@ async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Opt
 /// Proposes what the tracker decides, while this node leads.
 async fn commit(own: &OwnMeasurements) {
     let (view, mut tracker) = (&own.view, RoutingTracker::default());
-    let mut judged = None;
+    let (mut judged, mut due) = (None, None::<Instant>);
     loop {
         sleep(PERIOD).await;
         let state = view.mesh();
@@ -112,20 +111,21 @@ async fn commit(own: &OwnMeasurements) {
         if view.leader() != Some(view.node()) {
             continue;
         }
-        windows.push(Arc::new(window(own)));
-        let inputs = (state.revision, windows.clone());
-        if judged.as_ref().is_some_and(|(before, at): &(_, Instant)| *before == inputs && at.elapsed() < RECHECK) {
+        windows.push(own.traffic.routing());
+        let (facts, now) = (view.plan_facts(), Instant::now());
+        let inputs = (state.applied, facts.model.is_some(), windows.clone());
+        if judged.as_ref() == Some(&inputs) && due.is_none_or(|due| now < due) {
             continue;
         }
-        judged = Some((inputs, Instant::now()));
-        let facts = view.plan_facts();
+        judged = Some(inputs);
         let update;
         (tracker, update) = run_blocking(move || {
             let windows: Vec<_> = windows.iter().map(Arc::as_ref).collect();
-            let update = routing_update(&mut tracker, &facts, &windows, Instant::now());
+            let update = routing_update(&mut tracker, &facts, &windows, now);
             (tracker, update)
         })
         .await;
+        due = is_routing_timed(&mut tracker, now).then_some(now + RECHECK);
         let Some(update) = update else { continue };
         judged = None;
         let name = update.name();

@@ -8,6 +8,7 @@
 
 mod checks;
 mod context;
+mod expert_table;
 pub(crate) mod layers;
 mod limits;
 mod offer;
@@ -36,6 +37,7 @@ use coel_weights::slicing::part_slices::part_bytes;
 use coel_weights::slicing::quantized::ExactOnly;
 use serde::Serialize;
 
+use self::expert_table::ExpertTable;
 use crate::ids;
 
 pub use checks::TooSmall;
@@ -136,7 +138,7 @@ pub struct ModelSizes {
     trunk: Vec<(String, SizeByPrecision)>,
     embeddings: SizeByPrecision,
     is_head_tied: bool,
-    experts: ExpertSizes,
+    experts: ExpertTable,
     context_tokens: usize,
     experts_per_token: usize,
     pairs_per_token: usize,
@@ -185,14 +187,14 @@ impl ModelSizes {
                 each.collect()
             }
         };
+        let mut experts = Vec::new();
         for (kind, bytes) in parts {
             match kind {
                 PartKind::Trunk { name } => sizes.add_trunk(&name, bytes),
-                PartKind::Expert(expert) => {
-                    sizes.experts.insert(ids::to_store(expert), bytes);
-                }
+                PartKind::Expert(expert) => experts.push((ids::to_store(expert), bytes)),
             }
         }
+        sizes.experts = experts.into_iter().collect();
         sizes.with_weight_bytes().with_exact_only()
     }
 
@@ -225,7 +227,8 @@ impl ModelSizes {
                 sizes.add_trunk(name, *bytes);
             }
         }
-        sizes.experts.extend(self.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer))));
+        let experts = self.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer)));
+        sizes.experts = experts.map(|(&expert, &bytes)| (expert, bytes)).collect();
         sizes
     }
 
@@ -256,7 +259,7 @@ impl ModelSizes {
             trunk: Vec::new(),
             embeddings: SizeByPrecision::default(),
             is_head_tied: config.tie_word_embeddings && layers.end == spec.layers().len(),
-            experts: ExpertSizes::new(),
+            experts: ExpertTable::default(),
             context_tokens: config.max_position_embeddings,
             experts_per_token: top_k.clone().max().unwrap_or(0),
             pairs_per_token: top_k.sum(),
@@ -321,17 +324,21 @@ impl ModelSizes {
 
     /// Bytes of an expert at this precision; 0 for one that does not exist.
     pub fn expert_bytes(&self, expert: ExpertId, precision: Precision) -> u64 {
-        self.experts.get(&expert).and_then(|bytes| bytes.bytes(precision)).unwrap_or(0)
+        self.experts.find(expert).and_then(|(_, bytes)| bytes.bytes(precision)).unwrap_or(0)
+    }
+
+    pub(crate) fn expert_position(&self, expert: ExpertId) -> Option<usize> {
+        Some(self.experts.find(expert)?.0)
     }
 
     /// Bytes of the largest expert at this precision, or exact where it has no such form.
     pub fn largest_expert_bytes(&self, precision: Precision) -> u64 {
-        self.experts.values().map(|bytes| bytes.nearest(precision)).max().unwrap_or(0)
+        self.experts.largest_bytes[precision as usize]
     }
 
     /// Bytes of all experts, each once, at this precision.
     pub fn experts_bytes(&self, precision: Precision) -> u64 {
-        self.experts.values().map(|bytes| bytes.nearest(precision)).sum()
+        self.experts.total_bytes[precision as usize]
     }
 
     /// (row, expert) pairs that one token costs over all layers.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use coel_store::internal::Rounded;
 use coel_store::{Bounds, ExpertId, NodeId, Precision, Replica};
 
+use super::displace::{Exchanges, Spares};
 use super::loss::ExpectedLoss;
 use super::paging::paged;
 use super::table::Table;
@@ -284,7 +285,7 @@ impl<'a> Planner<'a> {
     fn keep(&self, table: &mut Table<'_>, kept: impl Fn(ExpertId) -> usize) {
         let holders = |expert: &ExpertId| self.current.get(expert).map_or(0, |nodes| nodes.len());
         let mut ranked = self.ranked.clone();
-        ranked.sort_by_key(|expert| holders(expert) > 1);
+        ranked.sort_by_cached_key(|expert| holders(expert) > 1);
         for round in 0..self.replicas {
             for &expert in &ranked {
                 if table.count(expert) > round || round >= kept(expert) {
@@ -299,9 +300,11 @@ impl<'a> Planner<'a> {
 
     /// One replica of each expert, the heaviest first so that the lightest fill the last gaps. Returns the experts without a place.
     fn cover(&self, table: &mut Table<'_>) -> Vec<ExpertId> {
-        let mut missing = self.by_weight();
+        let (mut missing, mut spares) = (self.by_weight(), None);
         missing.retain(|&expert| {
-            table.count(expert) == 0 && !place(table, expert) && !evict_spare_for(table, expert, &self.ranked)
+            table.count(expert) == 0
+                && !place(table, expert)
+                && !spares.get_or_insert_with(|| Spares::new(table, &self.ranked)).evict_for(table, expert)
         });
         missing
     }
@@ -309,15 +312,16 @@ impl<'a> Planner<'a> {
     /// The heaviest first, and of equals the most popular.
     fn by_weight(&self) -> Vec<ExpertId> {
         let mut by_weight = self.ranked.clone();
-        by_weight.sort_by_key(|expert| Reverse(self.experts[expert].bytes(Precision::Exact)));
+        by_weight.sort_by_cached_key(|expert| Reverse(self.experts[expert].bytes(Precision::Exact)));
         by_weight
     }
 
     /// One more replica of each `wanted` expert that has fewer than `level`, the most popular first.
     fn replicate(&self, table: &mut Table<'_>, level: usize, wanted: impl Fn(ExpertId) -> bool) {
+        let mut exchanges = Exchanges::default();
         for &expert in &self.ranked {
-            if wanted(expert) && table.count(expert) < level && !place(table, expert) {
-                exchange_for(table, expert);
+            if wanted(expert) && table.count(expert) < level {
+                if place(table, expert) { exchanges.note(table, expert) } else { exchanges.exchange_for(table, expert) }
             }
         }
     }
@@ -378,43 +382,4 @@ impl<'a> Planner<'a> {
 /// Puts the expert on the emptiest node (by share of its budget) that has room and does not hold it.
 fn place(table: &mut Table<'_>, expert: ExpertId) -> bool {
     table.emptiest_for(expert).map(|node| table.put_floor(expert, node)).is_some()
-}
-
-/// Makes room for an expert without a replica by giving up one spare replica of another, the least popular first.
-fn evict_spare_for(table: &mut Table<'_>, expert: ExpertId, ranked: &[ExpertId]) -> bool {
-    let spares = ranked.iter().rev().filter(|&&other| table.count(other) > 1);
-    let mut spares = spares.flat_map(|&other| table.of(other).map(move |(node, precision)| (other, node, precision)));
-    let spare = spares.find(|&(other, node, precision)| {
-        let floor = table.floor(expert, node);
-        !table.is_last_that_has_it(other, node)
-            && floor.is_some_and(|floor| table.room(node) + table.bytes(other, precision) >= table.bytes(expert, floor))
-    });
-    drop(spares);
-    let Some((other, node, _)) = spare else { return false };
-    table.take(other, node);
-    table.put_floor(expert, node);
-    true
-}
-
-/// The nodes with room already hold this expert: hand one of them something from a full node, and take its place there.
-fn exchange_for(table: &mut Table<'_>, expert: ExpertId) -> bool {
-    let (roomy, full): (Vec<_>, Vec<_>) = table.nodes().partition(|&node| table.held(expert, node).is_some());
-    for &to in roomy.iter().filter(|&&to| table.room(to) >= table.least_bytes()) {
-        for &from in &full {
-            let Some(floor) = table.floor(expert, from) else { continue };
-            let other = table.all().find(|&(other, node, precision)| {
-                node == from
-                    && !table.is_last_that_has_it(other, from)
-                    && table.may_hold_floor(other, to)
-                    && table.room(from) + table.bytes(other, precision) >= table.bytes(expert, floor)
-            });
-            if let Some((other, ..)) = other {
-                table.take(other, from);
-                table.put_floor(other, to);
-                table.put_floor(expert, from);
-                return true;
-            }
-        }
-    }
-    false
 }

@@ -98,6 +98,15 @@ impl PlanFacts {
         self.leader == Some(self.node)
     }
 
+    /// Whether both have the same model, leader, members and offers. The log's state and measurements are not compared.
+    pub fn has_same_offers(&self, other: &Self) -> bool {
+        let model = |facts: &Self| facts.model.as_ref().map(|it| (Arc::as_ptr(&it.manifest), Arc::as_ptr(&it.sizes)));
+        (self.leader, &self.members, model(self)) == (other.leader, &other.members, model(other))
+            && (&self.incompatible, &self.stopped) == (&other.incompatible, &other.stopped)
+            && (&self.trunk_accepts, &self.stage_offers) == (&other.trunk_accepts, &other.stage_offers)
+            && self.allowances == other.allowances
+    }
+
     /// Members that are up, this node among them.
     pub fn up(&self) -> BTreeSet<NodeId> {
         let is_up = |node: &NodeId| {

@@ -213,7 +213,7 @@ impl Staging {
     }
 
     /// The gain for which measurements alone may move layers now.
-    fn gain_min(&mut self, reports: &BTreeMap<NodeId, HomeReport>, now: Instant) -> f64 {
+    pub fn gain_min(&mut self, reports: &BTreeMap<NodeId, HomeReport>, now: Instant) -> f64 {
         let speeds = reports.iter().filter_map(|(&node, report)| {
             let (speed, known) = (report.speed?, self.speeds.get(&node).copied());
             Some((node, known.filter(|(old, _)| old.is_like(speed)).unwrap_or((speed, now))))

@@ -16,7 +16,7 @@ use super::division::{Quality, divide, fit};
 use super::facts::ResidencyFacts;
 use super::needs::{BEST, Level, Rooms};
 use super::packing::{Shares, Tenant};
-use super::planner::{GAP, Missing, ModelPlanner, Step};
+use super::planner::{GAP, Missing, ModelPlanner, Stay, Step};
 
 /// A model that was used within this time is active. An active one may have a long idle one unloaded for its precision.
 const ACTIVE_FOR: Duration = Duration::from_secs(60);
@@ -124,9 +124,20 @@ impl<'a> Round<'a> {
                 self.rebalance();
             }
         }
+        if candidates.is_empty() && self.have_timers_ended() {
+            self.again_in = None;
+        }
         let update = (self.change != unchanged).then_some(Update::Reside(self.change));
         let reason = if update.is_some() { self.reasons.join("; ") } else { String::new() };
         (Step { update, reason, again_in: self.again_in }, self.settled)
+    }
+
+    /// Whether the shares are good, and the models have been idle for so long that only an event can change that.
+    fn have_timers_ended(&self) -> bool {
+        let is_idle = |(&id, stay): (&ModelId, &Stay)| {
+            self.idle(id) >= LONG_IDLE && stay.ready_at.is_none_or(|at| self.now >= at + COPY_AFTER)
+        };
+        self.settled.is_some() && self.may_trade && !self.missing.is_expected && self.planner.stays.iter().all(is_idle)
     }
 
     /// Drains, unloads and removes what operators have asked for. That needs no budgets, so nothing holds it up.

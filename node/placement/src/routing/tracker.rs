@@ -82,6 +82,10 @@ impl RoutingTracker {
         Some(Update::RoutingCheckpoint { model, counts })
     }
 
+    pub(crate) fn is_timed(&mut self, now: Instant) -> bool {
+        self.unsaved_since.is_some() || !self.may_replan(now)
+    }
+
     fn may_replan(&mut self, now: Instant) -> bool {
         self.replans.retain(|at| now < *at + HOUR);
         self.replans.len() < REPLANS_PER_HOUR && self.replans.last().is_none_or(|last| now >= *last + REPLAN_INTERVAL)

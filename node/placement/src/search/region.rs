@@ -101,7 +101,7 @@ impl PlannerInput<'_> {
             spare.map(|host| (host, host.expert_bytes_max.saturating_sub(keeps))).collect();
         let has = |expert, node| self.current.get(&expert).is_some_and(|held| held.contains_key(&node));
         let mut ranked = self.loss.popularity().ranked(self.experts.keys().copied());
-        ranked.sort_by_key(|&expert| !room.iter().any(|(host, _)| has(expert, host.node)));
+        ranked.sort_by_cached_key(|&expert| !room.iter().any(|(host, _)| has(expert, host.node)));
         let levels = 2..=self.replicas.min(self.candidates.len());
         for (level, expert) in levels.flat_map(|level| ranked.iter().map(move |&expert| (level, expert))) {
             let Some(held) = plan.replicas.get_mut(&expert).filter(|held| held.len() == level - 1) else { continue };

@@ -83,6 +83,8 @@ struct Shedding<'a> {
     candidates: BTreeMap<NodeId, Candidate>,
     replicas: Assignment,
     used: BTreeMap<NodeId, u64>,
+    /// How many experts of each layer a node holds.
+    in_layer: BTreeMap<(NodeId, u16), usize>,
     /// Bytes that each node keeps free for exchanging a replica.
     reserve: u64,
     /// The nodes whose share did not fit their room at the start.
@@ -100,6 +102,7 @@ impl<'a> Shedding<'a> {
             candidates: loads.limit(input.candidates).into_iter().map(|c| (c.node, c)).collect(),
             replicas: Assignment::new(),
             used: BTreeMap::new(),
+            in_layer: BTreeMap::new(),
             reserve: if is_mixed { exchange_bytes(input.experts) } else { 0 },
             short: BTreeSet::new(),
             evictable: BTreeMap::new(),
@@ -137,12 +140,14 @@ impl<'a> Shedding<'a> {
     fn put(&mut self, expert: ExpertId, node: NodeId, precision: Precision) {
         self.take(expert, node);
         *self.used.entry(node).or_default() += self.bytes(expert, precision);
+        *self.in_layer.entry((node, expert.layer)).or_default() += 1;
         self.replicas.entry(expert).or_default().insert(node, precision);
     }
 
     fn take(&mut self, expert: ExpertId, node: NodeId) {
         if let Some(precision) = self.replicas.get_mut(&expert).and_then(|nodes| nodes.remove(&node)) {
             *self.used.entry(node).or_default() -= self.bytes(expert, precision);
+            *self.in_layer.entry((node, expert.layer)).or_default() -= 1;
         }
     }
 
@@ -163,10 +168,14 @@ impl<'a> Shedding<'a> {
         let popularity = self.input.loss.popularity();
         let held = self.replicas.iter().filter(|(_, nodes)| nodes.contains_key(&node));
         let mut held: Vec<_> = held.map(|(&expert, _)| expert).collect();
-        let mut layers = BTreeMap::<u16, usize>::new();
-        held.iter().for_each(|expert| *layers.entry(expert.layer).or_default() += 1);
         held.sort_by_cached_key(|&expert| {
-            (self.is_placed(expert, node), layers[&expert.layer], expert.layer, popularity.of(expert), expert)
+            (
+                self.is_placed(expert, node),
+                self.in_layer[&(node, expert.layer)],
+                expert.layer,
+                popularity.of(expert),
+                expert,
+            )
         });
         held
     }
@@ -250,12 +259,11 @@ impl<'a> Shedding<'a> {
             let held = self.replicas[&expert].get(&node).map_or(0, |held| self.bytes(expert, *held));
             self.bytes(expert, precision).saturating_sub(held)
         };
-        let layer = self.replicas.range(ExpertId::new(expert.layer, 0)..=ExpertId::new(expert.layer, u16::MAX));
         let mut peers: Vec<_> =
             self.candidates.values().filter(is_eligible).map(|c| (c.node, needed(c.node))).collect();
         peers.sort_by_cached_key(|&(node, needed)| {
             let free = self.room(node).saturating_sub(self.used(node));
-            let in_layer = layer.clone().filter(|(_, nodes)| nodes.contains_key(&node)).count();
+            let in_layer = self.in_layer.get(&(node, expert.layer)).copied().unwrap_or(0);
             Reverse((self.is_placed(expert, node), self.is_unloaded(node), free >= needed, in_layer, free))
         });
         let taker = peers.into_iter().find(|&(node, needed)| self.make_room(node, needed, expert));

@@ -38,10 +38,7 @@ impl Rest {
 /// Whether they differ at most in the values of measurements, which always drift.
 fn are_alike(one: &PlanFacts, other: &PlanFacts) -> bool {
     (Arc::ptr_eq(&one.state, &other.state) || one.state == other.state)
-        && (one.leader, &one.members, one.model.is_some()) == (other.leader, &other.members, other.model.is_some())
-        && (&one.incompatible, &one.stopped, &one.allowances)
-            == (&other.incompatible, &other.stopped, &other.allowances)
-        && (&one.trunk_accepts, &one.stage_offers) == (&other.trunk_accepts, &other.stage_offers)
+        && one.has_same_offers(other)
         && one.reports.keys().eq(other.reports.keys())
         && one.reports.values().zip(other.reports.values()).all(|(before, report)| !report.is_news_after(before))
         && one.round_trips_us.keys().eq(other.round_trips_us.keys())
