@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{BlobId, ModelId};
 use crate::manifest::{Manifest, Slice, Slices};
 
-/// Longest list that is gossiped. A model of more experts is taken to be obtainable everywhere.
-const BITS_BYTES_MAX: usize = 8 << 10;
+/// Longest list that is gossiped: 65,536 experts. Two fit an advert. A model of more experts is taken to be obtainable everywhere.
+const BITS_BYTES_MAX: usize = 24 << 10;
 const SLICES: [Slice; 3] = [Slice::Exact, Slice::Base, Slice::Refine];
 
 /// What a node has of a model's experts and trunk on its disk.

@@ -3,6 +3,8 @@
 pub(crate) mod beat;
 pub mod ids;
 pub mod lifecycle;
+pub(crate) mod memo;
+pub(crate) mod scale;
 pub(crate) mod training;
 pub(crate) mod workers;
 

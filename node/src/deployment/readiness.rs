@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
+use coel_store::ModelId;
 use coel_store::internal::MeshState;
-use coel_store::{ExpertId, ModelId};
 use tokio::sync::watch;
 
 use super::experts::dispatch::MissingExperts;
+use super::hosting::coverage::Coverage;
 use super::hosting::{LoadProgress, Loaded};
 use super::stages;
 use crate::catalog::imports::Imports;
@@ -65,18 +66,17 @@ impl ReadinessView {
 
     /// Whether what is in memory now would serve a request.
     pub(crate) fn of_loaded(&self) -> Readiness {
-        let (state, progress, held) = (self.view.mesh(), self.loaded.progress(), self.loaded.held());
-        let placement = state.placement();
-        let replicas = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
-        let absent: Vec<_> = replicas.iter().filter(|(_, live)| **live == 0).map(|(&expert, _)| expert).collect();
-        let experts = replicas.len();
+        let (state, progress) = (self.view.mesh(), self.loaded.progress());
+        let covered = self.loaded.coverage(&self.view, &state);
+        let experts = state.placement().map_or(0, |placement| placement.replicas.len());
         let model = state.default;
         let layers = self.layers(model);
-        let waiting_for = self.waiting_for(&state, &progress, &layers, &absent).map(|why| self.view.with_progress(why));
+        let waiting_for =
+            self.waiting_for(&state, &progress, &layers, &covered).map(|why| self.view.with_progress(why));
         let is_dense = || model.and_then(|id| self.view.model_meta(id)).is_some_and(|meta| meta.sizes.is_dense());
         let coverage = match experts {
             0 => f64::from(matches!(layers, Layers::Running) && is_dense()),
-            _ => (experts - absent.len()) as f64 / experts as f64,
+            _ => (experts - covered.absent) as f64 / experts as f64,
         };
         Readiness {
             ready: waiting_for.is_none(),
@@ -139,20 +139,19 @@ impl ReadinessView {
             .map_or_else(|gaps| Layers::Missing(gaps.to_string()), |_| Layers::Running)
     }
 
-    /// What keeps this node from serving, in words; `absent` experts have no live replica.
+    /// What keeps this node from serving, in words.
     fn waiting_for(
         &self,
         state: &MeshState,
         progress: &LoadProgress,
         layers: &Layers,
-        absent: &[ExpertId],
+        covered: &Coverage,
     ) -> Option<String> {
         if !self.view.is_member(state) {
             return Some("catching up with the placement log".into());
         }
         let (leaderless, loaded) = (self.lacks_planner(), matches!(layers, Layers::Running));
-        let down = self.view.down();
-        if leaderless && (state.placement().is_none() || !absent.is_empty() || !loaded) {
+        if leaderless && (state.placement().is_none() || covered.absent > 0 || !loaded) {
             let why = self.why_leaderless();
             return Some(match layers {
                 Layers::Missing(gaps) if self.view.exclusion().is_none() => format!("{gaps}; {why}"),
@@ -192,18 +191,12 @@ impl ReadinessView {
                 None => gaps.clone(),
             });
         }
-        // An expert that a live node is still loading will come; one whose holders are all gone will not.
-        let holders = |expert: &ExpertId| placement.replicas[expert].keys().copied().collect::<Vec<_>>();
-        let lost = absent.iter().map(|expert| (*expert, holders(expert)));
-        let lost = MissingExperts {
-            experts: lost.filter(|(_, nodes)| nodes.iter().all(|node| down.contains(node))).collect(),
-        };
-        if !lost.experts.is_empty() {
-            return Some(lost.describe(&state.labels()));
+        if !covered.lost.is_empty() {
+            return Some(MissingExperts { experts: covered.lost.clone() }.describe(&state.labels()));
         }
-        (!absent.is_empty()).then(|| {
+        (covered.absent > 0).then(|| {
             let experts = placement.replicas.len();
-            let ready = experts - absent.len();
+            let ready = experts - covered.absent;
             format!(
                 "loading: {ready} of {experts} experts are ready on some node; this node holds {held} of the {assigned} assigned to it"
             )

@@ -16,6 +16,7 @@ use tracing::debug;
 
 use super::advert::ModelAdvert;
 use super::{MeshView, now_ms};
+use crate::base::scale;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, Plan, Stored, Worth, plan};
 use crate::placement::Liveness;
@@ -71,17 +72,33 @@ fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
 impl MeshView {
     /// The census of all models as of now. It is planned again only if something has changed.
     pub(crate) fn census(&self) -> Arc<Census> {
-        let latest = self.heard().census();
-        latest.send_if_modified(|census| {
-            let mut remembered = census.remembered.clone();
-            let facts = self.unscoped().disk_facts(&mut remembered);
-            let is_news = facts != census.facts || remembered != census.remembered;
-            if is_news {
-                *census = Arc::new(Census { plan: plan(&facts, self.node()), facts, remembered });
+        let (latest, news) = self.census_news();
+        let Some(news) = news else { return latest };
+        let census = Arc::new(Census { plan: plan(&news.facts, self.node()), ..news });
+        // Readers must not wait for the plan, so it is made outside the lock.
+        self.heard().census().send_if_modified(|known| {
+            let is_next = Arc::ptr_eq(known, &latest);
+            if is_next {
+                known.clone_from(&census);
             }
-            is_news
+            is_next
         });
-        latest.borrow().clone()
+        census
+    }
+
+    /// The same for the mesh's thread.
+    pub(crate) async fn take_census(&self) -> Arc<Census> {
+        let ((latest, news), view) = (self.census_news(), self.unscoped());
+        if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
+    }
+
+    /// The latest census, and one without a plan if anything has changed since.
+    fn census_news(&self) -> (Arc<Census>, Option<Census>) {
+        let latest = self.heard().census().borrow().clone();
+        let mut remembered = latest.remembered.clone();
+        let facts = self.unscoped().disk_facts(&mut remembered);
+        let is_news = facts != latest.facts || remembered != latest.remembered;
+        (latest, is_news.then(|| Census { facts, plan: Plan::default(), remembered }))
     }
 
     /// Tells when the census changes.
@@ -136,7 +153,7 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
     let mut seen = Arc::new(Census { remembered: saved.clone(), ..Census::default() });
     view.heard().census().send_replace(seen.clone());
     loop {
-        let before = std::mem::replace(&mut seen, view.census());
+        let before = std::mem::replace(&mut seen, view.take_census().await);
         if !Arc::ptr_eq(&before, &seen) {
             let mut others = seen.remembered.clone();
             others.retain(|node, known| *node != view.node() && !known.models.is_empty());
@@ -147,7 +164,7 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
                     Err(error) => debug!(%error, "cannot save what the other members have on disk"),
                 }
             }
-            sleep(PAUSE).await;
+            sleep(scale::period(PAUSE, view.expert_count())).await;
         }
         if !changes.changed().await {
             return std::future::pending().await;

@@ -167,7 +167,7 @@ impl Disk {
             return;
         }
         let step = self.blobs.usage().budget_bytes.map_or(STEP_BYTES, |budget| budget / STEPS);
-        let (mut spare, census) = (self.occupied(chosen).await.spare, self.view.census());
+        let (mut spare, census) = (self.occupied(chosen).await.spare, self.view.take_census().await);
         spare.retain(|blob| may_go(blob.id));
         spare.sort_by_key(|blob| census.is_replica(&blob.id));
         let (state, mut freed) = (self.view.mesh(), 0);

@@ -375,6 +375,11 @@ impl MeshView {
         self.registry.get(id)
     }
 
+    /// The number of experts in the view's models, as far as they are known here.
+    pub(crate) fn expert_count(&self) -> usize {
+        self.mesh().models.keys().filter_map(|id| self.registry.get(*id)).map(|meta| meta.manifest.experts.len()).sum()
+    }
+
     /// Waits until [`Self::model_meta`] has the chat template that the log has.
     pub(crate) async fn refresh_model_meta(&self, id: ModelId) {
         self.registry.refresh(id).await;
@@ -509,7 +514,7 @@ impl MeshView {
     }
 
     /// Members of whom nothing is known yet: this process has just started, and they may have gone long ago.
-    fn unheard(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn unheard(&self) -> BTreeSet<NodeId> {
         let (state, peers) = (self.mesh(), self.peers());
         let is_unheard = |view: &PeerView| view.last_heard.is_none() && liveness(view) == Liveness::Suspect;
         let view = |peer: Option<PeerId>| peer.and_then(|peer| peers.get(&peer));

@@ -81,6 +81,8 @@ impl Driver {
         let (leased_bytes, unleased_bytes) = (lease.bytes(), lease.unleased_bytes());
         Surroundings {
             log_changes: facts.state.applied.index,
+            // The offer lists the blobs, and no file is lost unannounced.
+            disk_changes: 0,
             facts,
             leased_bytes,
             unleased_bytes,
@@ -229,7 +231,7 @@ impl Hosting {
                 let until = driver.now() + time;
                 self.wait(|driver| driver.now() >= until).await?;
             }
-            Action::TakeInventory => driver.take_inventory(id),
+            Action::TakeInventory | Action::Recheck => driver.take_inventory(id),
             Action::Probe(devices) => return Ok(Event::Probed(devices.into_iter().map(|it| (it, None)).collect())),
             Action::GrowLease(bytes) => _ = self.lease.grow(bytes),
             Action::SettleLease(bytes) => self.lease.shrink(bytes),

@@ -4,19 +4,22 @@
 //! is held serves all the same. Decisions are in [`correction`], which is pure. Invariant: what is reported ready was held
 //! when it was reported.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use coel_store::{ExpertId, NodeId};
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
+use super::Loaded;
 use super::machine::reports::Holding;
-use super::{Loaded, steps};
+use crate::base::scale;
 pub use crate::compat::views::correction;
 use crate::mesh::MeshView;
 
-/// How long to gather experts for one log entry. Others can use the first while the last are being loaded.
+/// How long to gather changes for one log entry.
 const GATHER: Duration = Duration::from_millis(200);
-/// The longest time to gather.
+/// The same while a small model's experts are being loaded. Others can use the first before the last have arrived.
 const GATHER_MAX: Duration = Duration::from_secs(1);
 /// Pause before a report that failed is made again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -24,9 +27,10 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Reports to the log until the node stops.
 pub async fn follow(view: MeshView, loaded: Loaded) {
     let (mut log, mut held, mut model) = (view.watch_mesh(), loaded.held_changes(), loaded.model_changes());
-    let (mut offer, mut running) = (view.offer().subscribe(), loaded.running());
+    let (mut offer, mut running, mut batches) = (view.offer().subscribe(), loaded.running(), loaded.batches());
     'reports: loop {
         offer.mark_unchanged();
+        batches.mark_unchanged();
         // Read before the experts, so that a stage is reported after the experts that it had loaded.
         let stages = running.borrow_and_update().clone();
         let state = log.borrow_and_update().clone();
@@ -42,7 +46,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
             // A node that restarts during an election must not withdraw what it has loaded again by the end of it.
             let reported = tokio::select! {
                 reported = view.update(report) => reported,
-                Ok(()) = held.changed(), if view.leader().is_none() => continue 'reports,
+                Ok(()) = batches.changed(), if view.leader().is_none() => continue 'reports,
                 Ok(()) = running.changed(), if view.leader().is_none() => continue 'reports,
             };
             if let Err(error) = reported {
@@ -62,26 +66,51 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         if changed.is_err() {
             return;
         }
-        // Until nothing more comes for a moment. Requests may be waiting, so a complete set is reported at once.
-        let until = Instant::now() + GATHER_MAX;
-        while Instant::now() < until && !is_complete(&view, &loaded) {
-            let more = async {
-                tokio::select! {
-                    changed = held.changed() => changed,
-                    changed = model.changed() => changed,
-                }
-            };
-            if !matches!(timeout(GATHER, more).await, Ok(Ok(()))) {
-                break;
-            }
+        gather(&view, &loaded).await;
+    }
+}
+
+/// Waits for more to report, because every entry makes each member look at every expert. It does not hold up what requests may
+/// be waiting for: a complete set, or the last expert that nobody serves.
+async fn gather(view: &MeshView, loaded: &Loaded) {
+    let (began, longest) = (Instant::now(), scale::period(GATHER_MAX, view.expert_count()));
+    let (mut batches, mut model) = (loaded.batches(), loaded.model_changes());
+    let (mut awaited, mut awaited_with) = (Vec::new(), None);
+    loop {
+        let (is_moving, down) = (batches.borrow_and_update().moving > 0, view.down());
+        if is_moving && awaited_with.as_ref() != Some(&down) {
+            (awaited, awaited_with) = (unserved(view, &down), Some(down));
+        }
+        let was_awaited = !awaited.is_empty();
+        while awaited.pop_if(|expert| loaded.held().contains_key(expert)).is_some() {}
+        let left = if is_moving { longest } else { GATHER }.saturating_sub(began.elapsed());
+        if left.is_zero() || (was_awaited && awaited.is_empty()) || (!is_moving && is_complete(view, loaded)) {
+            return;
+        }
+        tokio::select! {
+            _ = batches.changed() => {}
+            _ = model.changed() => {}
+            () = sleep(left.min(GATHER)) => {}
         }
     }
 }
 
+/// This node's experts that no live member has reported.
+fn unserved(view: &MeshView, down: &BTreeSet<NodeId>) -> Vec<ExpertId> {
+    let (state, own) = (view.mesh(), view.node());
+    let unserved = state.placement().into_iter().flat_map(|placed| &placed.replicas).filter(|(_, nodes)| {
+        nodes.contains_key(&own) && nodes.iter().all(|(node, replica)| replica.ready.is_none() || down.contains(node))
+    });
+    unserved.map(|(expert, _)| *expert).collect()
+}
+
 /// Whether the node holds all that it is assigned, so that there is nothing more to gather.
 fn is_complete(view: &MeshView, loaded: &Loaded) -> bool {
-    let assigned = loaded.model().and_then(|model| steps::assigned_to(&view.mesh(), model.meta.id, view.node()));
-    assigned.is_some_and(|assigned| assigned == *loaded.held())
+    let (state, held) = (view.mesh(), loaded.held());
+    loaded.model().and_then(|model| state.placement_of(model.meta.id)).is_some_and(|placed| {
+        let assigned = placed.of(view.node()).map(|(expert, replica)| (expert, replica.precision));
+        assigned.eq(held.iter().map(|(expert, precision)| (*expert, *precision)))
+    })
 }
 
 #[cfg(test)]

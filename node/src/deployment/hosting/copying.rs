@@ -51,7 +51,7 @@ impl HostingHandles {
             let copied = self.copy_share(&meta, loads).await;
             self.take_inventory(&meta).await;
             // Nothing is left to fetch once the sources are switched off.
-            let copied = if share(&self.view.census(), model).is_empty() { Ok(()) } else { copied };
+            let copied = if share(&self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
             match &copied {
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
                 Err(why) => debug!(%model, why, "cannot copy a model to this disk"),
@@ -76,7 +76,7 @@ impl HostingHandles {
 
     /// Fetches the share until it is complete or the [loads](Self::loads) change.
     async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), String> {
-        let (census, parts) = (self.view.census(), ModelPart::all(&meta.manifest));
+        let (census, parts) = (self.view.take_census().await, ModelPart::all(&meta.manifest));
         let mut open = Vec::new();
         for &(index, slice) in share(&census, meta.id).iter().rev() {
             let part = &parts[index];
@@ -84,7 +84,7 @@ impl HostingHandles {
         }
         let (mut faults, mut copied_bytes) = (Vec::new(), 0);
         while !open.is_empty() && faults.len() < FAILURES_MAX {
-            let now = self.view.census();
+            let now = self.view.take_census().await;
             let is_wanted = now.facts.replicas == census.facts.replicas
                 && now.facts.models == census.facts.models
                 && now.facts.disks.contains_key(&self.view.node());

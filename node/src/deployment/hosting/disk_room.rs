@@ -56,7 +56,7 @@ impl HostingHandles {
         if !disk.lacks(bytes) {
             return;
         }
-        let (model, census) = (meta.id, self.view.census());
+        let (model, census) = (meta.id, self.view.take_census().await);
         self.discard_own(meta, bytes, true, census.clone()).await;
         disk.evict(move |other| other != model, bytes, |id| !census.is_replica(&id)).await;
         // What a load needs comes before replicas, and last copies do too.

@@ -10,14 +10,14 @@ use super::Loaded;
 
 /// Keeps the engine informed until the node stops. Strengths are by layer; the last one holds for all others too.
 pub async fn follow(loaded: Loaded, strengths: Vec<f32>) {
-    let (mut models, mut held) = (loaded.model_changes(), loaded.held_changes());
+    let (mut models, mut held) = (loaded.model_changes(), loaded.batches());
     loop {
-        let experts = held.borrow_and_update().clone();
+        held.mark_unchanged();
         models.mark_unchanged();
         for (_, model) in loaded.stages() {
             let config = &model.meta.config;
             let mut near = vec![vec![false; config.num_experts]; config.num_hidden_layers];
-            for expert in experts.keys() {
+            for expert in loaded.held().keys() {
                 let layer = near.get_mut(usize::from(expert.layer));
                 layer
                     .into_iter()

@@ -1,18 +1,18 @@
 //! What a node does for a registered model whether or not it is loaded: it knows the model's files and origin, and tells the
 //! mesh what it has of the weights and how much disk the model may use.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coel_store::internal::{MeshState, blob_changes, spare_room_bytes};
-use coel_store::{BlobId, Blobs, Holdings, ModelId};
+use coel_store::{Blobs, ModelId};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
+use super::inventory::Found;
 use super::{HostingError, HostingHandles};
-use crate::base::beat;
 use crate::base::system::run_blocking;
+use crate::base::{beat, scale};
 use crate::catalog::registry::{ModelMeta, RegistryError};
 
 /// The least time between two looks at a disk that keeps changing.
@@ -70,20 +70,18 @@ impl HostingHandles {
     }
 
     /// Advertises which of the model's blobs are on the disk, and the room for further copies.
-    pub(super) async fn take_inventory(&self, meta: &Arc<ModelMeta>) {
-        let (fetcher, blobs, seen) = (self.fetcher.clone(), self.blobs.clone(), meta.clone());
-        let (complete, holds, lost, room_bytes) = run_blocking(move || {
-            let (complete, holds) = fetcher.inventory(seen.id, &seen.manifest);
-            let is_lost = |id: &BlobId| !complete && fetcher.is_expected(id) && !blobs.has(id);
-            let lost: BTreeSet<_> = seen.manifest.blobs().map(|blob| blob.id).filter(is_lost).collect();
-            let lost = Holdings::of(seen.id, &seen.manifest, |id| lost.contains(id)).filter(|_| !lost.is_empty());
-            (complete, holds, lost, spare_room_bytes(&blobs))
-        })
-        .await;
+    pub(super) async fn take_inventory(&self, meta: &Arc<ModelMeta>) -> Arc<Found> {
+        let (Self { loaded, blobs, fetcher, .. }, seen) = (self.clone(), meta.clone());
+        let (found, room_bytes) =
+            run_blocking(move || (loaded.inventory().take(&seen, &blobs, &fetcher), spare_room_bytes(&blobs))).await;
         // A client lends its disk only if it was given a quota.
         let is_client = self.limits.memory_bytes == 0 && !self.offer.get().store_only;
-        self.offer.set_inventory(meta.id, complete, holds);
-        self.offer.set_disk_state(if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes }, lost);
+        self.offer.set_inventory(meta.id, found.is_complete, found.holds.clone());
+        self.offer.set_disk_state(
+            if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes },
+            found.lost.clone(),
+        );
+        found
     }
 
     /// Hosting takes the inventory after each pass. Downloads, handovers and evictions change it in between.
@@ -98,7 +96,7 @@ impl HostingHandles {
             let (deletions, taken) = (self.blobs.deletions(), Instant::now());
             self.take_inventory(&meta).await;
             let _ = beat::timeout(RECHECK, changes.changed()).await;
-            if let Some(left) = PERIOD.checked_sub(taken.elapsed()) {
+            if let Some(left) = scale::period(PERIOD, meta.manifest.experts.len()).checked_sub(taken.elapsed()) {
                 sleep(left).await;
             }
             while is_loading() && self.blobs.deletions() == deletions && taken.elapsed() < RECHECK {
@@ -139,7 +137,7 @@ impl HostingHandles {
                     // Promises expire unannounced.
                     () = sleep(Blobs::PROMISE) => {}
                 }
-                sleep(PERIOD.saturating_sub(offered.elapsed())).await;
+                sleep(scale::period(PERIOD, self.view.expert_count()).saturating_sub(offered.elapsed())).await;
             };
             let replanned = async { state.wait_for(|now| now.revision != revision).await.is_ok() };
             tokio::select! {

@@ -9,18 +9,24 @@ use std::sync::{Arc, Weak};
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
-use coel_store::{ExpertId, Precision, RunningStage};
+use coel_store::internal::MeshState;
+use coel_store::{ExpertId, NodeId, Precision, RunningStage};
 use tokio::sync::watch;
 
 use super::adapters::Adapters;
+use super::batches::Batches;
 use super::budget::{self, Budget};
+use super::coverage::{Coverage, Hosts};
+use super::inventory::Inventory;
 use super::kv_holds::{KvHold, KvHolds};
 use super::machine::LastTrunk;
 use super::reservations::Reservations;
 use super::roles::Role;
+use crate::base::memo::{Memo, Version};
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
+use crate::mesh::MeshView;
 use crate::placement::SpeedReport;
 
 /// A model with one device's engine: the trunk of the engine's layers is loaded, experts come and go.
@@ -111,6 +117,9 @@ pub struct Loaded(Arc<Inner>);
 #[derive(Clone)]
 pub struct WeakLoaded(Weak<Inner>);
 
+/// The batch of held experts, the log, the model, and the members that are down and unheard.
+type CoverageInputs = (u64, Version<MeshState>, Option<Version<ModelMeta>>, [BTreeSet<NodeId>; 2]);
+
 #[derive(Default)]
 struct Inner {
     /// The first of `engines`. Its subscribers hear of changes to any of them.
@@ -121,6 +130,9 @@ struct Inner {
     held: watch::Sender<Arc<HeldExperts>>,
     /// Of the held experts, those on disk, which are in memory by turns.
     paged: watch::Sender<Arc<BTreeSet<ExpertId>>>,
+    batches: watch::Sender<Batches>,
+    coverage: Memo<CoverageInputs, Coverage>,
+    inventory: Inventory,
     reservations: Reservations,
     progress: watch::Sender<LoadProgress>,
     released: watch::Sender<Released>,
@@ -361,6 +373,30 @@ impl Loaded {
         self.0.held.subscribe()
     }
 
+    /// The same changes, a few times for each action of hosting and at its end.
+    pub(crate) fn batches(&self) -> watch::Receiver<Batches> {
+        self.0.batches.subscribe()
+    }
+
+    /// An action that changes this many experts begins, or with 0 ends.
+    pub(super) fn set_moving(&self, experts: usize) {
+        self.0.batches.send_if_modified(|batches| batches.set_moving(experts));
+    }
+
+    /// Where the experts of the view's model are, as of the latest [batch](Self::batches).
+    pub(crate) fn coverage(&self, view: &MeshView, state: &Arc<MeshState>) -> Arc<Coverage> {
+        let (batch, meta) = (self.0.batches.borrow().number, state.default.and_then(|id| view.model_meta(id)));
+        let inputs = (batch, Version::of(state), meta.as_ref().map(Version::of), [view.down(), view.unheard()]);
+        self.0.coverage.get(inputs, |(.., [down, unheard])| {
+            let hosts = Hosts { own: view.node(), held: &self.held(), paged: &self.paged(), down, unheard };
+            hosts.coverage(state.placement(), meta.as_ref().map(|meta| meta.sizes.experts()))
+        })
+    }
+
+    pub(super) fn inventory(&self) -> &Inventory {
+        &self.0.inventory
+    }
+
     /// The experts held on disk.
     pub fn paged(&self) -> Arc<BTreeSet<ExpertId>> {
         self.0.paged.borrow().clone()
@@ -417,6 +453,8 @@ impl Loaded {
         self.0.running.send_replace(BTreeMap::new());
         self.0.held.send_replace(Arc::default());
         self.0.paged.send_replace(Arc::default());
+        self.set_moving(0);
+        self.0.batches.send_if_modified(Batches::add);
         self.0.engines.send_replace(BTreeMap::new());
         self.0.model.send_replace(None);
     }
@@ -427,6 +465,7 @@ impl Loaded {
             Arc::make_mut(held).insert(expert, precision);
         });
         self.set_paged(expert, false);
+        self.0.batches.send_if_modified(Batches::add);
     }
 
     /// The engine holds the expert on disk.
@@ -435,6 +474,7 @@ impl Loaded {
         self.0.held.send_modify(|held| {
             Arc::make_mut(held).insert(expert, precision);
         });
+        self.0.batches.send_if_modified(Batches::add);
     }
 
     /// The engine no longer holds the expert, or is about to drop it.
@@ -443,6 +483,7 @@ impl Loaded {
             Arc::make_mut(held).remove(&expert);
         });
         self.set_paged(expert, false);
+        self.0.batches.send_if_modified(Batches::add);
     }
 
     fn set_paged(&self, expert: ExpertId, paged: bool) {

@@ -8,15 +8,18 @@
 //! Invariants: nothing is held unverified, and loading never waits for the log.
 
 pub(crate) mod adapters;
+pub(crate) mod batches;
 mod blobs;
 pub(crate) mod broker;
 pub(crate) mod budget;
 pub mod claims;
 mod copying;
+pub(crate) mod coverage;
 mod discard;
 mod disk_room;
 mod driver;
 pub mod gate_bias;
+mod inventory;
 mod keeping;
 mod kv_holds;
 mod loaded;

@@ -18,7 +18,7 @@ use crate::placement::Duty;
 
 /// The pause before a report that failed, or that the log does not show yet, is made again.
 const RETRY: Duration = Duration::from_millis(500);
-/// The shortest time between two checks of readiness, which look at every expert: while loading, and once ready.
+/// The shortest time between two checks of readiness: while loading, and once ready.
 const CHECK_LOADING: Duration = Duration::from_millis(10);
 const CHECK_READY: Duration = Duration::from_millis(500);
 /// The longest time between two checks while loading.
@@ -152,7 +152,7 @@ async fn report_drains(deployment: &Deployment, model: ModelId) -> Infallible {
 async fn follow_readiness(deployment: &Deployment) -> Infallible {
     let Deployment { admitter, view, loaded, .. } = deployment;
     let (mut state, mut mesh) = (admitter.changes(), view.changes());
-    let (mut engines, mut experts) = (loaded.model_changes(), loaded.held_changes());
+    let (mut engines, mut experts) = (loaded.model_changes(), loaded.batches());
     loop {
         // The admitter holds the sender.
         let _ = state.wait_for(|state| state.admission.is_hosting()).await;

@@ -22,6 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
+use super::hosting::batches::Batches;
 use super::hosting::{LoadProgress, Loaded};
 use crate::base::metrics::Metrics;
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
@@ -94,7 +95,7 @@ impl Stages {
 
     async fn follow(&self) {
         let StageHandles { view, loaded, .. } = &self.0.node;
-        let (mut mesh, mut engines) = (view.changes(), loaded.model_changes());
+        let (mut mesh, mut engines, mut experts) = (view.changes(), loaded.model_changes(), loaded.batches());
         let (mut progress, mut profiles, mut down) = (loaded.progress_changes(), loaded.profile_changes(), view.down());
         loop {
             let (is_busy, is_loaded) = (self.switchboard().is_busy(), view.resident().is_some());
@@ -111,6 +112,7 @@ impl Stages {
             let is_running = tokio::select! {
                 is_running = mesh.changed() => is_running,
                 changed = engines.changed() => changed.is_ok(),
+                is_running = until_moved(&mut experts) => is_running,
                 changed = profiles.changed() => changed.is_ok(),
                 is_running = until_complete(&mut progress) => is_running,
             };
@@ -143,4 +145,9 @@ impl Stages {
 /// Waits for a change after which the node holds all its weights. `false` if there will be none.
 async fn until_complete(progress: &mut watch::Receiver<LoadProgress>) -> bool {
     progress.changed().await.is_ok() && progress.wait_for(|it| it.bytes_held >= it.bytes_assigned).await.is_ok()
+}
+
+/// Waits for the end of an action that loads, drops or pages experts.
+async fn until_moved(batches: &mut watch::Receiver<Batches>) -> bool {
+    batches.changed().await.is_ok() && batches.wait_for(|it| it.moving == 0).await.is_ok()
 }

@@ -35,26 +35,18 @@ struct Experts {
 
 impl Experts {
     fn of(view: &MeshView, loaded: &Loaded, model: &LoadedModel) -> Self {
-        let (held, paged, layers) = (loaded.held(), loaded.paged(), model.engine.layers());
-        let (state, down, round_trips) = (view.mesh(), view.down(), view.round_trips_us());
-        let (placement, mut all) = (state.placement_of(model.meta.id), Self::default());
-        for (expert, sizes) in model.meta.sizes.experts().iter().filter(|(it, _)| layers.contains(&it.layer.into())) {
-            let elsewhere = || {
-                let live = placement?.hosts(*expert).filter(|(node, _)| *node != view.node() && !down.contains(node));
-                live.max_by_key(|(_, precision)| *precision).map(|(node, precision)| (Some(node), precision))
-            };
-            let Some((host, precision)) = held.get(expert).map(|&precision| (None, precision)).or_else(elsewhere)
-            else {
-                all.missing += 1;
-                continue;
-            };
-            let (count, bytes) = all.hosted.entry((host, precision)).or_default();
-            (*count, *bytes) = (*count + 1, *bytes + sizes.nearest(precision));
-            if let Some(host) = host {
-                let (count, ms) = all.remote.entry(expert.layer).or_default();
-                (*count, *ms) = (*count + 1, round_trips.get(&host).map_or(1, |us| us.div_ceil(1000)).max(*ms));
-            } else if paged.contains(expert) {
-                all.paged_bytes += sizes.nearest(precision);
+        let (coverage, round_trips, layers) =
+            (loaded.coverage(view, &view.mesh()), view.round_trips_us(), model.engine.layers());
+        let mut all = Self::default();
+        for (&index, layer) in coverage.layers.range(layers.start as u16..layers.end as u16) {
+            (all.missing, all.paged_bytes) = (all.missing + layer.missing, all.paged_bytes + layer.paged_bytes);
+            for (&(host, precision), &(more, more_bytes)) in &layer.hosted {
+                let (count, bytes) = all.hosted.entry((host, precision)).or_default();
+                (*count, *bytes) = (*count + more, *bytes + more_bytes);
+                if let Some(host) = host {
+                    let (count, ms) = all.remote.entry(index).or_default();
+                    (*count, *ms) = (*count + more, round_trips.get(&host).map_or(1, |us| us.div_ceil(1000)).max(*ms));
+                }
             }
         }
         all

@@ -61,9 +61,11 @@ impl Driver {
         self.waiting.borrow().iter().all(|model| model.device != index)
     }
 
-    pub(super) fn engine_states(&self) -> Vec<EngineState> {
+    /// The lists of experts are taken from the `unchanged` states, as far as there are any.
+    pub(super) fn engine_states(&self, mut unchanged: Vec<EngineState>) -> Vec<EngineState> {
         let each = self.engines().into_iter().map(|Hosted { device: index, role, sizes, engine, trunk, .. }| {
-            let ((held, paged), offload) = (self.node.loaded.held_on(index), engine.offload_stats());
+            let (known, offload) = (unchanged.extract_if(.., |it| it.index == index).next(), engine.offload_stats());
+            let (held, paged) = known.map_or_else(|| self.node.loaded.held_on(index), |it| (it.held, it.paged));
             EngineState {
                 index,
                 role,

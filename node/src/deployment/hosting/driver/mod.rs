@@ -18,7 +18,7 @@ use tracing::{Instrument, info_span};
 use super::broker::Lease;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, HostingHandles, Settings};
-use crate::base::beat;
+use crate::base::{beat, scale};
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
 
@@ -68,14 +68,16 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
     let (lease, loads) = (settings.broker.lease(), Semaphore::new(LOADS_MAX));
     let driver = Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk, trunk_bytes_read };
     let HostingHandles { loaded, offer, .. } = &driver.node;
-    let mut machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
+    let machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
+    let machine = Arc::new(Mutex::new(machine));
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        () = driver.drive(&mut machine) => {}
+        () = driver.drive(&machine) => {}
         never = driver.node.prefetch(), if !is_store_only => match never {},
     }
-    loaded.remember(|known| known.trunk = machine.last_trunk());
+    let last_trunk = machine.lock().await.last_trunk();
+    loaded.remember(|known| known.trunk = last_trunk);
     offer.withdraw();
     driver.stop_engines().await;
     loaded.adapters().evict_unused(0);
@@ -92,6 +94,7 @@ impl Driver {
         Surroundings {
             facts: view.localized(view.plan_facts()),
             log_changes,
+            disk_changes: self.node.loaded.inventory().changes(),
             leased_bytes: self.lease.bytes(),
             unleased_bytes: self.lease.unleased_bytes(),
             adapter_bytes: *adapters.reserved().borrow(),
@@ -102,13 +105,25 @@ impl Driver {
     }
 
     /// Runs until the log stops.
-    async fn drive(&self, machine: &mut Machine) {
+    async fn drive(&self, machine: &Arc<Mutex<Machine>>) {
         let HostingHandles { view, offer, loaded, .. } = &self.node;
         let (mut log, mut allowance, mut adapters) =
             (view.watch_mesh(), offer.allowance(), loaded.adapters().reserved());
         let (mut leases, mut event, mut log_changes) = (self.lease.changes(), Event::Done, 0);
+        let (mut machine, mut engines, mut batches) =
+            (machine.clone().lock_owned().await, Vec::new(), loaded.batches());
         loop {
-            let action = machine.next(event, self.surroundings(log_changes), &self.engine_states(), Instant::now());
+            if batches.borrow_and_update().has_changed() {
+                engines.clear();
+            }
+            let (around, states) = (self.surroundings(log_changes), self.engine_states(engines));
+            let action: Action;
+            (action, machine, engines) =
+                scale::run(if machine.is_settled() { 0 } else { view.expert_count() }, move || {
+                    (machine.next(event, around, &states, Instant::now()), machine, states)
+                })
+                .await;
+            loaded.set_moving(action.experts());
             self.interrupt.send_replace(false);
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
@@ -126,6 +141,7 @@ impl Driver {
                     self.interrupt.send_replace(true);
                 }
             };
+            loaded.set_moving(0);
             event = ended.unwrap_or_else(|stop| match stop {
                 Stop::Interrupted => Event::Interrupted,
                 Stop::Device(fault, why) => Event::Failed(fault, why),
@@ -167,6 +183,7 @@ impl Driver {
                 node.take_inventory(&self.meta()?).await;
                 self.count();
             }
+            Action::Recheck => _ = node.take_inventory(&self.meta()?).await,
             Action::TrimDisk => node.make_disk_room(&*self.meta()?, 0).await,
             Action::Probe(devices) => return self.probe(devices).await,
             Action::GrowLease(bytes) => _ = self.lease.grow(bytes),
@@ -206,6 +223,7 @@ impl Driver {
             Action::Load(index, loads, budget) => {
                 self.counting(self.load_experts(&self.engine(index), loads, &budget)).await?
             }
+            Action::RestoreFiles(_) if node.take_inventory(&self.meta()?).await.is_intact() => {}
             Action::RestoreFiles(index) => self.interruptible(node.restore_files(&self.engine(index))).await??,
             Action::Announce(index) => self.announce(index),
             Action::EvictAdapters(bytes) => loaded.adapters().evict_unused(bytes),

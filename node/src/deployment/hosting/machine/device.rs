@@ -1,5 +1,6 @@
 //! One engine's part of a pass: the order of its steps, and the memory that it may use.
 
+use std::cell::OnceCell;
 use std::cmp::Ordering;
 
 use super::super::{HeldExperts, is_gpu, steps};
@@ -63,28 +64,53 @@ pub(super) struct DeviceView<'a> {
     /// The limits of its ledger, without memory pressure.
     pub limits: Limits,
     pub is_placed: bool,
-    pub assigned: HeldExperts,
+    pub assigned: &'a HeldExperts,
+    peak_expert_bytes: OnceCell<u64>,
+}
+
+impl Machine {
+    /// An expert is on the device that runs its layer, or else on the first.
+    pub(super) fn assigned_by_device(&self, model: &ModelFacts) -> Vec<HeldExperts> {
+        let (facts, mut devices) = (&self.around.facts, vec![Vec::new(); self.setup.devices.len()]);
+        for (expert, replica) in facts.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(facts.node))
+        {
+            let runs = |role: &Role| matches!(role, Role::Stage(layers) if layers.contains(&expert.layer.into()));
+            devices[self.roles.iter().position(runs).unwrap_or(0)].push((expert, replica.precision));
+        }
+        devices.into_iter().map(HeldExperts::from_iter).collect()
+    }
 }
 
 impl<'a> DeviceView<'a> {
-    pub fn new(machine: &'a Machine, model: &'a ModelFacts, engines: &'a [EngineState], index: u8) -> Option<Self> {
+    pub fn new(
+        machine: &'a Machine,
+        model: &'a ModelFacts,
+        engines: &'a [EngineState],
+        index: u8,
+        assigned: &'a [HeldExperts],
+    ) -> Option<Self> {
         let (engine, facts) = (engines.iter().find(|engine| engine.index == index)?, &machine.around.facts);
-        let assigned = steps::assigned_to(&facts.state, model.id, facts.node);
+        let is_placed = facts.state.placement_of(model.id).is_some();
         // What was loaded in local mode stays until the leader has placed the model.
-        let (is_placed, mut assigned) =
-            (assigned.is_some(), assigned.unwrap_or_else(|| HeldExperts::clone(&engine.held)));
-        // An expert is on the device that runs its layer, or else on the first.
-        assigned.retain(|expert, _| {
-            let runs = |role: &Role| matches!(role, Role::Stage(layers) if layers.contains(&expert.layer.into()));
-            machine.roles.iter().position(runs).unwrap_or(0) == usize::from(index)
-        });
+        let assigned = if is_placed { &assigned[usize::from(index)] } else { &engine.held };
         let (is_gpu, mut limits) =
             (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
         if is_gpu {
             // Its pool could not grow back, so experts never get the reserved memory.
             limits.kv_tokens = machine.planned_kv_tokens(model, index, &engine.role);
         }
-        Some(Self { machine, model, engines, engine, index, is_gpu, limits, is_placed, assigned })
+        Some(Self {
+            machine,
+            model,
+            engines,
+            engine,
+            index,
+            is_gpu,
+            limits,
+            is_placed,
+            assigned,
+            peak_expert_bytes: OnceCell::new(),
+        })
     }
 
     /// The actions of `step`, and a step to take right after them.
@@ -93,7 +119,7 @@ impl<'a> DeviceView<'a> {
             S::FirstTrunk => self.first_trunk(),
             _ if !self.engine.is_serving || !self.engine.is_in_use() => Vec::new(),
             S::DropUnassigned => {
-                let going = steps::to_drop(&self.assigned, &self.engine.held);
+                let going = steps::to_drop(self.assigned, &self.engine.held);
                 Vec::from_iter((!going.is_empty()).then_some(Action::Drop(self.index, going)))
             }
             S::FitKvPool => self.fit_kv_pool(),
@@ -159,6 +185,6 @@ impl<'a> DeviceView<'a> {
     pub fn peak_expert_bytes(&self) -> u64 {
         let EngineState { sizes, held, .. } = self.engine;
         let now = self.assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
-        now.sum::<u64>().max(self.engine.bytes_of(&self.assigned))
+        *self.peak_expert_bytes.get_or_init(|| now.sum::<u64>().max(self.engine.bytes_of(self.assigned)))
     }
 }

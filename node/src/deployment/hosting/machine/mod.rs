@@ -18,6 +18,7 @@ mod protocol;
 pub(crate) mod reports;
 mod resize;
 pub(super) mod roles;
+mod settled;
 mod survey;
 mod trunk;
 mod victims;
@@ -26,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use coel_placement::internal::unavailable;
+use coel_store::internal::MeshState;
 use coel_store::{Epoch, NodeId, Precision};
 use tracing::{info, warn};
 
@@ -36,7 +38,10 @@ pub use self::protocol::*;
 pub use self::reports::Holding;
 use self::resize::Allotment;
 pub use self::roles::Role;
+use self::settled::Settled;
 use self::survey::Survey;
+use super::HeldExperts;
+use crate::base::memo::{Memo, Version};
 use crate::placement::{ModelFacts, Since};
 
 /// The pause after a pass that failed.
@@ -63,6 +68,7 @@ enum Step {
     Device(u8, DeviceStep),
     Finish,
     Rest,
+    Recheck,
 }
 
 /// What a pass works towards. Each field interrupts fewer actions than the one before it.
@@ -117,6 +123,12 @@ pub struct Machine {
     /// Failed passes in a row, and the message that was logged last.
     failures: (u32, Option<String>),
     next_pass: Instant,
+    /// Set while the latest pass has not failed, and its inputs are unchanged.
+    settled: Option<Settled>,
+    /// Whether the node was shedding load when that pass began.
+    sheds: bool,
+    /// The experts of each device, for one state of the log and these roles.
+    assigned: Memo<(Version<MeshState>, Vec<Role>), Vec<HeldExperts>>,
 }
 
 impl Machine {
@@ -148,6 +160,9 @@ impl Machine {
             fault: None,
             failures: (0, None),
             next_pass: now,
+            settled: None,
+            sheds: false,
+            assigned: Memo::default(),
         }
     }
 
@@ -201,6 +216,8 @@ impl Machine {
     /// Takes the `event` that ended the last action, or [`Event::Done`] at the start, and returns the next action.
     pub fn next(&mut self, event: Event, around: Surroundings, engines: &[EngineState], now: Instant) -> Action {
         self.observe(around, now);
+        let (is_done, is_shedding) = (matches!(event, Event::Done), self.is_shedding());
+        self.settled.take_if(|settled| !is_done || !settled.holds(&self.around, engines, is_shedding));
         match (self.running.take(), event) {
             (_, Event::Interrupted) => self.continue_with([]),
             (_, Event::Probed(devices)) => self.probed(&devices, engines),
@@ -217,7 +234,7 @@ impl Machine {
             }
             match self.steps.pop_front() {
                 Some(step) if !self.is_outdated() => self.decide(step, engines),
-                _ => self.begin_pass(),
+                _ => self.begin_pass(engines),
             }
         }
     }
@@ -257,7 +274,7 @@ impl Machine {
         self.steps = steps.into_iter().chain(std::mem::take(&mut self.steps)).collect();
     }
 
-    fn begin_pass(&mut self) {
+    fn begin_pass(&mut self, engines: &[EngineState]) {
         use Step::{Finish, FollowPlacement, FollowShare, Offer, SettleLease, StartEngines};
         (self.goal, self.fault) = (self.latest.clone(), None);
         self.continue_with([]);
@@ -285,9 +302,9 @@ impl Machine {
         }
         let (Surroundings { facts, .. }, limit) = (&self.around, self.limit());
         let is_busy = facts.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
-        if is_busy || limit.critical || (limit.is_set() && short_members(facts).contains(&facts.node)) {
-            self.shed_at = Some(self.now);
-        }
+        self.sheds = is_busy || limit.critical || (limit.is_set() && short_members(facts).contains(&facts.node));
+        self.shed_at = self.sheds.then_some(self.now).or(self.shed_at);
+        self.settled = Some(Settled::new(&self.around, engines, self.is_shedding()));
     }
 
     fn decide(&mut self, step: Step, engines: &[EngineState]) {
@@ -299,6 +316,7 @@ impl Machine {
             (Step::SettleLease, _) => self.settle_lease(engines),
             (Step::Finish, _) => self.finish(),
             (Step::Rest, _) => self.rest(engines),
+            (Step::Recheck, _) => self.recheck(),
             // The model has been removed.
             (_, None) => {}
             (Step::Survey, Some(model)) => self.begin_survey(&model),
@@ -308,12 +326,15 @@ impl Machine {
                 self.goal.trunks.clone_from(&self.latest.trunks);
                 self.do_first(DeviceStep::PASS.iter().flat_map(|steps| on_each(engines, steps)));
             }
+            (Step::Device(_, DeviceStep::FlushPrefixCache), _) if !self.limit().is_set() || self.is_settled() => {}
             (Step::Device(index, step), Some(model)) => self.decide_device(index, step, &model, engines),
         }
     }
 
     fn decide_device(&mut self, index: u8, step: DeviceStep, model: &ModelFacts, engines: &[EngineState]) {
-        if let Some(device) = DeviceView::new(self, model, engines, index) {
+        let inputs = (Version::of(&self.around.facts.state), self.roles.clone());
+        let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
+        if let Some(device) = DeviceView::new(self, model, engines, index, &assigned) {
             let (actions, then) = device.decide(step);
             (self.device, self.is_device_serving) = (index, device.engine.is_serving);
             self.actions.extend(actions);
@@ -341,6 +362,7 @@ impl Machine {
             }
             return self.actions.push_back(Action::SetProblem(None));
         };
+        self.settled = None;
         if logged.as_ref() != Some(&why) {
             warn!(error = why, "retrying until it succeeds");
         }
@@ -356,7 +378,24 @@ impl Machine {
         if !left.is_zero() && self.latest == self.goal {
             self.actions.push_back(Action::Wait(if self.limit().is_set() { left.min(RETRY) } else { left }));
             self.steps.extend(on_each(engines, &[DeviceStep::FlushPrefixCache]).chain([Step::Rest]));
+        } else if self.is_settled() {
+            self.actions.push_back(Action::Recheck);
+            self.steps.push_back(Step::Recheck);
         }
+    }
+
+    /// Skips the pass that is due, unless the inventory has found a change.
+    fn recheck(&mut self) {
+        if self.is_settled() {
+            (self.next_pass, self.shed_at) = (self.now + RECHECK, self.sheds.then_some(self.now).or(self.shed_at));
+            self.steps.push_back(Step::Rest);
+        }
+    }
+
+    /// Whether the last pass has ended, and another would change nothing.
+    pub(crate) fn is_settled(&self) -> bool {
+        let is_resting = self.steps.back().is_none_or(|step| matches!(step, Step::Rest | Step::Recheck));
+        is_resting && self.settled.is_some() && self.latest == self.goal && self.around.facts.model.is_some()
     }
 
     fn limit(&self) -> Limit {

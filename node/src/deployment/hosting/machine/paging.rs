@@ -46,7 +46,7 @@ impl DeviceView<'_> {
 
     /// Whether the placement counts on the device paging.
     fn pages_all(&self) -> bool {
-        self.limits.disk_bytes.is_some() && self.engine.bytes_of(&self.assigned) > self.expert_room()
+        self.limits.disk_bytes.is_some() && self.engine.bytes_of(self.assigned) > self.expert_room()
     }
 
     /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within it.
@@ -161,7 +161,7 @@ impl DeviceView<'_> {
     pub fn load_experts(&self) -> Vec<Action> {
         let (EngineState { held, paged, .. }, excess, pages_all) = (self.engine, self.excess(), self.pages_all());
         let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));
-        let [smaller, larger] = steps::to_load(&self.assigned, held, |it| paged.contains(it) == is_paged(it));
+        let [smaller, larger] = steps::to_load(self.assigned, held, |it| paged.contains(it) == is_paged(it));
         let batches = [smaller].into_iter().chain(excess.is_some().then_some(larger)).filter(|batch| !batch.is_empty());
         let load = |(expert, precision)| ExpertLoad { expert, precision, is_paged: is_paged(&expert) };
         batches

@@ -37,6 +37,8 @@ pub struct Surroundings {
     pub facts: PlanFacts,
     /// Grows with each log entry that concerns the model.
     pub log_changes: u64,
+    /// Grows when an inventory finds the disk changed.
+    pub disk_changes: u64,
     /// The model's lease of the node's memory, and what no model has leased.
     pub leased_bytes: u64,
     pub unleased_bytes: u64,
@@ -130,6 +132,8 @@ pub enum Action {
     Store,
     /// Advertise which of the model's blobs are on the disk.
     TakeInventory,
+    /// The same between passes, when the progress of loading need not be counted again.
+    Recheck,
     /// Discard blobs until the disk is within its quota.
     TrimDisk,
     /// Select these devices, measure their free memory and offer the disk: [`Event::Probed`].
@@ -180,6 +184,18 @@ pub enum Action {
         why: String,
         is_device_fault: bool,
     },
+}
+
+impl Action {
+    /// How many of the held experts it may change.
+    pub(crate) fn experts(&self) -> usize {
+        match self {
+            Self::Load(_, experts, _) => experts.len(),
+            Self::Drop(_, experts) => experts.len(),
+            Self::PageOut(_, experts) | Self::BeginPaging(_, experts, _) => experts.len(),
+            _ => 0,
+        }
+    }
 }
 
 /// The engine to start.

@@ -1,0 +1,44 @@
+//! Groups the changes of the held experts, for readers that look at every expert after each. Pure.
+
+/// How many batches one action of hosting is told in.
+const PER_ACTION: usize = 8;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Batches {
+    /// Grows with each batch.
+    pub number: u64,
+    /// The experts that the running action loads, drops or pages.
+    pub moving: usize,
+    untold: usize,
+}
+
+impl Batches {
+    /// Counts one change, and returns whether it ends a batch.
+    pub(super) fn add(&mut self) -> bool {
+        self.untold += 1;
+        self.untold * PER_ACTION >= self.moving && self.set_moving(self.moving)
+    }
+
+    /// Ends the open batch. Returns whether there is anything to tell.
+    pub(super) fn set_moving(&mut self, experts: usize) -> bool {
+        let has_changed = std::mem::take(&mut self.untold) > 0;
+        self.number += u64::from(has_changed);
+        std::mem::replace(&mut self.moving, experts) > 0 || has_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_load_of_any_size_is_told_in_a_few_batches_and_to_its_end() {
+        for (experts, loaded, told) in [(0, 3, 3), (96, 96, 8), (30_720, 30_720, 8), (30_720, 5, 1)] {
+            let mut batches = Batches::default();
+            batches.set_moving(experts);
+            (0..loaded).for_each(|_| _ = batches.add());
+            batches.set_moving(0);
+            assert_eq!((batches.number, batches.set_moving(0)), (told, false));
+        }
+    }
+}

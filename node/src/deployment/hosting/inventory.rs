@@ -1,0 +1,98 @@
+//! Which of a model's blobs are on this disk. All of them are examined only after a change.
+//!
+//! The store announces its own changes. Those of other programs are found by a rotating sample that is spread over the model, so
+//! a moved checkpoint or a deleted folder shows in the next one. Every read verifies its blob regardless.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use coel_store::internal::blob_changes;
+use coel_store::{BlobId, Blobs, Holdings, Manifest};
+use coel_transfer::fetch::Fetcher;
+use tokio::sync::watch;
+
+use crate::base::memo::Version;
+use crate::catalog::registry::ModelMeta;
+
+const SAMPLE_BLOBS: usize = 512;
+
+/// The result of one scan.
+pub(super) struct Found {
+    pub is_complete: bool,
+    pub holds: Option<Holdings>,
+    pub lost: Option<Holdings>,
+    /// The blobs that should be here, and those of them whose files are gone.
+    expected: Vec<BlobId>,
+    gone: BTreeSet<BlobId>,
+    damaged: Vec<BlobId>,
+    manifest: Version<Manifest>,
+    changes: watch::Receiver<()>,
+}
+
+impl Found {
+    fn scan(meta: &ModelMeta, blobs: &Blobs, fetcher: &Fetcher) -> Self {
+        let (changes, damaged, manifest) = (blob_changes(blobs), fetcher.damaged_ids(), &meta.manifest);
+        let (is_complete, holds) = fetcher.inventory(meta.id, manifest);
+        let expected: Vec<_> =
+            manifest.blobs().map(|blob| blob.id).filter(|id| is_complete || fetcher.is_expected(id)).collect();
+        let gone: BTreeSet<_> = expected.iter().copied().filter(|id| !is_complete && !blobs.has(id)).collect();
+        let lost = gone.first().and_then(|_| Holdings::of(meta.id, manifest, |id| gone.contains(id)));
+        Self { is_complete, holds, lost, expected, gone, damaged, manifest: Version::of(manifest), changes }
+    }
+
+    /// Whether no file is known to need restoring.
+    pub fn is_intact(&self) -> bool {
+        self.gone.is_empty() && self.damaged.is_empty()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Inventory {
+    /// The latest scan, and the number of samples so far.
+    latest: Mutex<(Option<Arc<Found>>, usize)>,
+    changes: AtomicU64,
+}
+
+impl Inventory {
+    /// Blocks on the disk.
+    pub fn take(&self, meta: &ModelMeta, blobs: &Blobs, fetcher: &Fetcher) -> Arc<Found> {
+        let (latest, turn) = &mut *self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        *turn += 1;
+        let current = latest.take().filter(|found| {
+            found.manifest == Version::of(&meta.manifest)
+                && matches!(found.changes.has_changed(), Ok(false))
+                && found.damaged == fetcher.damaged_ids()
+                && sample(&found.expected, *turn).all(|id| blobs.has(id) != found.gone.contains(id))
+        });
+        let usage = blobs.usage();
+        if current.is_none() || usage.budget_bytes.is_some_and(|budget| usage.used_bytes > budget) {
+            self.changes.fetch_add(1, Ordering::Relaxed);
+        }
+        latest.insert(current.unwrap_or_else(|| Arc::new(Found::scan(meta, blobs, fetcher)))).clone()
+    }
+
+    /// Grows whenever the disk is found changed or over its quota.
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Relaxed)
+    }
+}
+
+fn sample<T>(all: &[T], turn: usize) -> impl Iterator<Item = &T> {
+    let step = all.len().div_ceil(SAMPLE_BLOBS).max(1);
+    all.iter().skip(turn % step).step_by(step)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_are_bounded_and_reach_every_blob_in_turn() {
+        for (blobs, turns) in [(0, 1), (512, 1), (513, 2), (30_720, 60)] {
+            let all = Vec::from_iter(0..blobs);
+            assert!((0..turns).all(|turn| sample(&all, turn).count() <= SAMPLE_BLOBS));
+            assert!(BTreeSet::from_iter((7..7 + turns).flat_map(|turn| sample(&all, turn))).into_iter().eq(&all));
+        }
+    }
+}
