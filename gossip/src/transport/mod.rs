@@ -2,6 +2,7 @@
 //!
 //! | module | idea |
 //! |---|---|
+//! | [`coalesce`] | joining the writes of a bulk transfer |
 //! | [`tls`] | how TCP connections are encrypted |
 //! | [`probe`] | whether one connection of several still leads anywhere |
 //! | [`knock`] | whether anything still listens at an address |
@@ -21,6 +22,7 @@
 //! Each module imports only those above it.
 
 pub(crate) mod advertiser;
+pub(crate) mod coalesce;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
 pub(crate) mod knock;

@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::io::{BufReader, BufWriter};
+use futures::io::BufReader;
 use futures::{AsyncRead, AsyncWrite, FutureExt};
 use futures_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use libp2p::PeerId;
@@ -29,6 +29,8 @@ use rustls::version::TLS13;
 use rustls::{
     ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
 };
+
+use super::coalesce::{Coalesced, JOINED_BYTES};
 
 const PROTOCOL: &str = "/tls/1.0.0";
 const ALPN: &[u8] = b"libp2p";
@@ -207,13 +209,15 @@ fn no_name() -> ServerName<'static> {
 
 /// The multiplexer writes a frame's header and its body apart: joined, they take one system call, and a short message one record and one
 /// packet. rustls reads 4 KiB at a time: from a buffer, that takes no system call.
-type Encrypted<C> = BufWriter<TlsStream<BufReader<C>>>;
-/// The multiplexer's largest frame: 16 KiB and a header.
-const JOINED_BYTES: usize = 17 << 10;
-const READ_BYTES: usize = 2 * JOINED_BYTES;
+type Encrypted<C> = Coalesced<TlsStream<BufReader<C>>>;
+const READ_BYTES: usize = 64 << 10;
 
-fn joined<C: AsyncRead + AsyncWrite + Unpin>(stream: TlsStream<BufReader<C>>) -> Encrypted<C> {
-    BufWriter::with_capacity(JOINED_BYTES, stream)
+fn joined<C: AsyncRead + AsyncWrite + Unpin>(mut stream: TlsStream<BufReader<C>>) -> Encrypted<C> {
+    match &mut stream {
+        TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(JOINED_BYTES)),
+        TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(JOINED_BYTES)),
+    }
+    Coalesced::new(stream)
 }
 
 impl UpgradeInfo for Tls {
