@@ -30,6 +30,11 @@ const LEFT: Duration = Duration::from_secs(2);
 /// An unused stream is ended: it holds a place at its source.
 const IDLE: Duration = Duration::from_secs(20);
 
+/// Work on small files goes to one thread until it concerns this many bytes.
+const GROUP_BYTES: u64 = 4 << 20;
+
+type DiskWork = Box<dyn FnOnce() -> FromDisk + Send + Sync>;
+
 /// Why a blob did not come.
 #[derive(Debug, Clone)]
 pub(super) enum Failure {
@@ -87,7 +92,9 @@ pub struct Downloads {
     names: BTreeMap<Source, String>,
     orders: UnboundedReceiver<Order>,
     answers: (UnboundedSender<FromLink>, UnboundedReceiver<FromLink>),
-    disk: (UnboundedSender<FromDisk>, UnboundedReceiver<FromDisk>),
+    disk: (UnboundedSender<Vec<FromDisk>>, UnboundedReceiver<Vec<FromDisk>>),
+    /// Work that has no thread yet, and its bytes.
+    group: (Vec<DiskWork>, u64),
 }
 
 impl Downloads {
@@ -115,6 +122,7 @@ impl Downloads {
             orders,
             answers: unbounded_channel(),
             disk: unbounded_channel(),
+            group: Default::default(),
         }
     }
 
@@ -127,10 +135,22 @@ impl Downloads {
             tokio::select! {
                 Some(order) = self.orders.recv() => self.take(order),
                 Some(answer) = self.answers.1.recv() => self.hear(answer),
-                Some(from_disk) = self.disk.1.recv() => self.note(from_disk),
+                Some(done) = self.disk.1.recv() => done.into_iter().for_each(|from_disk| self.note(from_disk)),
                 _ = tick.tick(), if !is_idle => self.sweep(),
             }
+            while let Ok(order) = self.orders.try_recv() {
+                self.take(order);
+            }
+            while let Ok(answer) = self.answers.1.try_recv() {
+                self.hear(answer);
+            }
             self.step();
+            let (group, _) = std::mem::take(&mut self.group);
+            self.on_disk(group);
+            // One half is synced while the other arrives. The next tick takes a smaller group.
+            if 2 * self.complete.len() >= self.jobs.len() {
+                self.finish();
+            }
         }
     }
 
@@ -161,20 +181,30 @@ impl Downloads {
     }
 
     /// Looks for what is here of a blob, after a pause.
-    fn open(&self, entry: Arc<BlobEntry>, pause: Duration) {
-        let blobs = self.blobs.clone();
-        self.on_disk(move || {
+    fn open(&mut self, entry: Arc<BlobEntry>, pause: Duration) {
+        let (blobs, bytes) = (self.blobs.clone(), entry.bytes);
+        let open: DiskWork = Box::new(move || {
             std::thread::sleep(pause);
             FromDisk::Opened { blob: entry.id, partial: blobs.receive(&entry) }
         });
+        if pause.is_zero() { self.in_group(bytes, open) } else { self.on_disk(vec![open]) }
+    }
+
+    fn in_group(&mut self, bytes: u64, work: DiskWork) {
+        self.group.0.push(work);
+        self.group.1 = self.group.1.saturating_add(bytes);
+        if self.group.1 >= GROUP_BYTES {
+            let (group, _) = std::mem::take(&mut self.group);
+            self.on_disk(group);
+        }
     }
 
     /// Work on files, off the async threads.
-    fn on_disk(&self, work: impl FnOnce() -> FromDisk + Send + 'static) {
-        let said = self.disk.0.clone();
-        tokio::task::spawn_blocking(move || {
-            let _ = said.send(work());
-        });
+    fn on_disk(&self, group: Vec<DiskWork>) {
+        if !group.is_empty() {
+            let said = self.disk.0.clone();
+            tokio::task::spawn_blocking(move || _ = said.send(group.into_iter().map(|work| work()).collect()));
+        }
     }
 
     fn hear(&mut self, FromLink { source, link, at, answer }: FromLink) {
@@ -208,11 +238,13 @@ impl Downloads {
         let Some(job) = self.jobs.get_mut(&blob).filter(|job| !job.arrived.is_empty()) else { return };
         let Some(mut partial) = job.partial.take() else { return };
         let arrived = std::mem::take(&mut job.arrived);
-        self.on_disk(move || {
+        let bytes = arrived.iter().map(|(_, bytes)| bytes.len() as u64).sum();
+        let work = move || {
             let write = |(chunk, bytes): (u32, Bytes)| (chunk, bytes.len() as u64, partial.write(chunk, &bytes));
             let chunks = arrived.into_iter().map(write).collect();
             FromDisk::Wrote { blob, partial, chunks }
-        });
+        };
+        self.in_group(bytes, Box::new(work));
     }
 
     fn note(&mut self, from_disk: FromDisk) {
@@ -257,7 +289,6 @@ impl Downloads {
                     self.end(blob, finished.map_err(Failure::Store));
                 }
                 self.is_finishing = false;
-                self.finish();
             }
         }
     }
@@ -299,7 +330,6 @@ impl Downloads {
                     let Some(job) = self.jobs.get_mut(&blob) else { continue };
                     job.scheduled = false;
                     self.complete.extend(job.partial.take());
-                    self.finish();
                 }
                 Effect::Fail { blob, tried } => {
                     let tried = tried.into_iter().map(|(source, fault)| (self.name(source), fault)).collect();
@@ -314,7 +344,7 @@ impl Downloads {
         if !self.is_finishing && !self.complete.is_empty() {
             self.is_finishing = true;
             let complete = std::mem::take(&mut self.complete);
-            self.on_disk(|| FromDisk::Finished(Partial::finish_all(complete)));
+            self.on_disk(vec![Box::new(|| FromDisk::Finished(Partial::finish_all(complete)))]);
         }
     }
 
@@ -342,6 +372,7 @@ impl Downloads {
 
     /// Ends what nobody waits for any more, and streams that are not used.
     fn sweep(&mut self) {
+        self.finish();
         let mut left = Vec::new();
         for (blob, job) in &mut self.jobs {
             job.replies.retain(|reply| !reply.is_closed());

@@ -12,6 +12,7 @@ use super::segment::{self, Keep, Record, Segment};
 use super::store::{Blobs, CHUNKS_SUFFIX, DRAFT_PREFIX, RECORD_BYTES_MAX, index_key, put_record};
 use super::verified;
 use crate::cbor;
+use crate::disk::writeback::{begin_writing, check_written, sync_together};
 use crate::disk::{Renames, WriteBatch};
 use crate::ids::BlobId;
 use crate::manifest::tree;
@@ -99,9 +100,9 @@ impl Draft {
     }
 
     /// The entry of its content; returns once all of it is on the disk.
-    fn finish(&mut self) -> Result<BlobEntry, BlobError> {
+    fn finish(&mut self, sync: fn(&File) -> std::io::Result<()>) -> Result<BlobEntry, BlobError> {
         self.file.flush().map_err(io(&self.path))?;
-        self.file.get_ref().file.sync_all().map_err(io(&self.path))?;
+        sync(&self.file.get_ref().file).map_err(io(&self.path))?;
         Ok(std::mem::take(&mut self.file.get_mut().hasher).finish())
     }
 }
@@ -231,7 +232,17 @@ impl Blobs {
     }
 
     /// Keeps parts, all with one write to the index; returns the entries of their blobs in the same order.
-    pub fn keep(&self, parts: Vec<NewPart>) -> Result<Vec<Slices>, BlobError> {
+    pub fn keep(&self, mut parts: Vec<NewPart>) -> Result<Vec<Slices>, BlobError> {
+        let mut count = 0;
+        for part in &mut parts {
+            let NewSlices::Made(drafts) = &mut part.slices else { continue };
+            for draft in drafts {
+                draft.flush().map_err(io(&draft.path))?;
+                begin_writing(&draft.file.get_ref().file);
+                count += 1;
+            }
+        }
+        let sync = if sync_together(&self.0.partial, count) { check_written } else { File::sync_all };
         let mut batch = WriteBatch::default();
         let mut renames = Renames::default();
         let (mut kept, mut replaced) = (Vec::with_capacity(parts.len()), Vec::new());
@@ -251,7 +262,7 @@ impl Blobs {
             match part.slices {
                 NewSlices::None => {}
                 NewSlices::Made(mut drafts) => {
-                    let [base, refine] = [drafts[0].finish()?, drafts[1].finish()?];
+                    let [base, refine] = [drafts[0].finish(sync)?, drafts[1].finish(sync)?];
                     self.mark_used([base.id, refine.id]);
                     for (draft, entry) in drafts.iter().zip([&base, &refine]) {
                         self.name(draft, entry, &mut batch, &mut renames)?;
@@ -297,7 +308,7 @@ impl Blobs {
     /// # Errors
     /// [`BlobError::MadeOther`] where it has become another one.
     pub fn keep_as(&self, mut draft: Draft, wanted: &BlobEntry) -> Result<(), BlobError> {
-        let made = draft.finish()?;
+        let made = draft.finish(File::sync_all)?;
         if !made.same_content(wanted) {
             return Err(BlobError::MadeOther { id: wanted.id, got: made.id });
         }
@@ -306,7 +317,7 @@ impl Blobs {
 
     /// Keeps a draft as the blob that it has become.
     pub fn keep_draft(&self, mut draft: Draft) -> Result<BlobEntry, BlobError> {
-        let made = draft.finish()?;
+        let made = draft.finish(File::sync_all)?;
         self.mark_used([made.id]);
         self.keep_finished(&draft, &made)?;
         Ok(made)

@@ -32,6 +32,8 @@ mod quota;
 mod references;
 mod segment;
 mod store;
+#[cfg(target_os = "linux")]
+mod uncached;
 mod verified;
 
 pub use draft::{Draft, NewPart, NewSlices, PartKey};

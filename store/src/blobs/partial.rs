@@ -11,11 +11,13 @@ use super::quota;
 use super::segment::{Keep, Record};
 use super::store::Blobs;
 use crate::disk::Renames;
+use crate::disk::writeback::{begin_writing, check_written, sync_together};
 use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
 use crate::sync::lock;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -134,14 +136,11 @@ impl Partial {
         }
         self.blobs.0.room.check(bytes.len() as u64)?;
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
-        let mut write = || {
-            self.file.seek(SeekFrom::Start(start))?;
-            self.file.write_all(bytes)
-        };
-        write().map_err(io(&self.path))?;
+        self.file.write_all_at(bytes, start).map_err(io(&self.path))?;
         self.have[chunk as usize] = true;
         self.unflushed_bytes += bytes.len();
-        if self.unflushed_bytes >= FLUSH_BYTES {
+        let is_last = chunk > 0 && chunk as usize + 1 == self.have.len();
+        if self.unflushed_bytes >= FLUSH_BYTES || is_last {
             self.unflushed_bytes = 0;
             begin_writing(&self.file);
         }
@@ -150,17 +149,20 @@ impl Partial {
 
     /// Makes the complete blob part of the store.
     pub fn finish(mut self) -> Result<(), BlobError> {
-        self.sync()?;
+        self.sync(File::sync_all)?;
         Self::keep(std::slice::from_mut(&mut self))
     }
 
     /// Makes complete blobs part of the store, and the disk work for it only once. What fails alone fails alone.
     pub fn finish_all(partials: Vec<Self>) -> Vec<(BlobId, Result<(), Arc<BlobError>>)> {
-        // The system writes all of them while the first is waited for.
-        partials.iter().for_each(|partial| begin_writing(&partial.file));
+        let is_synced = partials.first().is_some_and(|first| sync_together(&first.path, partials.len()));
+        if !is_synced {
+            // The system writes all of them while the first is waited for.
+            partials.iter().for_each(|partial| begin_writing(&partial.file));
+        }
         let (mut whole, mut finished) = (Vec::new(), Vec::new());
         for mut partial in partials {
-            match partial.sync() {
+            match partial.sync(if is_synced { check_written } else { File::sync_all }) {
                 Ok(()) => whole.push(partial),
                 Err(error) => finished.push((partial.entry.id, Err(Arc::new(error)))),
             }
@@ -171,13 +173,13 @@ impl Partial {
     }
 
     /// Checks that everything is here, and brings all of it to the disk.
-    fn sync(&mut self) -> Result<(), BlobError> {
+    fn sync(&mut self, sync: fn(&File) -> std::io::Result<()>) -> Result<(), BlobError> {
         let id = self.entry.id;
         let missing = self.missing().len();
         if missing > 0 {
             return Err(BlobError::Incomplete { id, missing });
         }
-        self.file.set_len(self.entry.bytes).and_then(|()| self.file.sync_all()).map_err(io(&self.path))?;
+        sync(&self.file).map_err(io(&self.path))?;
         // The chunk hashes of manifest format 3 do not prove the id.
         if self.entry.check().is_err() {
             let mut hasher = blake3::Hasher::new();
@@ -291,13 +293,4 @@ fn present(file: &mut File, entry: &BlobEntry) -> std::io::Result<Vec<bool>> {
         }
     }
     Ok(have)
-}
-
-/// Has the system begin to write what is only in memory yet, so that the fsync at the end finds little to do.
-fn begin_writing(file: &File) {
-    // On Linux this advice starts the writing of changed pages and waits for nothing. It is advice: failing does no harm.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
-    #[cfg(not(target_os = "linux"))]
-    let _ = file;
 }

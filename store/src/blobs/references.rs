@@ -59,11 +59,15 @@ impl Blobs {
     }
 
     /// Reads the blob into `buffer` and checks it. If its checkpoint has changed, it refers to an intact one from now on.
-    pub(super) fn check_or_switch(&self, entry: &BlobEntry, buffer: &mut [u8]) -> Result<(), BlobError> {
-        let keep = self.record_of(entry)?.keep;
-        let Err(fault) = self.check_chunks(entry, self.lies_in(entry)?, buffer).map_err(keep.fault()) else {
-            return Ok(());
-        };
+    pub(super) fn check_or_switch(
+        &self,
+        entry: &BlobEntry,
+        segments: Vec<Segment>,
+        buffer: &mut [u8],
+    ) -> Result<(), BlobError> {
+        let is_own = matches!(&segments[..], [Segment::File { path, .. }] if *path == self.path(&entry.id));
+        let Err(fault) = self.check_chunks(entry, segments, buffer) else { return Ok(()) };
+        let fault = if is_own { fault } else { Keep::Reference(Vec::new()).fault()(fault) };
         let earlier = if fault.is_source_changed() { self.earlier_references(&entry.id) } else { Vec::new() };
         let mut intact =
             earlier.into_iter().filter(|segments| segment::check(&entry.id, entry.bytes, segments).is_ok());
@@ -77,7 +81,7 @@ impl Blobs {
 
     /// Checks every chunk without keeping the content.
     pub fn verify(&self, entry: &BlobEntry) -> Result<(), BlobError> {
-        self.check_or_switch(entry, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])
+        self.check_or_switch(entry, self.lies_in(entry)?, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])
     }
 }
 

@@ -6,7 +6,7 @@ use super::error::{BlobError, io};
 use crate::ids::BlobId;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 /// A piece of a referenced blob.
@@ -86,17 +86,22 @@ pub(super) struct Record {
 
 /// Refuses segments that do not add up to `bytes`, or whose files are too short or gone.
 pub(super) fn check(id: &BlobId, bytes: u64, segments: &[Segment]) -> Result<(), BlobError> {
-    let mut total = 0u64;
+    let (mut total, mut last) = (0u64, None::<(&std::ffi::OsStr, Option<u64>)>);
     for segment in segments {
         total = total.saturating_add(segment.bytes());
         if let Segment::File { path, offset, bytes } = segment {
-            let found = match fs::metadata(path) {
-                Ok(metadata) => metadata.len(),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
-                Err(error) => return Err(io(path)(error)),
+            let found = match last {
+                Some((known, found)) if known == path.as_os_str() => found,
+                _ => match fs::metadata(path) {
+                    Ok(metadata) => Some(metadata.len()),
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+                    Err(error) => return Err(io(path)(error)),
+                },
             };
+            last = Some((path.as_os_str(), found));
             let needed = offset.saturating_add(*bytes);
-            if found < needed || !path.exists() {
+            if found < Some(needed) {
+                let found = found.unwrap_or(0);
                 return Err(BlobError::Truncated { id: *id, path: path.clone(), needed, found });
             }
         }
@@ -113,11 +118,13 @@ pub(super) struct Reader {
     id: BlobId,
     segments: Vec<Segment>,
     open: Option<(PathBuf, File)>,
+    /// Whether what it reads should enter the page cache.
+    pub caches: bool,
 }
 
 impl Reader {
     pub fn new(id: BlobId, segments: Vec<Segment>) -> Self {
-        Self { id, segments, open: None }
+        Self { id, segments, open: None, caches: true }
     }
 
     /// The pieces of `[start, start + len)`: segment index, where in the segment, where in the
@@ -173,8 +180,11 @@ impl Reader {
         let Some((_, file)) = &mut self.open else {
             return Ok(());
         };
-        file.seek(SeekFrom::Start(offset)).map_err(io(&path))?;
-        match file.read_exact(target) {
+        #[cfg(target_os = "linux")]
+        if !self.caches && super::uncached::read(file, offset, target).map_err(io(&path))? {
+            return Ok(());
+        }
+        match file.read_exact_at(target, offset) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 let found = file.metadata().map_err(io(&path))?.len();

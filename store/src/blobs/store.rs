@@ -45,6 +45,8 @@ pub(super) struct Inner {
     pub pinned: Mutex<BTreeMap<BlobId, usize>>,
     /// Locked before `pinned` and `receiving`.
     pub marks: Mutex<Marks>,
+    /// The blobs that this process has verified. One that is read again is worth a place in the page cache.
+    read: Mutex<BTreeSet<BlobId>>,
     /// Counts deleted files.
     deletions: AtomicU64,
     pub changes: tokio::sync::watch::Sender<()>,
@@ -156,9 +158,9 @@ impl Blobs {
         sweep(&partial)?;
         let receiving = Mutex::default();
         let room = Room::of(dir, WEIGHTS_RESERVE_BYTES);
-        let (promised, pinned, marks, deletions, changes, quota) = Default::default();
+        let (promised, pinned, marks, read, deletions, changes, quota) = Default::default();
         let mut blobs =
-            Inner { index, files, partial, receiving, promised, pinned, marks, deletions, changes, quota, room };
+            Inner { index, files, partial, receiving, promised, pinned, marks, read, deletions, changes, quota, room };
         let used_bytes = blobs.all_files()?.iter().map(|(_, bytes)| bytes).sum();
         blobs.quota = Quota::new(Usage { used_bytes, budget_bytes });
         let blobs = Self(Arc::new(blobs));
@@ -416,6 +418,7 @@ impl Blobs {
         }
         let mut bytes = vec![0; (record.bytes - start).min(CHUNK_BYTES as u64) as usize];
         let mut reader = segment::Reader::new(*id, self.segments(id, &record));
+        reader.caches = false;
         reader.read_at(start, &mut bytes).map_err(record.keep.fault())?;
         Ok(bytes)
     }
@@ -429,6 +432,7 @@ impl Blobs {
         buffer: &mut [u8],
     ) -> Result<(), BlobError> {
         let mut reader = segment::Reader::new(entry.id, segments);
+        reader.caches = !lock(&self.0.read).insert(entry.id);
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
             let at = (start % buffer.len() as u64) as usize;
@@ -454,9 +458,9 @@ impl Blobs {
         room: impl FnOnce(usize) -> std::io::Result<B>,
     ) -> Result<B, BlobError> {
         // The files are known to be this long before memory is allocated for them.
-        self.lies_in(entry)?;
+        let segments = self.lies_in(entry)?;
         let mut content = room(entry.bytes as usize).map_err(io(&self.0.files))?;
-        self.check_or_switch(entry, &mut content.as_mut()[..entry.bytes as usize])?;
+        self.check_or_switch(entry, segments, &mut content.as_mut()[..entry.bytes as usize])?;
         Ok(content)
     }
 

@@ -3,13 +3,14 @@
 //! The procedure is the same everywhere: write beside the target, fsync the file, rename it, fsync the folder. Renames of
 //! several files share the last step. What the files mean is not known here.
 
+use super::writeback::sync_together;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Renames that become durable together, in [`Renames::sync`].
+/// Renames within one file system that become durable together, in [`Renames::sync`].
 #[derive(Default)]
 #[must_use = "a rename is durable only after sync()"]
 pub(crate) struct Renames(BTreeSet<PathBuf>);
@@ -26,6 +27,9 @@ impl Renames {
 
     /// Makes every rename durable.
     pub fn sync(self) -> io::Result<()> {
+        if self.0.first().is_some_and(|folder| sync_together(folder, self.0.len())) {
+            return Ok(());
+        }
         self.0.iter().try_for_each(|folder| sync_folder(folder))
     }
 }

@@ -13,6 +13,7 @@ mod mark;
 mod room;
 pub(crate) mod simulated;
 mod sled_database;
+pub(crate) mod writeback;
 
 pub use ballast::{drop_ballast, take_ballast};
 pub(crate) use files::{Renames, sync_folder};

@@ -1,6 +1,6 @@
 /* What the disk is bound to have after a power cut, kept beside the files of a running process.
  *
- * Loaded with LD_PRELOAD. It follows fsync and fdatasync of what is below the folder $COEL_POWER_CUT_DATA. Once the real
+ * Loaded with LD_PRELOAD. It follows fsync, fdatasync and syncfs of what is below the folder $COEL_POWER_CUT_DATA. Once the real
  * call has succeeded it writes to the folder $COEL_POWER_CUT_SHADOW
  *
  *   files/KEY   a file's content as it is then
@@ -18,6 +18,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <ftw.h>
 #include <limits.h>
 #include <pthread.h>
 #include <stdio.h>
@@ -29,7 +30,7 @@
 enum { KEY = 64, BUFFER = 1 << 16 };
 
 static const char *data, *shadow;
-static int (*real_fsync)(int), (*real_fdatasync)(int);
+static int (*real_fsync)(int), (*real_fdatasync)(int), (*real_syncfs)(int);
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
 __attribute__((constructor)) static void start(void) {
@@ -37,6 +38,7 @@ __attribute__((constructor)) static void start(void) {
     shadow = getenv("COEL_POWER_CUT_SHADOW");
     real_fsync = (int (*)(int))dlsym(RTLD_NEXT, "fsync");
     real_fdatasync = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
+    real_syncfs = (int (*)(int))dlsym(RTLD_NEXT, "syncfs");
 }
 
 static void must(int succeeded, const char *what) {
@@ -116,5 +118,24 @@ int fsync(int fd) {
 int fdatasync(int fd) {
     int result = real_fdatasync(fd);
     if (result == 0) note(fd);
+    return result;
+}
+
+static int note_path(const char *path, const struct stat *found, int type, struct FTW *place) {
+    (void)type, (void)place;
+    int fd = S_ISREG(found->st_mode) || S_ISDIR(found->st_mode) ? open(path, O_RDONLY | O_CLOEXEC) : -1;
+    if (fd >= 0) note(fd), close(fd);
+    return 0;
+}
+
+/* Counts for the weights only, so that it cannot hide a missing fsync of the log or the index. */
+int syncfs(int fd) {
+    static const char *const folders[] = {"partial", "blobs"};
+    int result = real_syncfs(fd);
+    char path[PATH_MAX];
+    for (int index = 0; result == 0 && data && index < 2; index++) {
+        snprintf(path, sizeof path, "%s/%s", data, folders[index]);
+        nftw(path, note_path, 4, FTW_PHYS | FTW_DEPTH);
+    }
     return result;
 }
