@@ -234,7 +234,7 @@ impl Engine {
         let kv_bytes_reserved = state.kv_bytes();
         state.accounts(|accounts| {
             let disk_cache_bytes = if accounts.on_disk.is_empty() { 0 } else { accounts.disk_cache_bytes };
-            let expert_bytes: u64 = accounts.in_memory.values().map(|(_, bytes)| bytes).sum();
+            let expert_bytes = accounts.in_memory_bytes;
             let disk_cache_bytes_reserved = disk_cache_bytes.max(stats.bytes_in_memory);
             let promoted_bytes = stats.device.bytes - stats.device.on_disk_bytes;
             let cpu_offload_bytes = expert_bytes.saturating_sub(promoted_bytes) + disk_cache_bytes_reserved;

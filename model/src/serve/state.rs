@@ -76,6 +76,8 @@ pub(crate) struct Accounts {
     pub(crate) trunk_bytes: Option<u64>,
     /// Experts that are in memory for good.
     pub(crate) in_memory: BTreeMap<ExpertId, HeldExpert>,
+    /// Their total size.
+    pub(crate) in_memory_bytes: u64,
     /// Experts that are on disk and take turns in memory.
     pub(crate) on_disk: BTreeMap<ExpertId, HeldExpert>,
     /// Memory that experts on disk take by turns, bytes.
@@ -92,7 +94,17 @@ pub(crate) struct Accounts {
 impl Accounts {
     fn new(layers: Range<usize>, disk_cache_bytes: u64) -> Self {
         let (trunk_bytes, in_memory, on_disk, held_count, held_hash, held_changes) = Default::default();
-        Self { trunk_bytes, in_memory, on_disk, disk_cache_bytes, layers, held_count, held_hash, held_changes }
+        Self {
+            trunk_bytes,
+            in_memory,
+            in_memory_bytes: 0,
+            on_disk,
+            disk_cache_bytes,
+            layers,
+            held_count,
+            held_hash,
+            held_changes,
+        }
     }
 
     /// Notes that an expert is held otherwise, or not any more.
@@ -104,7 +116,7 @@ impl Accounts {
             self.held_hash = each.fold(self.held_hash, |all, precision| all ^ hash(&(id, precision)));
             self.held_changes += 1;
         }
-        self.in_memory.remove(&id);
+        self.in_memory_bytes -= self.in_memory.remove(&id).map_or(0, |(_, bytes)| bytes);
         self.on_disk.remove(&id);
     }
 }
@@ -292,6 +304,7 @@ impl EngineState {
         let accounts = &mut lock(&self.locked).accounts;
         accounts.hold(id, Some(precision));
         accounts.in_memory.insert(id, (precision, bytes));
+        accounts.in_memory_bytes += bytes;
     }
 
     pub(crate) fn expert_on_disk(&self, id: ExpertId, precision: Precision, bytes: u64) {
