@@ -15,6 +15,7 @@
 mod demand;
 mod division;
 pub(crate) mod facts;
+mod forecast;
 pub(crate) mod local;
 mod needs;
 mod node_budget;

@@ -76,6 +76,8 @@ pub(crate) struct StageInput<'a> {
     pub written: BTreeMap<NodeId, f64>,
     /// The nodes that have every blob, and so download nothing.
     pub sources: BTreeSet<NodeId>,
+    /// Before the first plan, the first of the layers that each node has begun to download. A source has those that no other has.
+    pub prefetched: BTreeMap<NodeId, usize>,
     pub split: Split,
     pub preference: Preference,
     pub replicas: usize,
@@ -106,6 +108,7 @@ impl<'a> StageInput<'a> {
             links: Speeds::default(),
             written: BTreeMap::new(),
             sources: BTreeSet::new(),
+            prefetched: BTreeMap::new(),
             split: Split::Auto,
             preference: Preference::Exact,
             replicas: REPLICAS_DEFAULT,

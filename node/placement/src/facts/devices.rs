@@ -161,6 +161,7 @@ impl PlanFacts {
             complete: nodes.iter().copied().filter(is_complete).collect(),
             helpers: nodes.iter().copied().filter(is_helper).collect(),
             context_floor: deployment.context_floor as usize,
+            prefetched: if placed.is_none() { self.prefetched(model, &nodes) } else { BTreeMap::new() },
             sources: nodes.into_iter().filter(has_all).collect(),
             split: self.state.settings.split,
             preference: self.state.precision().preference,
@@ -168,6 +169,22 @@ impl PlanFacts {
             incumbents: self.incumbents(model),
             ..StageInput::new(&model.sizes, &resources.experts, loss, resources.devices.clone())
         }
+    }
+
+    /// See [`StageInput::prefetched`]. A layer's trunk stands for the layer, since trunks are sent first.
+    fn prefetched(&self, model: &ModelFacts, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, usize> {
+        let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
+        let (sources, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(has_all);
+        let (spec, mut layers) = (model.sizes.spec(), 0..model.sizes.spec().layers().len());
+        let has = |node: NodeId, layer: usize| {
+            let offer = self.offer(node).filter(|offer| offer.holds.is_some() && !sources.is_empty());
+            offer.is_some() && best_trunk((model.id, &model.manifest, spec), &(layer..layer + 1), &[offer]).is_some()
+        };
+        let first = |&node: &NodeId| Some((node, layers.clone().find(|layer| has(node, *layer))?));
+        let mut starts: BTreeMap<_, _> = others.iter().filter_map(first).collect();
+        let rest = layers.find(|layer| !starts.is_empty() && !starts.keys().any(|node| has(*node, *layer)));
+        starts.extend(sources.iter().filter_map(|node| Some((*node, rest?))));
+        starts
     }
 
     /// The speed of a device. A report covers the node's first device, and is newer than the offer.

@@ -13,6 +13,8 @@ use crate::cost::device::OUTPUT_TOKENS;
 /// Prefixes of a ranking that are tried, from the first that might hold the model, and how many of them are kept.
 const PREFIXES_TRIED: usize = 8;
 const PREFIXES_KEPT: usize = 4;
+/// How much slower an order may be if its weights are in place. Deployed layers would not move for less either.
+const PREFETCHED_COST_MAX: f64 = 1.1;
 
 /// The search at one level.
 pub(super) struct Search<'a> {
@@ -140,12 +142,24 @@ impl<'a> Search<'a> {
             let reversed: Vec<usize> = order.iter().rev().copied().collect();
             self.fastest(self.cut(&order).into_iter().chain(self.cut(&reversed)))
         };
-        both_ways(ring.clone()).or_else(|| {
+        let best = both_ways(ring.clone()).or_else(|| {
             // The ends also hold the embeddings and the head, so they may need the two largest devices.
             ring.sort_by_key(|&device| planner.input.devices[device].memory_bytes);
             ring.rotate_right(1);
             both_ways(ring)
-        })
+        })?;
+        Some(
+            self.as_prefetched(set)
+                .filter(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best))
+                .unwrap_or(best),
+        )
+    }
+
+    /// The chain whose order uses what was downloaded during the import. Noise in the speeds would otherwise pick the direction.
+    fn as_prefetched(&self, set: &BTreeSet<usize>) -> Option<Vec<Fitted>> {
+        let start = |&device: &usize| Some((*self.planner.input.prefetched.get(&self.planner.node(device))?, device));
+        let order: BTreeSet<_> = set.iter().map(start).collect::<Option<_>>()?;
+        self.cut(&order.into_iter().map(|(_, device)| device).collect::<Vec<_>>())
     }
 
     /// The deployed devices in their present order, which moves the fewest layers. A lost stage's place is left out.

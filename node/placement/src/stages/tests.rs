@@ -2,6 +2,7 @@
 
 mod choices;
 mod context;
+mod forecast;
 mod monotonic;
 mod rollout;
 mod worlds;

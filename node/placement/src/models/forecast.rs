@@ -1,0 +1,54 @@
+//! The first plan of a model that is still being imported, from its headers and the members' budgets.
+
+use std::ops::Range;
+
+use coel_store::{NodeId, Slot};
+
+use super::facts::ResidencyFacts;
+use crate::budget::ModelSizes;
+use crate::experts::loss::ExpectedLoss;
+use crate::facts::devices::sole_device;
+use crate::stages::{Device, Merit, Mode, StageInput};
+use crate::usage::popularity::Popularity;
+
+impl ResidencyFacts {
+    /// The layers whose exact weights peers are expected to need before a model that this node imports can serve. There are none
+    /// if another model is loaded, since the new one then waits for a request.
+    pub fn expected_layers(&self, sizes: &ModelSizes) -> Vec<(NodeId, Range<usize>)> {
+        let (mut devices, settings) = (Vec::new(), self.state.precision());
+        for (node, host) in self.hosts(None, &self.rooms()) {
+            let (limits, grows_kv) = (host.budget.limits(u64::MAX), host.budget.grows_kv);
+            let trunk = sizes.check_memory("", &limits).is_ok().then(|| sizes.trunk_bounds(&limits).lowest());
+            for index in 0..host.budget.device_count() as u8 {
+                let trunk = trunk.filter(|_| index == 0);
+                let device = sole_device(sizes, (node, &limits), trunk, node == self.node, settings.bounds);
+                devices.push(Device { slot: Slot::new(node, index), grows_kv, ..device });
+            }
+        }
+        if !self.state.residency().is_empty() || devices.iter().all(|device| device.slot.node == self.node) {
+            return Vec::new();
+        }
+        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
+        let input = StageInput {
+            sources: [self.node].into(),
+            split: self.state.settings.split,
+            preference: settings.preference,
+            replicas: self.state.settings.replicas(),
+            ..StageInput::new(sizes, sizes.experts(), &loss, devices)
+        };
+        let is_exact = |merit: &Merit| !Merit::default().is_more_precise_than(merit);
+        match input.decide().ok().filter(|decision| decision.merit.as_ref().is_some_and(is_exact)).map(|it| it.mode) {
+            Some(Mode::Whole(copies)) if !copies.contains(&self.node) => {
+                copies.into_iter().map(|node| (node, 0..sizes.spec().layers().len())).collect()
+            }
+            // Otherwise some stage leaves its experts to a node without layers.
+            Some(Mode::Staged(plan))
+                if plan.candidates.iter().all(|it| plan.stages.keys().any(|slot| slot.node == it.node)) =>
+            {
+                let others = plan.stages.into_iter().filter(|(slot, _)| slot.node != self.node);
+                others.map(|(slot, stage)| (slot.node, stage.layers.start.into()..stage.layers.end.into())).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
