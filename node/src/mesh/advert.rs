@@ -3,7 +3,7 @@
 //! An advert describes the node as a whole, and has a part for each registered model (`models`). [`OwnOffer`] holds what this
 //! node says, [`publish`] sends it, and `heard` keeps what the others have said.
 
-mod activity;
+pub(super) mod activity;
 mod compat;
 pub(crate) mod direct;
 pub(super) mod heard;

@@ -27,6 +27,8 @@ pub(crate) struct ModelMember {
     pub requests_waiting: u32,
     /// A peer's count may be a few seconds old.
     pub requests_running: u32,
+    /// Whether it has requests now, or had one in the last few seconds. This is never out of date.
+    pub is_in_use: bool,
     /// The weights that it was assigned, and how many of those bytes it has.
     pub bytes_assigned: u64,
     pub bytes_held: u64,
@@ -139,6 +141,7 @@ impl MeshView {
                 is_ready: demand.ready.is_some(),
                 requests_waiting: demand.waiting,
                 requests_running: demand.running,
+                is_in_use: super::advert::activity::is_in_use(&demand),
                 bytes_assigned: progress.bytes_assigned,
                 bytes_held: progress.bytes_held,
                 problem: progress.problem.as_deref().map(super::advert::printable_problem),

@@ -68,10 +68,19 @@ impl HostingHandles {
         members.flat_map(|member| [member.bytes_assigned, member.bytes_held]).fold(state.loads, u64::wrapping_add)
     }
 
+    /// Whether a model that serves nowhere yet is being loaded. One large part may take longer than [`SETTLE`].
+    fn is_loading(&self) -> bool {
+        let state = self.view.unscoped().mesh();
+        state.models.keys().map(|model| self.view.members_of(*model)).any(|members| {
+            members.values().all(|member| !member.is_ready && member.problem.is_none())
+                && members.values().any(|member| member.bytes_held < member.bytes_assigned)
+        })
+    }
+
     fn has_requests(&self) -> bool {
         let state = self.view.unscoped().mesh();
         let mut members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
-        members.any(|member| member.requests_running > 0)
+        members.any(|member| member.is_in_use)
     }
 
     /// Fetches the share until it is complete or the [loads](Self::loads) change.
@@ -82,19 +91,27 @@ impl HostingHandles {
             let part = &parts[index];
             open.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
         }
-        let (mut faults, mut copied_bytes) = (Vec::new(), 0);
+        // A large blob cannot be fetched in short bursts, so it comes last and waits for an idle mesh.
+        let is_large = |blob: &BlobEntry| blob.bytes > BATCH_BYTES;
+        open.sort_by_key(|(.., blob)| !is_large(blob));
+        let (mut faults, mut copied_bytes, mut rest) = (Vec::new(), 0, Duration::ZERO);
         while !open.is_empty() && faults.len() < FAILURES_MAX {
+            let rested =
+                Instant::now() + if open.last().is_some_and(|next| is_large(next.2)) { REST_MAX } else { rest };
+            while Instant::now() < rested && self.has_requests() {
+                sleep(REST_STEP.min(rested - Instant::now())).await;
+            }
             let now = self.view.take_census().await;
             let is_wanted = now.facts.replicas == census.facts.replicas
                 && now.facts.models == census.facts.models
                 && now.facts.disks.contains_key(&self.view.node());
-            if !is_wanted || self.loads() != loads || self.imports.is_running() {
+            if !is_wanted || self.loads() != loads || self.is_loading() || self.imports.is_running() {
                 return Ok(());
             }
             let (mut batch, mut bytes) = (Vec::new(), 0);
             while bytes < BATCH_BYTES
                 && batch.len() < BATCH_BLOBS
-                && let Some(next) = open.pop()
+                && let Some(next) = open.pop_if(|next| bytes == 0 || !is_large(next.2))
             {
                 bytes += next.2.bytes;
                 batch.push(self.copy_blob(meta.id, next.0, next.1, next.2));
@@ -106,10 +123,7 @@ impl HostingHandles {
             let began = Instant::now();
             faults.extend(join_all(batch).await.into_iter().find_map(Result::err));
             copied_bytes += bytes;
-            let rested = Instant::now() + REST_MAX.min(began.elapsed() * REST_FACTOR);
-            while !open.is_empty() && Instant::now() < rested && self.has_requests() {
-                sleep(REST_STEP).await;
-            }
+            rest = REST_MAX.min(began.elapsed() * REST_FACTOR);
         }
         if faults.is_empty() && copied_bytes > 0 {
             let model = self.view.mesh().record(meta.id).registration.name.clone();

@@ -12,8 +12,15 @@ const IDLE_AFTER: Duration = Duration::from_millis(100);
 pub(super) const PROGRESS_GAP: Duration = Duration::from_secs(1);
 /// The same for request counts.
 const COUNTS_GAP: Duration = Duration::from_secs(5);
+/// A request after a pause of this length is told at once, so that background work gives way to it.
+const PAUSE: Duration = Duration::from_secs(2);
 /// The time constant of the request count, which makes it a rate per minute.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
+
+/// Whether the node of this [aged](Demand::aged) demand has requests, or may have some that it has not told of yet.
+pub(crate) fn is_in_use(demand: &Demand) -> bool {
+    demand.idle_ms.is_some_and(|idle_ms| Duration::from_millis(idle_ms) <= PAUSE + COUNTS_GAP)
+}
 
 /// How far a node is with the weights that it was assigned.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,9 +85,11 @@ impl Activity {
     }
 
     /// When the next advert is due, after the one that `said` something else at `said_at`. `None` if there is no news.
-    /// The start and end of use are told promptly only if the model `may_be_evicted` for another, which waits for its turn.
+    /// Without a pause, the start and end of use are told promptly only if the model `may_be_evicted` for another, which waits for its turn.
     pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
-        let at_once = self.is_urgent_after(said) || (may_be_evicted && self.running > 0 && said.running == 0);
+        let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + PAUSE);
+        let at_once =
+            self.is_urgent_after(said) || ((may_be_evicted || has_paused) && self.running > 0 && said.running == 0);
         let idle_since = self.used.filter(|_| may_be_evicted && self.running == 0 && self.used != said.used);
         let each = [
             at_once.then_some(said_at),
@@ -115,6 +124,20 @@ mod tests {
         assert_eq!(due(0, 3), (Some(COUNTS_GAP), Some(COUNTS_GAP)));
         assert_eq!(due(0, 0), (Some(SECOND + IDLE_AFTER), Some(COUNTS_GAP)));
         assert_eq!(due(0, 1), (Some(Duration::ZERO), Some(COUNTS_GAP)));
+    }
+
+    #[test]
+    fn peers_never_take_a_node_with_a_request_for_idle() {
+        for pause in (0..40).map(|quarters| quarters * SECOND / 4) {
+            let (mut activity, ended) = (Activity::default(), Instant::now());
+            activity.set_requests(0, 1, true, ended);
+            activity.set_requests(0, 0, true, ended);
+            let (said, now) = (activity.clone(), ended + pause);
+            activity.set_requests(0, 1, true, now);
+            let (heard, delay) = (said.demand(None, now), activity.due(&said, now, false).unwrap() - now);
+            assert!(delay.is_zero() || is_in_use(&heard.aged(delay)), "{pause:?}");
+            assert!(is_in_use(&activity.demand(None, now).aged(60 * SECOND)) && !is_in_use(&heard.aged(8 * SECOND)));
+        }
     }
 
     #[test]
