@@ -28,6 +28,8 @@ pub mod folder;
 pub mod gguf;
 pub mod hub_cache;
 pub mod input;
+#[doc(hidden)]
+pub mod internal;
 pub mod isa;
 pub mod layer_weights;
 pub mod layout;

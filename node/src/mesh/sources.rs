@@ -91,7 +91,8 @@ impl MeshView {
         let (serves, derives) = (serving(wanted), serving(Slice::Exact));
         let index = expert.and_then(|(expert, _)| {
             let meta = self.registry().get(model)?;
-            meta.manifest.experts.keys().position(|known| *known == expert)
+            let layer = meta.config.sparse_layers().position(|layer| layer == usize::from(expert.layer))?;
+            Some(layer * meta.config.num_experts + usize::from(expert.index))
         });
         let lies_there = |facts: &MemberFacts, slice| {
             let holds =

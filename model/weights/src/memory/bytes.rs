@@ -20,6 +20,7 @@ use memmap2::UncheckedAdvice;
 use super::{
     Buffer, ReadError,
     lost::{Watch, is_any_lost},
+    resident::Resident,
 };
 
 /// Granularity of a release. The page cache maps files in folios of up to 2 MiB, so reading a tensor also maps its neighbours.
@@ -47,6 +48,7 @@ enum Owner {
     Map(Arc<Mapped>),
     Heap(Arc<Vec<u8>>),
     Buffer(Arc<Buffer>),
+    Resident(Arc<Resident>),
 }
 
 /// A range of a file.
@@ -102,6 +104,7 @@ impl WeightBytes {
             Owner::Map(mapped) => &mapped.map[self.range.clone()],
             Owner::Heap(bytes) => &bytes[self.range.clone()],
             Owner::Buffer(buffer) => &buffer.as_slice()[self.range.clone()],
+            Owner::Resident(memory) => &memory.as_slice()[self.range.clone()],
         }
     }
 
@@ -140,11 +143,11 @@ impl WeightBytes {
         if !self.is_mapped() || self.is_empty() {
             return Ok(self.clone());
         }
-        let mut buffer = Buffer::new(self.len())?;
-        buffer.as_mut_slice().copy_from_slice(self.as_slice());
+        let mut buffer = Resident::new(self.len())?;
+        buffer.as_mut().copy_from_slice(self.as_slice());
         self.intact().map_err(io::Error::other)?;
         self.release();
-        Ok(Arc::new(buffer).into())
+        Ok(buffer.into())
     }
 
     /// Whether everything that was read so far of the file that holds these bytes was there.
@@ -154,7 +157,7 @@ impl WeightBytes {
     pub fn intact(&self) -> Result<(), ReadError> {
         match &self.owner {
             Owner::Map(mapped) => mapped.intact(),
-            Owner::Heap(_) | Owner::Buffer(_) => Ok(()),
+            Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => Ok(()),
         }
     }
 
@@ -169,7 +172,7 @@ impl WeightBytes {
             Owner::Map(mapped) => {
                 Some(FileRange { file: &mapped.path, offset: self.range.start as u64, bytes: self.range.len() as u64 })
             }
-            Owner::Heap(_) | Owner::Buffer(_) => None,
+            Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => None,
         }
     }
 }
@@ -212,6 +215,14 @@ impl From<Arc<Buffer>> for WeightBytes {
     fn from(buffer: Arc<Buffer>) -> Self {
         let range = 0..buffer.as_slice().len();
         Self { owner: Owner::Buffer(buffer), range }
+    }
+}
+
+#[doc(hidden)]
+impl From<Resident> for WeightBytes {
+    fn from(memory: Resident) -> Self {
+        let range = 0..memory.as_slice().len();
+        Self { owner: Owner::Resident(Arc::new(memory)), range }
     }
 }
 

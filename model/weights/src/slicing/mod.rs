@@ -20,7 +20,7 @@ pub mod part_slices;
 pub mod quantized;
 pub mod sliced_folder;
 pub mod source;
-mod tee;
+pub(crate) mod tee;
 mod widened;
 pub mod writer;
 

@@ -38,6 +38,15 @@ impl Digest for Infallible {
     }
 }
 
+/// The digest of a part's exact blob. Weights that are not finite are refused.
+pub fn digest_part<D: Digest>(
+    source: &(impl ReadAt + ?Sized),
+    part: &Part,
+    digest: D,
+) -> Result<D::Output, SliceError> {
+    Ok(TeeHasher::new(source, part, Some(digest)).finish(true)?.expect("a digest was given"))
+}
+
 /// Hashes the exact blob of a part while its tensors are read from `source`.
 pub(super) struct TeeHasher<'a, S: ?Sized, D> {
     source: &'a S,
@@ -67,7 +76,8 @@ impl<'a, S: ReadAt + ?Sized, D: Digest> TeeHasher<'a, S, D> {
     pub(super) fn finish(self, check: bool) -> Result<Option<D::Output>, SliceError> {
         let mut progress = self.progress.into_inner();
         let Some(digest) = &mut progress.digest else { return Ok(None) };
-        let mut buffer = vec![0; READ_BYTES];
+        let longest = self.part.tensors[progress.tensor..].iter().map(|tensor| tensor.bytes).max();
+        let mut buffer = vec![0; longest.unwrap_or(0).min(READ_BYTES as u64) as usize];
         for tensor in &self.part.tensors[progress.tensor..] {
             let mut done = std::mem::take(&mut progress.bytes);
             while done < tensor.bytes {

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
 
-use coel_model::weights::memory::Buffer;
+use coel_model::weights::internal::Resident;
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::PartBlobs;
@@ -86,7 +86,7 @@ pub(super) fn trunk_parts<'a>(meta: &'a ModelMeta, role: &Role, precision: Preci
 }
 
 impl HostingHandles {
-    /// The part's blobs, verified.
+    /// The blobs of a part that was just [held](Self::hold), verified.
     pub(super) async fn get(
         &self,
         wanted: &WantedPart<'_>,
@@ -94,13 +94,13 @@ impl HostingHandles {
         meta: &ModelMeta,
     ) -> Result<PartBlobs, HostingError> {
         // Not on the heap: what is dropped later, by another thread, has to go back to the system for --memory to be hard.
-        let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Buffer::new);
+        let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Resident::new);
         let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
         Ok(PartBlobs { main: read.next().ok_or_else(none)?, refine: read.next() })
     }
 
-    /// What `read` makes of each of the part's blobs. A blob that turns out to be damaged is replaced, once.
+    /// What `read` makes of each blob of a part that was just held. A blob that turns out to be damaged is replaced, once.
     pub(super) async fn checked<T: Send + 'static>(
         &self,
         wanted: &WantedPart<'_>,
@@ -110,8 +110,10 @@ impl HostingHandles {
     ) -> Result<Vec<T>, HostingError> {
         let blobs = wanted.blobs()?;
         let mut found: Vec<Option<T>> = blobs.iter().map(|_| None).collect();
-        for _ in 0..2 {
-            self.hold(wanted, state, meta).await?;
+        for is_retry in [false, true] {
+            if is_retry {
+                self.hold(wanted, state, meta).await?;
+            }
             for ((_, entry), found) in blobs.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
                 *found = self.fetcher.held(&wanted.what, entry, read).await?;
             }
@@ -189,9 +191,8 @@ impl HostingHandles {
     /// How much hangs on a part: most where nobody serves it.
     fn priority(&self, wanted: &WantedPart<'_>, state: &MeshState) -> Priority {
         let Some(expert) = wanted.expert else { return Priority::Unserved };
-        let down = self.view.down();
-        let is_served =
-            state.placement().is_some_and(|placement| placement.hosts(expert).any(|(host, _)| !down.contains(&host)));
+        let is_up = |(host, _)| !self.view.down().contains(&host);
+        let is_served = state.placement().is_some_and(|placement| placement.hosts(expert).any(is_up));
         match self.loaded.held().contains_key(&expert) {
             true => Priority::Finer,
             false if is_served => Priority::Placed,
@@ -295,6 +296,9 @@ impl PartStore {
 
     /// Whether the blob lies here, as far as is known of it.
     pub async fn has(&self, entry: &BlobEntry) -> bool {
+        if self.blobs.bytes(&entry.id).is_err() {
+            return false;
+        }
         let (fetcher, entry) = (self.fetcher.clone(), entry.clone());
         run_blocking(move || fetcher.has(&entry)).await
     }

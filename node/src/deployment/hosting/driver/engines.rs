@@ -272,6 +272,7 @@ impl Driver {
         let read = async {
             let mut trunk = Vec::new();
             for part in trunk_parts(meta, role, *precision) {
+                self.interruptible(node.hold(&part, &state, meta)).await??;
                 trunk.push(self.interruptible(node.get(&part, &state, meta)).await??);
                 self.note_read(&part);
             }

@@ -153,6 +153,7 @@ impl Driver {
         let (mut mapped, state) = (Vec::new(), self.node.view.mesh());
         for &(expert, precision) in experts {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;
+            self.node.hold(&wanted, &state, &model.meta).await?;
             self.node.checked(&wanted, &state, &model.meta, Blobs::verify).await?;
             mapped.push(self.map_verified(&wanted)?);
         }
