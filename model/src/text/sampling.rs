@@ -14,13 +14,17 @@
 //! It deliberately does not know which tokens end a text, and never invents a token: logits that are not
 //! finite numbers are an error, since they mean that weights are damaged or the computation before went wrong.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, HashMap, HashSet};
+mod grouped;
+mod scores;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
 use crate::text::grammar::Allowed;
+use scores::{BLOCK, Candidate, Scores, blocks, by_score};
 
 /// A request's field outside its range. The text is fit for the one who sent the request.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -262,10 +266,16 @@ impl Sampler {
         check_logits(logits)?;
         let mut adjusted = self.adjust(logits, prompt, answer);
         if let Some(allowed) = allowed {
-            allowed.apply(adjusted.get_or_insert_with(|| logits.to_vec()));
+            for (first, block) in (0..).step_by(BLOCK).zip(&mut adjusted) {
+                let masked = (first..).zip(block.to_mut()).filter(|(token, _)| !allowed.contains(*token));
+                masked.for_each(|(_, score)| *score = f32::NEG_INFINITY);
+            }
         }
-        let scores = adjusted.as_deref().unwrap_or(logits);
-        let token = if self.params.temperature == 0.0 { argmax(scores) } else { self.draw(scores) };
+        let scores = Scores::new(adjusted);
+        let token = match self.params.temperature {
+            0.0 => scores.argmax(),
+            _ => draw(&scores, &self.params, uniform(&mut self.random)),
+        };
         let logprobs = logprobs.map(|count| model_logprobs(logits, token, count));
         Ok(Choice { token, logprobs })
     }
@@ -296,127 +306,85 @@ impl Sampler {
         }
     }
 
-    /// The logits after penalties and biases, or `None` where these change nothing.
-    fn adjust(&self, logits: &[f32], prompt: &[u32], answer: &[u32]) -> Option<Vec<f32>> {
+    /// The logits after penalties and biases, in blocks.
+    fn adjust<'a>(&self, logits: &'a [f32], prompt: &[u32], answer: &[u32]) -> Vec<Cow<'a, [f32]>> {
         let SamplingParams { repetition_penalty, frequency_penalty, presence_penalty, logit_bias, .. } = &self.params;
         let last = |count: usize| prompt.iter().chain(answer).rev().take(count);
         let repeated = self.penalty_window.unwrap_or(usize::MAX);
         let counted = self.penalty_window.unwrap_or(answer.len());
-        let repetition = *repetition_penalty != 1.0 && last(repeated).next().is_some();
-        let occurrence = (*frequency_penalty, *presence_penalty) != (0.0, 0.0) && last(counted).next().is_some();
-        if !repetition && !occurrence && logit_bias.is_empty() {
-            return None;
-        }
-        let mut scores = logits.to_vec();
+        let mut scores = blocks(logits);
         // The tokens of a prompt may come from elsewhere: an id outside the vocabulary has no logit.
         let mut change = |token: u32, change: &dyn Fn(f32) -> f32| {
-            if let Some(score) = scores.get_mut(token as usize) {
+            if (token as usize) < logits.len() {
+                let score = &mut scores[token as usize / BLOCK].to_mut()[token as usize % BLOCK];
                 *score = change(*score);
             }
         };
-        if repetition {
-            // Once per distinct token, however often it occurred.
-            for token in last(repeated).collect::<HashSet<_>>() {
-                change(*token, &|score| {
-                    if score > 0.0 { score / repetition_penalty } else { score * repetition_penalty }
+        if *repetition_penalty != 1.0 {
+            // From the logit, so that it applies once however often the token occurred.
+            for &token in last(repeated) {
+                change(token, &|_| {
+                    let logit = logits[token as usize];
+                    if logit > 0.0 { logit / repetition_penalty } else { logit * repetition_penalty }
                 });
             }
         }
-        if occurrence {
-            let mut counts = HashMap::<u32, f32>::new();
-            for token in last(counted) {
-                *counts.entry(*token).or_default() += 1.0;
-            }
-            for (token, count) in counts {
-                change(token, &|score| score - frequency_penalty * count - presence_penalty);
+        if (*frequency_penalty, *presence_penalty) != (0.0, 0.0) {
+            let mut tokens: Vec<_> = last(counted).copied().collect();
+            tokens.sort_unstable();
+            for same in tokens.chunk_by(u32::eq) {
+                change(same[0], &|score| score - frequency_penalty * same.len() as f32 - presence_penalty);
             }
         }
         for (token, bias) in logit_bias {
             change(*token, &|score| score + bias);
         }
-        Some(scores)
+        scores
     }
+}
 
-    fn draw(&mut self, scores: &[f32]) -> u32 {
-        let kept = weigh(scores, &self.params);
-        let total: f64 = kept.iter().map(|candidate| candidate.weight).sum();
-        let mut left = uniform(&mut self.random) * total;
-        for candidate in &kept {
-            left -= candidate.weight;
-            if left < 0.0 {
-                return candidate.token;
-            }
+/// The token at `uniform` of the way through the weights of those that the filters keep.
+fn draw(scores: &Scores<'_>, params: &SamplingParams, uniform: f64) -> u32 {
+    if params.top_k == 0
+        && let Some(token) = grouped::draw(scores, params.temperature, params.top_p, params.min_p, uniform)
+    {
+        return token;
+    }
+    let kept = weigh(scores, params);
+    let total: f64 = kept.iter().map(|candidate| candidate.weight).sum();
+    let mut left = uniform * total;
+    for candidate in &kept {
+        left -= candidate.weight;
+        if left < 0.0 {
+            return candidate.token;
         }
-        // Rounding can leave a hair's breadth after the last weight; it belongs to the last token that had
-        // any.
-        let last = kept.iter().rev().find(|candidate| candidate.weight > 0.0);
-        last.map_or_else(|| argmax(scores), |candidate| candidate.token)
     }
-}
-
-/// Tokens that are put in order first, where it takes only the likeliest.
-const SORTED_FIRST: usize = 128;
-
-/// A token still in the running, with its unnormalised probability.
-#[derive(Debug, Clone, Copy)]
-struct Candidate {
-    token: u32,
-    score: f32,
-    weight: f64,
-}
-
-/// Likeliest first, equal ones by id.
-fn by_score(a: &Candidate, b: &Candidate) -> Ordering {
-    // Adding zero makes the two zeros equal.
-    (b.score + 0.0).total_cmp(&(a.score + 0.0)).then(a.token.cmp(&b.token))
+    // Rounding can leave a hair's breadth after the last weight; it belongs to the last token that had
+    // any.
+    let last = kept.iter().rev().find(|candidate| candidate.weight > 0.0);
+    last.map_or_else(|| scores.argmax(), |candidate| candidate.token)
 }
 
 /// Applies temperature, top-k, top-p and min-p. At least the likeliest token remains, with weight 1.
-fn weigh(scores: &[f32], params: &SamplingParams) -> Vec<Candidate> {
-    let mut kept: Vec<_> =
-        (0u32..).zip(scores).map(|(token, &score)| Candidate { token, score, weight: 0.0 }).collect();
-    let top_k = params.top_k;
-    if top_k > 0 && top_k < kept.len() {
-        kept.select_nth_unstable_by(top_k - 1, by_score);
-        kept.truncate(top_k);
-    }
+fn weigh(scores: &Scores<'_>, params: &SamplingParams) -> Vec<Candidate> {
     // Only a cut by rank needs the order; the whole vocabulary unfiltered is summed in the order of ids.
-    if top_k > 0 {
-        kept.sort_unstable_by(by_score);
-    }
-
-    let best = f64::from(scores[argmax(scores) as usize]);
-    let temperature = f64::from(params.temperature);
+    let mut kept = if params.top_k > 0 { scores.likeliest(params.top_k) } else { scores.all().collect() };
     for candidate in &mut kept {
-        candidate.weight = ((f64::from(candidate.score) - best) / temperature).exp();
+        candidate.weight = scores.weight(candidate.score, params.temperature);
     }
     if params.top_p < 1.0 {
-        let total: f64 = kept.iter().map(|candidate| candidate.weight).sum();
-        keep_likeliest(&mut kept, f64::from(params.top_p) * total);
+        let enough = f64::from(params.top_p) * kept.iter().map(|candidate| candidate.weight).sum::<f64>();
+        kept.sort_unstable_by(by_score);
+        let mut sum = 0.0;
+        let last = kept.iter().position(|candidate| {
+            sum += candidate.weight;
+            sum >= enough
+        });
+        kept.truncate(last.map_or(usize::MAX, |last| last + 1));
     }
     // Relative to the likeliest, whose weight is 1, so that it needs no normalising.
     kept.retain(|candidate| candidate.weight >= f64::from(params.min_p));
     kept
-}
-
-/// Keeps the likeliest tokens whose weights come to `enough`, in order. That is mostly few of many, so no more are sorted than it takes.
-fn keep_likeliest(kept: &mut Vec<Candidate>, enough: f64) {
-    let (mut sum, mut sorted) = (0.0, 0);
-    while sorted < kept.len() {
-        let rest = &mut kept[sorted..];
-        let next = rest.len().min(SORTED_FIRST.max(7 * sorted));
-        if next < rest.len() {
-            rest.select_nth_unstable_by(next - 1, by_score);
-        }
-        rest[..next].sort_unstable_by(by_score);
-        for candidate in &rest[..next] {
-            sorted += 1;
-            sum += candidate.weight;
-            if sum >= enough {
-                return kept.truncate(sorted);
-            }
-        }
-    }
 }
 
 /// Evenly in [0, 1) with 53 bits, by a formula of our own: it must not change with a dependency.
@@ -428,23 +396,15 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
     if logits.is_empty() {
         return Err(SamplingError::Empty);
     }
+    // A fold has no early exit, and so it is vectorized.
+    if logits.iter().fold(true, |all, logit| all & logit.is_finite()) {
+        return Ok(());
+    }
     // No model forbids a token by -inf; it is what overflows, and a NaN in the next sum.
     match (0u32..).zip(logits).find(|(_, logit)| !logit.is_finite()) {
         Some((token, &value)) => Err(SamplingError::NotFinite { token, value }),
         None => Ok(()),
     }
-}
-
-/// The index of the largest score, the lowest where several are equal. `scores` is not empty and holds no
-/// NaN.
-fn argmax(scores: &[f32]) -> u32 {
-    let mut best = 0;
-    for (index, score) in scores.iter().enumerate() {
-        if *score > scores[best] {
-            best = index;
-        }
-    }
-    best as u32
 }
 
 /// How likely `token` was by these logits, with that many of the likeliest.
@@ -454,7 +414,7 @@ pub fn logprobs(logits: &[f32], token: u32, count: usize) -> Result<Logprobs, Sa
 }
 
 fn model_logprobs(logits: &[f32], token: u32, count: usize) -> Logprobs {
-    let best = f64::from(logits[argmax(logits) as usize]);
+    let best = f64::from(Scores::new(blocks(logits)).best);
     let normaliser = best + logits.iter().map(|logit| (f64::from(*logit) - best).exp()).sum::<f64>().ln();
     let logprob = |logit: f32| (f64::from(logit) - normaliser) as f32;
 
@@ -470,5 +430,7 @@ fn model_logprobs(logits: &[f32], token: u32, count: usize) -> Logprobs {
     Logprobs { chosen: logprob(logits[token as usize]), top }
 }
 
+#[cfg(test)]
+mod reference_tests;
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,8 @@
 use super::*;
 
 fn kept(scores: &[f32], params: SamplingParams) -> Vec<u32> {
-    let mut tokens: Vec<_> = weigh(scores, &params).iter().map(|candidate| candidate.token).collect();
+    let mut tokens: Vec<_> =
+        weigh(&Scores::new(blocks(scores)), &params).iter().map(|candidate| candidate.token).collect();
     tokens.sort_unstable();
     tokens
 }
@@ -41,7 +42,7 @@ fn greedy_takes_the_largest_and_the_lowest_of_equals() {
 fn repetition_penalty_divides_positive_and_multiplies_negative_logits_once() {
     let params = SamplingParams { repetition_penalty: 2.0, ..SamplingParams::greedy() };
     let sampler = Sampler::new(params.clone());
-    let scores = sampler.adjust(&[4.0, -1.0, 3.0], &[0, 1, 0], &[0, 99]).unwrap();
+    let scores = sampler.adjust(&[4.0, -1.0, 3.0], &[0, 1, 0], &[0, 99]).concat();
     assert_eq!(scores, [2.0, -2.0, 3.0]);
     assert_eq!(Sampler::new(params).pick(&[4.0, -1.0, 3.0], &[0], &[], None, None).unwrap().token, 2);
 }
@@ -50,8 +51,8 @@ fn repetition_penalty_divides_positive_and_multiplies_negative_logits_once() {
 fn frequency_and_presence_count_the_answer_alone() {
     let params = SamplingParams { frequency_penalty: 0.5, presence_penalty: 0.25, ..SamplingParams::greedy() };
     let sampler = Sampler::new(params);
-    assert_eq!(sampler.adjust(&[4.0, -1.0, 3.0], &[2, 2, 2], &[0, 1, 0, 99]).unwrap(), [2.75, -1.75, 3.0]);
-    assert_eq!(sampler.adjust(&[4.0, -1.0, 3.0], &[2, 2, 2], &[]), None);
+    assert_eq!(sampler.adjust(&[4.0, -1.0, 3.0], &[2, 2, 2], &[0, 1, 0, 99]).concat(), [2.75, -1.75, 3.0]);
+    assert_eq!(sampler.adjust(&[4.0, -1.0, 3.0], &[2, 2, 2], &[]).concat(), [4.0, -1.0, 3.0]);
 }
 
 #[test]
@@ -64,10 +65,10 @@ fn a_window_limits_all_penalties_to_the_last_tokens_including_the_prompts() {
     };
     let adjust =
         |tokens| Sampler::new(params.clone()).with_penalty_window(Some(tokens)).adjust(&[4.0; 3], &[0, 1, 2], &[2]);
-    assert_eq!(adjust(0), None);
-    assert_eq!(adjust(1).unwrap(), [4.0, 4.0, 1.25]);
-    assert_eq!(adjust(3).unwrap(), [4.0, 1.25, 0.75]);
-    assert_eq!(adjust(usize::MAX).unwrap(), [1.25, 1.25, 0.75]);
+    assert_eq!(adjust(0).concat(), [4.0; 3]);
+    assert_eq!(adjust(1).concat(), [4.0, 4.0, 1.25]);
+    assert_eq!(adjust(3).concat(), [4.0, 1.25, 0.75]);
+    assert_eq!(adjust(usize::MAX).concat(), [1.25, 1.25, 0.75]);
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn top_p_of_many_tokens_keeps_what_the_whole_order_says() {
         assert_eq!(kept, likeliest, "{top_p}");
         kept.len()
     });
-    assert!(counts[0] == 1 && counts.is_sorted() && counts[4] > 2 * SORTED_FIRST && counts[4] < 20_000, "{counts:?}");
+    assert!(counts[0] == 1 && counts.is_sorted() && counts[4] > 2 * BLOCK && counts[4] < 20_000, "{counts:?}");
 }
 
 #[test]

@@ -1,0 +1,205 @@
+//! Finds the token that a draw from a large vocabulary lands on, without sorting or an exact `exp` for each token.
+//!
+//! One pass sums approximate weights in groups of tokens that are neighbours in the order of the draw: by id, or by score
+//! under top-p. Only the groups in which the cut and the draw fall are then listed. The error of these sums is bounded, so
+//! the result is certain unless a target lies within that bound of the edge between two tokens. Then there is none, and the
+//! caller computes every weight: for fewer than one draw in a thousand from 250,000 equally likely tokens.
+
+use std::f64::consts::{LN_2, LOG2_E};
+
+use super::scores::{BLOCK, Candidate, LANES, Scores};
+
+/// Groups by score. Their sums fit the first-level cache.
+const BANDS: usize = 2048;
+/// The relative error of [`exp2`].
+const WEIGHT_ERROR: f64 = 3e-10;
+/// A weight below this is less than the rounding of a sum that includes the best token's.
+const NEGLIGIBLE: f64 = 1e-17;
+
+/// The token at `uniform` of the way through those that the filters keep, if it is certain.
+pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32, uniform: f64) -> Option<u32> {
+    if !scores.best.is_finite() {
+        return None;
+    }
+    let floor_for = |weight: f64| lowest_score(|score| scores.weight(score, temperature) >= weight.max(NEGLIGIBLE));
+    let (floor, bands) = (floor_for(min_p.into()), (top_p < 1.0).then(|| Bands::of(scores)));
+    // Top-p is a share of all tokens, including those that min-p drops afterwards.
+    let groups = Groups::new(scores, temperature, if bands.is_some() { floor_for(0.0) } else { floor }, bands);
+    let mut total = groups.total;
+    if let Some(bands) = bands {
+        let last;
+        (last, total) = groups.locate(f64::from(top_p) * total)?;
+        if last.score < floor {
+            let band = bands.index(floor);
+            let kept = groups.members(band).into_iter().filter(|it| it.score >= floor);
+            total =
+                groups.sums[..band].iter().copied().chain(kept.map(|it| scores.weight(it.score, temperature))).sum();
+        }
+    }
+    groups.locate(uniform * total).map(|(drawn, _)| drawn.token)
+}
+
+/// The lowest finite score from which on `holds` is true, or infinity.
+fn lowest_score(holds: impl Fn(f32) -> bool) -> f32 {
+    let score = |rank: i32| f32::from_bits(rank.unsigned_abs()).copysign(rank as f32);
+    let mut high = f32::INFINITY.to_bits().cast_signed();
+    let mut low = -high;
+    while low + 1 < high {
+        let middle = low.midpoint(high);
+        *(if holds(score(middle)) { &mut high } else { &mut low }) = middle;
+    }
+    score(high)
+}
+
+/// Equal ranges of scores, the highest first. The outer two are open.
+#[derive(Clone, Copy)]
+struct Bands {
+    top: f32,
+    per_unit: f32,
+}
+
+impl Bands {
+    /// Spans a sample of the scores, so that outliers do not crowd the others into one band. Any span gives the same token.
+    fn of(scores: &Scores<'_>) -> Self {
+        let mut sample: Vec<_> = scores.blocks.iter().map(|block| block[0]).filter(|score| score.is_finite()).collect();
+        let (top, outliers) = (sample.iter().copied().reduce(f32::max).unwrap_or(scores.best), sample.len() / 128);
+        sample.push(top);
+        let bottom = *sample.select_nth_unstable_by(outliers, f32::total_cmp).1;
+        Self { top, per_unit: (BANDS as f32 / (top - bottom).abs()).clamp(f32::MIN_POSITIVE, f32::MAX) }
+    }
+
+    #[inline(always)]
+    fn index(self, score: f32) -> usize {
+        // The sum has the rounded index in its lowest bits. A cast would not be vectorized.
+        let band = ((self.top - score) * self.per_unit).clamp(0.0, (BANDS - 1) as f32);
+        (band + (1 << 23) as f32).to_bits() as usize % BANDS
+    }
+}
+
+/// The tokens from `floor` up, in `bands` or else in their blocks.
+struct Groups<'a> {
+    scores: &'a Scores<'a>,
+    temperature: f32,
+    floor: f32,
+    bands: Option<Bands>,
+    sums: Vec<f64>,
+    total: f64,
+}
+
+impl<'a> Groups<'a> {
+    fn new(scores: &'a Scores<'a>, temperature: f32, floor: f32, bands: Option<Bands>) -> Self {
+        let mut groups = Self { scores, temperature, floor, bands, sums: Vec::new(), total: 0.0 };
+        #[cfg(target_arch = "x86_64")]
+        if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
+            // SAFETY: this machine has both.
+            unsafe { groups.sum_avx2() };
+            return groups;
+        }
+        groups.sum::<{ cfg!(target_arch = "aarch64") }>();
+        groups
+    }
+
+    #[cfg(target_arch = "x86_64")]
+    #[target_feature(enable = "avx2,fma")]
+    fn sum_avx2(&mut self) {
+        self.sum::<true>();
+    }
+
+    #[inline(always)]
+    fn sum<const FMA: bool>(&mut self) {
+        let Self { scores, temperature, floor, bands, .. } = *self;
+        let (best, scale) = (f64::from(scores.best), LOG2_E / f64::from(temperature));
+        let mut sums = vec![0.0; if bands.is_some() { BANDS } else { scores.blocks.len() }];
+        let (mut weights, mut indices) = ([0.0; BLOCK], [0u32; BLOCK]);
+        for (index, block) in scores.blocks.iter().enumerate().filter(|(index, _)| scores.maxima[*index] >= floor) {
+            weights[block.len()..].fill(0.0);
+            for (weight, &score) in weights.iter_mut().zip(block.iter()) {
+                let approximate = exp2::<FMA>((f64::from(score) - best) * scale);
+                *weight = if score >= floor { approximate } else { 0.0 };
+            }
+            if let Some(bands) = bands {
+                for (index, &score) in indices.iter_mut().zip(block.iter()) {
+                    *index = bands.index(score) as u32;
+                }
+                let sums = &mut sums[..BANDS];
+                for (index, weight) in indices.iter().zip(&weights) {
+                    sums[*index as usize % BANDS] += weight;
+                }
+            } else {
+                let mut lanes = [0.0; LANES];
+                for chunk in weights.as_chunks::<LANES>().0 {
+                    lanes.iter_mut().zip(chunk).for_each(|(lane, weight)| *lane += weight);
+                }
+                sums[index] = lanes.iter().sum();
+            }
+        }
+        (self.total, self.sums) = (sums.iter().sum(), sums);
+    }
+
+    /// The tokens of a group, in the order of the draw.
+    fn members(&self, group: usize) -> Vec<Candidate> {
+        let Some(bands) = self.bands else {
+            return self.scores.block(group).filter(|it| it.score >= self.floor).collect();
+        };
+        let above = |band| lowest_score(|score| bands.index(score) < band);
+        self.scores.within(above(group + 1).max(self.floor)..above(group))
+    }
+
+    /// The token with which the running sum of weights passes `target`, and that sum.
+    fn locate(&self, target: f64) -> Option<(Candidate, f64)> {
+        // The target and the sum each have the weights' error, and half an epsilon per addition both here and in the
+        // exact computation. That rounding is doubled to cover the negligible weights.
+        let slack = self.total * (2.0 * WEIGHT_ERROR + 4.0 * (self.scores.count + BANDS) as f64 * f64::EPSILON);
+        let (mut before, mut group) = (0.0, 0);
+        while before + self.sums.get(group)? <= target {
+            (before, group) = (before + self.sums[group], group + 1);
+        }
+        // By score, not even a negligible token comes before the first.
+        let is_first = |before| before == 0.0 && self.bands.is_some();
+        for member in self.members(group) {
+            let after = before + self.scores.weight(member.score, self.temperature);
+            if after > target {
+                let is_certain = (target - before > slack || is_first(before)) && after - target > slack;
+                return is_certain.then_some((member, after));
+            }
+            before = after;
+        }
+        None
+    }
+}
+
+/// `2^x` for `x` from -1000 to 0: a power of two, times the Taylor series of the remainder.
+#[inline(always)]
+fn exp2<const FMA: bool>(x: f64) -> f64 {
+    const SERIES: [f64; 9] = {
+        let (mut terms, mut power) = ([1.0; 9], 1);
+        while power < terms.len() {
+            terms[power] = terms[power - 1] * LN_2 / power as f64;
+            power += 1;
+        }
+        terms
+    };
+    // Adding this leaves the biased exponent of the nearest power in the lowest bits.
+    const ROUNDER: f64 = ((1u64 << 52) + 1023) as f64;
+    let rounded = x + ROUNDER;
+    let rest = x - (rounded - ROUNDER);
+    let mut sum = SERIES[8];
+    for term in SERIES[..8].iter().rev() {
+        sum = if FMA { sum.mul_add(rest, *term) } else { sum * rest + term };
+    }
+    sum * f64::from_bits(rounded.to_bits() << 52)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn approximate_weights_keep_their_bound() {
+        for x in (0..60 * 1024).map(|step| f64::from(step) / -1024.0) {
+            for found in [exp2::<false>(x), exp2::<true>(x)] {
+                assert!((found / x.exp2() - 1.0).abs() < 0.95 * WEIGHT_ERROR, "{x}");
+            }
+        }
+    }
+}
