@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coel_adapters::ChatFormat;
 use coel_weights::config::ModelConfig;
 
-pub use crate::system::guest::{compute_threads, give_way, set_cpu_use, threads_or_default};
+pub use crate::system::guest::{at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default};
 pub use crate::text::chat::replacement::{read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
 use crate::text::model::{TextError, TextModel};

@@ -58,6 +58,19 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     }
 }
 
+/// Runs `work` at the priority of the compute threads, so that it shares a CPU with them and does not displace them.
+pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    if !settings().1 {
+        return work();
+    }
+    // A thread cannot raise its priority again.
+    let lowered = || {
+        super::lower_priority();
+        work()
+    };
+    thread::scope(|scope| scope.spawn(lowered).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 /// The account of one thread that directs low-priority work.
 pub(crate) struct Guest {
     throttle: Throttle,

@@ -533,3 +533,18 @@ fn a_proposal_of_an_older_node_is_for_one_answer() {
     let proposal: Proposal = coel_store::cbor::from_slice(&said, said.len()).unwrap();
     assert_eq!((proposal.layers, proposal.answers), (6, 1.0));
 }
+
+#[test]
+fn thousands_of_replicas_make_room_for_others() {
+    let (experts, loss) = (experts(60, 512), ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()));
+    let plan = |budgets: &[u64], current: &Current| {
+        let nodes = Vec::from_iter(budgets.iter().map(|count| (count * EXACT, Bounds::only(Precision::Exact))));
+        planner::plan(&experts, &mesh_of(&nodes), current, &loss)
+    };
+    let twice = plan(&[30_720, 15_360, 15_360], &Current::new()).unwrap();
+    assert!(twice.replicas.values().all(|nodes| nodes.len() == 2));
+    let half = planner::held_as(&twice).into_iter().filter(|(_, nodes)| nodes.contains_key(&NodeId(2))).collect();
+    let once = plan(&[15_360, 15_360], &half).unwrap();
+    assert_eq!(once.replicas.values().filter(|nodes| nodes.len() == 1).count(), 30_720);
+    assert_eq!(plan(&[10_001], &Current::new()).unwrap_err().missing_bytes, 20_720 * EXACT);
+}

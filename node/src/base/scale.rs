@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::system::run_blocking;
 
 /// Looking at this many experts takes less than a millisecond.
-const FEW_EXPERTS: usize = 1024;
+pub(crate) const FEW_EXPERTS: usize = 1024;
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 
 /// The period at which such work takes the share of a CPU that it takes for a small model at `least`.

@@ -24,7 +24,7 @@ use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 
 /// Offers change, and evictions free, in steps of this fraction of the budget. Each change costs a plan or a round of questions.
-const STEPS: u64 = 64;
+pub(crate) const STEPS: u64 = 64;
 /// The step of evictions from a full file system.
 const STEP_BYTES: u64 = 256 << 20;
 

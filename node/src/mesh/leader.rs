@@ -8,6 +8,7 @@ mod rest;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use coel_model::internal::at_compute_priority;
 use coel_placement::internal::{plan_members, plan_model};
 use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ use tracing::{info, warn};
 use self::rest::Rest;
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
 use crate::base::beat;
+use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::run_blocking;
 pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
@@ -60,9 +62,14 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         if duties == Duties::Members {
             decisions.effects = plan_members(&mut leader, &facts, Instant::now());
         } else if rest.is_over(&facts, Instant::now()) {
-            // A plan for a large model takes a moment.
+            // A plan for a large model takes longer than a token.
+            let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
+            let shares_cpu = leads
+                && view.expert_count() > FEW_EXPERTS
+                && view.unscoped().mesh().models.keys().copied().any(has_requests);
             (leader, decisions) = run_blocking(move || {
-                let decisions = plan_model(&mut leader, &facts, Instant::now());
+                let mut plan = || plan_model(&mut leader, &facts, Instant::now());
+                let decisions = if shares_cpu { at_compute_priority(plan) } else { plan() };
                 (leader, decisions)
             })
             .await;

@@ -135,7 +135,7 @@ impl<'a> Round<'a> {
     /// Whether the shares are good, and the models have been idle for so long that only an event can change that.
     fn have_timers_ended(&self) -> bool {
         let is_idle = |(&id, stay): (&ModelId, &Stay)| {
-            self.idle(id) >= LONG_IDLE && stay.ready_at.is_none_or(|at| self.now >= at + COPY_AFTER)
+            self.idle(id) >= LONG_IDLE && stay.ready_at.is_none_or(|at| self.now >= at + ACTIVE_FOR)
         };
         self.settled.is_some() && self.may_trade && !self.missing.is_expected && self.planner.stays.iter().all(is_idle)
     }

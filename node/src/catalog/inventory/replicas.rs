@@ -59,7 +59,7 @@ pub(crate) struct Stored {
 
 impl PartialEq for Stored {
     fn eq(&self, other: &Self) -> bool {
-        (self.id, self.bounds) == (other.id, other.bounds)
+        (self.id, self.bounds) == (other.id, other.bounds) && Arc::ptr_eq(&self.manifest, &other.manifest)
     }
 }
 

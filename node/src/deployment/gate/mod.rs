@@ -12,8 +12,8 @@ use tracing::{info, warn};
 use self::samples::Samples;
 use super::experts::caller::Caller;
 use super::hosting::Loaded;
-use crate::base::beat;
 use crate::base::metrics::Metrics;
+use crate::base::{beat, scale};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// After a fit, the node rests this many times as long as the fit took without its pauses.
@@ -75,7 +75,7 @@ impl OwnGate {
         let Some(shared) = self.0 else { return };
         let mut fitted: Option<ExpertCosts> = None;
         loop {
-            beat::sleep(PERIOD).await;
+            beat::sleep(scale::period(PERIOD, loaded.whole().map_or(0, |it| it.meta.manifest.experts.len()))).await;
             let due = loaded.whole().and_then(|model| {
                 let costs = caller.expert_costs(&loaded, model.engine.spec())?;
                 let samples = shared.state().samples.take_if_due(fitted.as_ref(), &costs)?;

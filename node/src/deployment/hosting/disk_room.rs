@@ -10,11 +10,12 @@ use super::HostingHandles;
 use super::adapters::AdapterBlobs;
 use super::discard::{DiskView, to_discard};
 use super::machine::short_members;
+use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::census::Census;
-use crate::mesh::disk::Disk;
+use crate::mesh::disk::{Disk, STEPS};
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Parts that are fetched at once where the disk has a bound: each needs room.
@@ -80,6 +81,9 @@ impl HostingHandles {
             return;
         };
         let (model, manifest) = (meta.id, meta.manifest.clone());
+        // Judging the blobs looks at all of them, so a large model makes room for many experts at once.
+        let frees_ahead = spares_last_copies && manifest.experts.len() > FEW_EXPERTS;
+        let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
         let (view, blobs, imports) = (self.view.clone(), self.blobs.clone(), self.imports.clone());
         let (held, sizes) = (self.loaded.held(), meta.sizes.clone());
         // A node that has not made its offer yet may still load the whole trunk.

@@ -232,22 +232,39 @@ mod tests {
         (0..count).map(|index| ModelId([index; 32])).collect()
     }
 
-    /// The longest list that a node makes.
-    fn holdings(model: ModelId) -> Holdings {
+    fn holdings(model: ModelId, experts: usize) -> Holdings {
         #[derive(Serialize)]
         struct Listed {
             model: ModelId,
             bits: serde_bytes::ByteBuf,
         }
-        cbor::from_slice(&cbor::to_vec(&Listed { model, bits: vec![0xff; 8 << 10].into() }).unwrap(), 1 << 20).unwrap()
+        cbor::from_slice(
+            &cbor::to_vec(&Listed { model, bits: vec![0xff; (3 * experts).div_ceil(8)].into() }).unwrap(),
+            1 << 20,
+        )
+        .unwrap()
     }
 
     #[tokio::test]
-    async fn eight_of_the_largest_models_fit_into_an_advert_and_loaded_ones_keep_their_holdings() {
+    async fn the_longest_lists_of_held_and_lost_blobs_fit_into_an_advert() {
+        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(1), Said::new());
+        let listed = Some(holdings(models[0], 65_536));
+        own.for_model(models[0]).set_disk_state(0, listed.clone());
+        own.set_inventory(models[0], false, listed.clone());
+        said.update(&own, &models);
+        let encoded = encode_within_limit(&mut facts(&own, said.adverts));
+        assert_eq!(
+            cbor::from_slice::<Facts>(&encoded, FACTS_BYTES_MAX).unwrap().models.each[&models[0]].offer.holds,
+            listed
+        );
+    }
+
+    #[tokio::test]
+    async fn eight_large_models_fit_into_an_advert_and_loaded_ones_keep_their_holdings() {
         let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(8), Said::new());
         for &id in &models {
             own.for_model(id).set_progress(u64::MAX, u64::MAX, Some(&"\u{1f600}".repeat(100_000)));
-            own.set_inventory(id, id == models[7], Some(holdings(id)));
+            own.set_inventory(id, id == models[7], Some(holdings(id, 21_845)));
         }
         own.for_model(models[0]).set_basis(1, Some(10));
         said.update(&own, &models);

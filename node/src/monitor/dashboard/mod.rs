@@ -158,6 +158,10 @@ impl Page {
     async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
         let (Self { history, answers }, view) = (self, &status.view);
         answers.renew(own, view, is_watched).await;
+        if is_watched {
+            // The warnings would otherwise plan it on this thread.
+            view.take_census().await;
+        }
         let (state, leader) = (view.mesh(), view.leader());
         let machines = machines(view, &state, answers);
         if view.is_member(&state) {

@@ -338,6 +338,23 @@ mod tests {
     }
 
     #[test]
+    fn entries_for_30720_experts_stay_within_the_limit() {
+        use crate::state::{Loss, ModelDetails, mesh::REPLICAS_MAX};
+        let (id, sensitivity) = (ModelId([1; 32]), vec![vec![Loss { q4: 0.1, q8: 0.001 }; 512]; 60]);
+        let model = Model { popularity: vec![vec![u32::MAX; 512]; 60], sensitivity, ..Model::default() };
+        let files = [(String::new(), " ".repeat(ModelDetails::FILE_BYTES_MAX))].into();
+        let details = ModelDetails { files, gate_energy: vec![vec![0.1; 512]; 60], ..ModelDetails::default() };
+        let hosts: BTreeMap<_, _> = (1..=REPLICAS_MAX).map(|node| (NodeId(node.into()), Precision::Exact)).collect();
+        let layout = crate::Layout::new(BTreeMap::new(), model.experts().map(|it| (it, hosts.clone())).collect());
+        for update in
+            [Update::RegisterModel { id, model, details }, Update::Prepare { model: id, layout: Some(layout) }]
+        {
+            let bytes = cbor::to_vec(&Entry::new(log_id(1), Payload::Update(update), None)).unwrap().len();
+            assert!(bytes <= super::super::sled_log::ENTRY_BYTES_MAX, "{bytes}");
+        }
+    }
+
+    #[test]
     fn a_format_3_snapshot_has_no_stages() {
         let extensions = BTreeMap::from([("replicas", 3)]);
         let bytes = cbor::to_vec(&(3, State::default(), History::default(), extensions)).unwrap();
