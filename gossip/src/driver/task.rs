@@ -8,6 +8,7 @@
 
 mod dialling;
 mod ending;
+mod ticks;
 mod traversal;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -46,29 +47,12 @@ use crate::transport::probe::Answered;
 use crate::transport::swarm::{Behaviour, BehaviourEvent, Listening, connection_limits};
 use crate::transport::traversal::is_relayed;
 
-/// How long ticks stay frequent after a connection or an address has changed.
-const UNSETTLED_FOR: Duration = Duration::from_secs(2);
 /// The resolution of everything the pure half decides by time. While nothing is due, ticks follow the [`beat`] instead.
 const TICK: Duration = Duration::from_millis(100);
-/// Frames of one member in a tick that make it busy: pulses and the log's heartbeats are fewer.
-const BUSY_FRAMES: u32 = 3;
-/// How often the round trip to a busy member is measured.
-const BUSY_PERIOD: Duration = Duration::from_millis(500);
-/// A round trip that is so much longer than twice the least is measured as if the member were busy.
-const RAISED_BY: Duration = Duration::from_millis(2);
-/// That applies for this long after a transfer. At other times the link is simply slower than it can be.
-const RAISED_FOR: Duration = Duration::from_secs(20);
-/// With fewer members than this, publishing the view costs less than a timer.
-const FEW_MEMBERS: usize = 16;
 /// What takes longer is no round trip.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
-/// Time between two looks at peers with several connections.
-const QUESTION_PERIOD: Duration = Duration::from_secs(3);
 /// How long a former member keeps its connection.
 const FAREWELL: Duration = Duration::from_secs(5);
-
-/// How long a disconnected member with another gossip protocol is redialled although it is not a ring neighbour.
-const OTHER_RELEASE_REDIAL: Duration = Duration::from_secs(60);
 
 /// What the node wants to be true; only the latest value counts.
 #[derive(Clone, Debug, Default)]
@@ -275,28 +259,6 @@ impl Driver {
             self.feed_detector(liveness::Input::Doubted(peer));
         } else {
             self.ask_connections(peer);
-        }
-    }
-
-    /// The time of the next tick, if it cannot wait for the beat.
-    fn due_before_beat(&self) -> Option<Instant> {
-        let due = if self.ticked < self.unsettled_until { self.ticked } else { self.state.due(Instant::now()) };
-        let due = self.detector.due().map_or(due, |verdict| verdict.min(due));
-        (due < self.ticked + beat::PERIOD).then(|| due.max(self.ticked + TICK))
-    }
-
-    fn unsettle(&mut self) {
-        self.unsettled_until = Instant::now() + UNSETTLED_FOR;
-    }
-
-    /// Has a member's news published: at once, or at the next tick if it is part of a burst.
-    fn on_news(&mut self) {
-        let now = Instant::now();
-        self.dirty = true;
-        if now >= self.news_at || self.members.len() < FEW_MEMBERS {
-            (self.urgent, self.news_at) = (true, now + TICK);
-        } else {
-            self.unsettled_until = self.unsettled_until.max(now);
         }
     }
 
@@ -676,69 +638,6 @@ impl Driver {
                     }
                 }
             }
-        }
-    }
-
-    fn on_tick(&mut self, is_beat: bool) {
-        let now = Instant::now();
-        let ticks = (now - std::mem::replace(&mut self.ticked, now)).div_duration_f32(TICK).max(1.0) as u32;
-        for peer in self.members.clone() {
-            let Some(link) = self.endpoint.link(&peer) else { continue };
-            let frames = self.take_heard(peer) / ticks;
-            if link.take_used() {
-                self.feed_state(state::Input::Used(peer));
-            }
-            // After a transfer has filled a link, what was measured meanwhile must not stay.
-            let was_filled = link.last_transfer().is_some_and(|at| now < at + RAISED_FOR);
-            let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
-                it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RAISED_BY
-            });
-            if frames >= BUSY_FRAMES || is_doubtful {
-                self.measure(peer, now, is_beat);
-            }
-        }
-        self.feed_detector(liveness::Input::Tick);
-        self.feed_state(state::Input::Tick);
-        let parting: Vec<PeerId> = self.farewells.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
-        for peer in parting {
-            self.farewells.remove(&peer);
-            self.cut(peer);
-        }
-        if now >= self.questions_at {
-            self.questions_at = now + QUESTION_PERIOD;
-            // Gossip carries no news of a member on another release, so a large mesh has to stay connected to it.
-            let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
-            others.into_iter().for_each(|peer| self.feed_state(state::Input::Used(peer)));
-            for (peer, connection) in self.connections.all() {
-                self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
-            }
-            // A question keeps a connection open, and those to others are to end.
-            let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
-            due.collect::<Vec<_>>().into_iter().for_each(|peer| self.ask_connections(peer));
-        }
-        for connection in self.connections.stale(now) {
-            self.swarm.close_connection(connection);
-        }
-        self.dial_seeds(now);
-        self.visit(now);
-        self.follow_paths(now);
-        self.dials.prune();
-        if self.dirty {
-            self.publish();
-        }
-    }
-
-    /// Has the round trip to a busy member measured, if that was not done a moment ago.
-    fn measure(&mut self, peer: PeerId, now: Instant, is_beat: bool) {
-        let is_due = self.asked.get(&peer).is_none_or(|at| now.saturating_duration_since(*at) >= BUSY_PERIOD);
-        if is_due && let Some(writer) = self.writers.get(&peer) {
-            if is_beat {
-                // Both ends are doing their periodic work, which would count as distance. The next tick asks.
-                self.unsettled_until = self.unsettled_until.max(now + TICK);
-                return;
-            }
-            self.asked.insert(peer, now);
-            writer.send(Message::Ask);
         }
     }
 
