@@ -10,6 +10,8 @@ use std::time::Duration;
 const RTT_WEIGHT: f64 = 0.2;
 /// A sample that differs from the mean by this factor counts only once the next one confirms it.
 const OUTLIER: u32 = 2;
+/// A smaller difference is scheduling noise, and not worth waking both nodes for another sample.
+const NOISE: Duration = Duration::from_micros(500);
 /// How much of the past remains with each new transfer.
 const TRANSFER_KEPT: f64 = 0.8;
 /// Smallest payload whose transfer tells throughput; the time of a smaller one is mostly latency.
@@ -64,7 +66,9 @@ impl RttFilter {
 
     /// Whether another sample should be taken soon.
     pub fn is_unconfirmed(&self) -> bool {
-        self.unconfirmed.is_some()
+        // A sample that equals the mean is all that the mean rests on.
+        let mean = self.rtt.smoothed;
+        self.unconfirmed.is_some_and(|sample| sample == mean || sample.abs_diff(mean) > NOISE)
     }
 }
 
@@ -135,5 +139,16 @@ mod tests {
         throughput.add(1_000_000, Duration::ZERO);
         let rate = throughput.bytes_per_s().expect("one transfer took time");
         assert!(rate < 4e6, "{rate}");
+    }
+
+    #[test]
+    fn noise_on_a_fast_link_asks_for_no_further_sample() {
+        let is_unconfirmed = |samples_us: &[u64]| {
+            let add = |before, &us| Some(RttFilter::after(before, Duration::from_micros(us)));
+            samples_us.iter().fold(None, add).unwrap().is_unconfirmed()
+        };
+        assert!(is_unconfirmed(&[100]));
+        assert!(!is_unconfirmed(&[100, 110, 400]));
+        assert!(is_unconfirmed(&[100, 110, 4000]));
     }
 }

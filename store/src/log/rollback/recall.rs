@@ -238,7 +238,7 @@ pub(in crate::log) async fn remember_loss(member: Weak<LocalMember>) {
 pub(in crate::log) async fn remember(member: Weak<LocalMember>) {
     let mut saved = Known::default();
     loop {
-        sleep_until(runtime::now() + SAVED_AFTER).await;
+        runtime::sleep_near(runtime::now() + SAVED_AFTER).await;
         let Some(local) = member.upgrade() else { return };
         if local.has_ended() {
             return;
