@@ -110,7 +110,7 @@ pub enum EntryEffect {
         /// The stage and what happened to it.
         cause: String,
     },
-    /// A stage has become ready or faster, on which a request would end much sooner. The caller may close it and open it again.
+    /// A request would end much sooner on another route. The caller may close it and open it again.
     #[non_exhaustive]
     Outdone {
         /// The request.
@@ -178,10 +178,19 @@ impl Entry {
     /// Replaces what is known of the mesh. Requests leave stages that are no longer usable, and waiting ones go on.
     pub fn update(&mut self, topology: Topology, now: Instant) -> Vec<EntryEffect> {
         let improved = self.router.update(topology);
-        let mut effects = self.tick(now);
-        let outdone = self.clients.iter().filter(|(_, client)| client.is_outdone(&improved, &self.router, now));
-        effects.extend(outdone.map(|(&request, _)| EntryEffect::Outdone { request }));
-        effects
+        self.review(&improved, now)
+    }
+
+    fn review(&mut self, improved: &[Slot], now: Instant) -> Vec<EntryEffect> {
+        self.router.expire(now);
+        self.with(now, |clients, cx| {
+            for (&request, client) in clients {
+                client.tick(cx);
+                if client.is_outdone(improved, cx.router, now) {
+                    cx.effects.push(EntryEffect::Outdone { request });
+                }
+            }
+        })
     }
 
     pub(crate) fn place(&mut self, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
@@ -252,8 +261,7 @@ impl Entry {
 
     /// Sends heartbeats, notices silence, retries and primes. Call it several times per heartbeat while there are requests.
     pub fn tick(&mut self, now: Instant) -> Vec<EntryEffect> {
-        self.router.expire(now);
-        self.with(now, |clients, cx| clients.values_mut().for_each(|client| client.tick(cx)))
+        self.review(&[], now)
     }
 
     /// The requests that are open.

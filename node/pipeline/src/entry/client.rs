@@ -17,6 +17,8 @@ use crate::settings::{CHUNK_ROWS_MAX, TOKENS_MAX};
 use crate::tokens::Tokens;
 use crate::wire::OPAQUE_BYTES_MAX;
 
+/// How often a decoding request compares its route with all others.
+const REVIEW_PERIOD: Duration = Duration::from_secs(5);
 /// Attempts that may fail in a row before there are pauses between them.
 const IMMEDIATE_RETRIES: u32 = 2;
 /// The first pause. Each further one is twice as long.
@@ -65,6 +67,7 @@ pub(super) struct Client {
     route: Arc<Route>,
     /// When its caller chose a route ahead of the first advance. Only such a caller can move it to another.
     placed_at: Option<Instant>,
+    reviewed_at: Instant,
     renewed_at: Instant,
     /// The positions that the last stage has acknowledged, in any attempt.
     computed: usize,
@@ -99,6 +102,7 @@ impl Client {
             stages: Vec::new(),
             route: Arc::default(),
             placed_at: None,
+            reviewed_at: now,
             renewed_at: now,
             computed: 0,
             has_streamed: false,
@@ -143,17 +147,25 @@ impl Client {
         self.computed = self.tokens.len();
     }
 
-    /// Whether it should move to one of the stages that have just `improved`.
-    pub fn is_outdone(&self, improved: &[Slot], router: &Router, now: Instant) -> bool {
-        let (Some(placed_at), [first, ..], [_, ..]) = (self.placed_at, self.stages.as_slice(), improved) else {
+    /// Whether it should move to one of the stages that have just `improved`, or to any stage if a review is due.
+    pub fn is_outdone(&mut self, improved: &[Slot], router: &Router, now: Instant) -> bool {
+        // Links, queues and penalties change without a stage improving. Reviews start after the prompt, so they cannot keep restarting it.
+        let is_decoding = self.computed > 0 && self.computed + 1 >= self.tokens.len();
+        let is_review = is_decoding && now >= self.reviewed_at + REVIEW_PERIOD;
+        if is_review || !is_decoding {
+            self.reviewed_at = now;
+        }
+        if !is_review && improved.is_empty() {
             return false;
-        };
+        }
+        let (Some(placed_at), [first, ..]) = (self.placed_at, self.stages.as_slice()) else { return false };
         // A caller that computes the prompt itself reports it only at its end.
         let computed = match (self.attempts, self.computed) {
             (0, 0) => now.saturating_duration_since(placed_at).div_duration_f64(first.prefill) as usize,
             (_, computed) => computed,
         };
-        let is_new = |slot: Slot| improved.contains(&slot) && self.stages.iter().all(|own| own.hop.slot != slot);
+        let is_new =
+            |slot: Slot| (is_review || improved.contains(&slot)) && self.stages.iter().all(|own| own.hop.slot != slot);
         let best = router.reconsider(&self.needs(), computed, now).unwrap_or_default();
         best.iter().any(|stage| is_new(stage.hop.slot))
     }

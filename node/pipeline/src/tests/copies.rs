@@ -151,6 +151,24 @@ fn a_running_request_moves_once_a_peer_has_loaded_enough_to_be_fast() {
 }
 
 #[test]
+fn a_reply_moves_once_a_congested_link_has_drained() {
+    for (round_trip_ms, is_decoding, moves) in [(2, true, true), (70, true, false), (2, false, false)] {
+        let mut world = pair(80, 20);
+        let set = |world: &mut World, ms| {
+            world.change(|topology| topology.round_trips.values_mut().for_each(|it| *it = Duration::from_millis(ms)))
+        };
+        set(&mut world, 200);
+        let (id, node) = ask(&mut world, &prompt(20));
+        if is_decoding {
+            note_computed(&mut world.entry, id, 0, &prompt(20));
+        }
+        set(&mut world, round_trip_ms);
+        world.pass(6 * SECOND);
+        assert_eq!((node, world.outdone.contains(&id)), (OWN, moves), "{round_trip_ms} ms");
+    }
+}
+
+#[test]
 fn a_local_prompt_that_is_nearly_done_is_not_started_again_elsewhere() {
     let mut world = pair(80, 20);
     world.change(|topology| topology.stages[1].is_ready = false);

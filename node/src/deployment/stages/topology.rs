@@ -151,10 +151,22 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
     (stage.calls_peers, stage.expert_loss, stage.kv_bits) = (load.calls_peers, load.expert_loss, load.kv_bits);
 }
 
+/// Leaves out the queueing delay of a background copy, which gives way once a request runs.
+fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
+    const DRAINS_WITHIN: Duration = Duration::from_secs(5);
+    let (state, peers) = (view.mesh(), view.peers());
+    let limit_us = |node| {
+        let peer = peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?;
+        peer.throughput_measured.filter(|at| at.elapsed() < DRAINS_WITHIN)?;
+        u32::try_from(2 * peer.rtt?.least.as_micros()).ok()
+    };
+    view.round_trips_us().into_iter().map(|(node, us)| (node, us.min(limit_us(node).unwrap_or(us)))).collect()
+}
+
 /// This node measures its own links. For a link between two others it has their reports only if it leads. Otherwise it takes
 /// the difference of its own round trips to them, which is right for nodes that share a site.
 fn round_trips(view: &MeshView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeId), Duration> {
-    let (own, reports) = (view.round_trips_us(), view.reports());
+    let (own, reports) = (own_round_trips_us(view), view.reports());
     let mut round_trips: BTreeMap<_, _> = own.iter().map(|(&node, &us)| ((view.node(), node), us)).collect();
     for (before, after) in stages.iter().flat_map(|a| stages.iter().map(move |b| (&a.hop, &b.hop))) {
         let (from, to) = (before.slot.node, after.slot.node);
