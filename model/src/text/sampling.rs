@@ -267,8 +267,9 @@ impl Sampler {
         let mut adjusted = self.adjust(logits, prompt, answer);
         if let Some(allowed) = allowed {
             for (first, block) in (0..).step_by(BLOCK).zip(&mut adjusted) {
-                let masked = (first..).zip(block.to_mut()).filter(|(token, _)| !allowed.contains(*token));
-                masked.for_each(|(_, score)| *score = f32::NEG_INFINITY);
+                for (token, score) in (first..).zip(block.to_mut()) {
+                    *score = if allowed.contains(token) { *score } else { f32::NEG_INFINITY };
+                }
             }
         }
         let scores = Scores::new(adjusted);
@@ -325,7 +326,7 @@ impl Sampler {
             for &token in last(repeated) {
                 change(token, &|_| {
                     let logit = logits[token as usize];
-                    if logit > 0.0 { logit / repetition_penalty } else { logit * repetition_penalty }
+                    [logit * repetition_penalty, logit / repetition_penalty][usize::from(logit > 0.0)]
                 });
             }
         }
@@ -396,8 +397,8 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
     if logits.is_empty() {
         return Err(SamplingError::Empty);
     }
-    // A fold has no early exit, and so it is vectorized.
-    if logits.iter().fold(true, |all, logit| all & logit.is_finite()) {
+    // Only a finite number times zero is a zero. Without an early exit, this is vectorized.
+    if logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits()) << 1 == 0 {
         return Ok(());
     }
     // No model forbids a token by -inf; it is what overflows, and a NaN in the next sum.

@@ -166,6 +166,7 @@ impl Allowed {
         self.0.set(token, is_allowed);
     }
 
+    #[inline]
     pub(in crate::text) fn contains(&self, token: usize) -> bool {
         token < self.0.len() && self.0.get(token)
     }

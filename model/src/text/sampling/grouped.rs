@@ -13,6 +13,8 @@ use super::scores::{BLOCK, Candidate, LANES, Scores};
 const BANDS: usize = 2048;
 /// The relative error of [`exp2`].
 const WEIGHT_ERROR: f64 = 3e-10;
+/// Where [`exp2`] is exactly zero.
+const ZERO_EXPONENT: f64 = -1023.0;
 /// A weight below this is less than the rounding of a sum that includes the best token's.
 const NEGLIGIBLE: f64 = 1e-17;
 
@@ -110,27 +112,37 @@ impl<'a> Groups<'a> {
         let Self { scores, temperature, floor, bands, .. } = *self;
         let (best, scale) = (f64::from(scores.best), LOG2_E / f64::from(temperature));
         let mut sums = vec![0.0; if bands.is_some() { BANDS } else { scores.blocks.len() }];
-        let (mut weights, mut indices) = ([0.0; BLOCK], [0u32; BLOCK]);
-        for (index, block) in scores.blocks.iter().enumerate().filter(|(index, _)| scores.maxima[*index] >= floor) {
-            weights[block.len()..].fill(0.0);
-            for (weight, &score) in weights.iter_mut().zip(block.iter()) {
-                let approximate = exp2::<FMA>((f64::from(score) - best) * scale);
-                *weight = if score >= floor { approximate } else { 0.0 };
+        let (mut weights, mut indices, mut padded) = ([0.0; BLOCK], [0u32; BLOCK], [f32::NEG_INFINITY; BLOCK]);
+        for (index, block) in scores.blocks.iter().enumerate() {
+            if scores.maxima[index] < floor {
+                continue;
+            }
+            let block = block.first_chunk::<BLOCK>().unwrap_or_else(|| {
+                padded[..block.len()].copy_from_slice(block);
+                &padded
+            });
+            for at in 0..BLOCK {
+                weights[at] = if block[at] >= floor { (f64::from(block[at]) - best) * scale } else { ZERO_EXPONENT };
+            }
+            for weight in &mut weights {
+                *weight = exp2::<FMA>(*weight);
             }
             if let Some(bands) = bands {
-                for (index, &score) in indices.iter_mut().zip(block.iter()) {
-                    *index = bands.index(score) as u32;
+                for at in 0..BLOCK {
+                    indices[at] = bands.index(block[at]) as u32;
                 }
                 let sums = &mut sums[..BANDS];
-                for (index, weight) in indices.iter().zip(&weights) {
-                    sums[*index as usize % BANDS] += weight;
+                for at in 0..BLOCK {
+                    sums[indices[at] as usize % BANDS] += weights[at];
                 }
             } else {
                 let mut lanes = [0.0; LANES];
                 for chunk in weights.as_chunks::<LANES>().0 {
-                    lanes.iter_mut().zip(chunk).for_each(|(lane, weight)| *lane += weight);
+                    for lane in 0..LANES {
+                        lanes[lane] += chunk[lane];
+                    }
                 }
-                sums[index] = lanes.iter().sum();
+                sums[index] = std::hint::black_box(lanes).iter().sum();
             }
         }
         (self.total, self.sums) = (sums.iter().sum(), sums);
@@ -183,10 +195,11 @@ fn exp2<const FMA: bool>(x: f64) -> f64 {
     const ROUNDER: f64 = ((1u64 << 52) + 1023) as f64;
     let rounded = x + ROUNDER;
     let rest = x - (rounded - ROUNDER);
-    let mut sum = SERIES[8];
-    for term in SERIES[..8].iter().rev() {
-        sum = if FMA { sum.mul_add(rest, *term) } else { sum * rest + term };
-    }
+    // Estrin's scheme, whose chain of dependent operations is half as long as Horner's.
+    let mul_add = |a: f64, b: f64, c: f64| if FMA { a.mul_add(b, c) } else { a * b + c };
+    let (square, pair) = (rest * rest, |at: usize| mul_add(SERIES[at + 1], rest, SERIES[at]));
+    let high = mul_add(mul_add(SERIES[8], square, pair(6)), square, pair(4));
+    let sum = mul_add(high, square * square, mul_add(pair(2), square, pair(0)));
     sum * f64::from_bits(rounded.to_bits() << 52)
 }
 

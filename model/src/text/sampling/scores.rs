@@ -1,4 +1,6 @@
 //! The scores of a vocabulary in blocks. A search skips most blocks by their maxima, and a penalty copies only those that it changes.
+//!
+//! Hot loops use indices: without LTO, parts of `zip`, `filter` and `chain` are not inlined.
 
 use std::{borrow::Cow, cmp::Ordering, ops::Range};
 
@@ -15,6 +17,7 @@ pub(super) struct Candidate {
 }
 
 /// Likeliest first, equal ones by id.
+#[inline]
 pub(super) fn by_score(a: &Candidate, b: &Candidate) -> Ordering {
     // Adding zero makes the two zeros equal.
     (b.score + 0.0).total_cmp(&(a.score + 0.0)).then(a.token.cmp(&b.token))
@@ -37,9 +40,15 @@ fn maximum(scores: &[f32]) -> f32 {
     let larger = |a: f32, b: f32| if a > b { a } else { b };
     let ((chunks, rest), mut lanes) = (scores.as_chunks::<LANES>(), [f32::NEG_INFINITY; LANES]);
     for chunk in chunks {
-        lanes = std::array::from_fn(|lane| larger(lanes[lane], chunk[lane]));
+        for lane in 0..LANES {
+            lanes[lane] = larger(lanes[lane], chunk[lane]);
+        }
     }
-    lanes.iter().chain(rest).copied().fold(f32::NEG_INFINITY, larger)
+    // Otherwise the compiler lays out the loop to suit what follows, with half-empty registers.
+    let lanes = std::hint::black_box(lanes);
+    let quarter = |at: usize| larger(larger(lanes[at], lanes[at + 4]), larger(lanes[at + 8], lanes[at + 12]));
+    let most = larger(larger(quarter(0), quarter(2)), larger(quarter(1), quarter(3)));
+    rest.iter().fold(most, |most, score| larger(most, *score))
 }
 
 impl<'a> Scores<'a> {
@@ -69,15 +78,40 @@ impl<'a> Scores<'a> {
         ((f64::from(score) - f64::from(self.best)) / f64::from(temperature)).exp()
     }
 
+    /// Appends the wanted tokens of a block, which are expected to be few.
+    #[inline(always)]
+    fn gather(&self, index: usize, is_wanted: impl Fn(f32) -> bool, found: &mut Vec<Candidate>) {
+        let block = &*self.blocks[index];
+        // A fold has no early exit, and so it is vectorized.
+        if block.iter().fold(0, |count, score| count + u32::from(is_wanted(*score))) == 0 {
+            return;
+        }
+        // A branch here would be unpredictable.
+        let (mut places, mut count) = ([0; BLOCK], 0);
+        for (place, score) in block.iter().enumerate() {
+            places[count] = place as u8;
+            count += usize::from(is_wanted(*score));
+        }
+        for place in places[..count].iter().map(|place| usize::from(*place)) {
+            found.push(Candidate { token: (index * BLOCK + place) as u32, score: block[place], weight: 0.0 });
+        }
+    }
+
     /// The first `count` tokens [`by_score`], at least one.
     pub fn likeliest(&self, count: usize) -> Vec<Candidate> {
-        let (mut kept, mut to_beat) = (Vec::new(), None);
+        // Each of the best blocks has a token that reaches this.
+        let mut maxima = self.maxima.clone();
+        let mut floor = match maxima.len().checked_sub(count) {
+            Some(others) => *maxima.select_nth_unstable_by(others, f32::total_cmp).1,
+            None => f32::NEG_INFINITY,
+        };
+        let mut kept = Vec::new();
         for (index, &maximum) in self.maxima.iter().enumerate() {
-            if Some(maximum) > to_beat {
-                kept.extend(self.block(index).filter(|it| Some(it.score) > to_beat));
+            if maximum >= floor {
+                self.gather(index, |score| score >= floor, &mut kept);
             }
             if kept.len() / 2 >= count {
-                to_beat = Some(kept.select_nth_unstable_by(count - 1, by_score).1.score);
+                floor = kept.select_nth_unstable_by(count - 1, by_score).1.score.next_up();
                 kept.truncate(count);
             }
         }
@@ -88,13 +122,10 @@ impl<'a> Scores<'a> {
 
     /// The tokens whose scores are in `range`, [`by_score`].
     pub fn within(&self, range: Range<f32>) -> Vec<Candidate> {
-        let is_within = |score: f32| (score >= range.start) & (score < range.end);
-        let mut found = Vec::new();
-        for (index, (block, maximum)) in self.blocks.iter().zip(&self.maxima).enumerate() {
-            // A fold has no early exit, and so it is vectorized.
-            if *maximum >= range.start && block.iter().fold(false, |any, score| any | is_within(*score)) {
-                // A second comparison of its own would be a branch that cannot be predicted.
-                found.extend(self.block(index).filter(|it| std::hint::black_box(is_within(it.score))));
+        let (Range { start, end }, mut found) = (range, Vec::new());
+        for (index, &maximum) in self.maxima.iter().enumerate() {
+            if maximum >= start {
+                self.gather(index, |score| (score >= start) & (score < end), &mut found);
             }
         }
         found.sort_unstable_by(by_score);
