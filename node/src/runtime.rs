@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_base::internal::limit_free_heap;
 use coel_gossip::{Access, Handle, Identity, PeerId, StartError};
 use coel_model::internal::set_cpu_use;
 use coel_model::serve::device::{self, Device};
@@ -29,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use crate::base::lifecycle::Lifecycle;
-use crate::base::system::{limit_free_heap, open_files_max, raise_open_files, run_blocking};
+use crate::base::system::{open_files_max, raise_open_files, run_blocking};
 use crate::base::workers::spawn_for_clients;
 use crate::base::{beat, ids};
 pub use crate::compat::in_runtime::*;

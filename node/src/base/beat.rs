@@ -6,11 +6,12 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use coel_base::internal::Alarm;
 use coel_gossip::internal::Source;
 pub(crate) use coel_gossip::internal::{PERIOD, sleep, timeout};
 use tokio::sync::Notify;
 
-use super::system::{Alarm, cpu_time};
+use super::system::cpu_time;
 
 /// How long a follower waits for a late heartbeat before it beats by itself.
 const GRACE: Duration = Duration::from_millis(30);
