@@ -3,18 +3,21 @@
     python model/scripts/random_gguf.py qwen3.6-35b-a3b qwen.gguf --layers 4
     coel bench --model qwen.gguf --llama-bench llama-bench
 
-Needs numpy and llama.cpp's `gguf` package. Qwen's tensors have the types of a Q4_K_M file. gpt-oss has MXFP4 experts
-and Q8_0 elsewhere. Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
+Needs numpy and llama.cpp's `gguf` package. Qwen3.6's tensors have the types of a Q4_K_M file, and Qwen1.5's are Q4_0.
+gpt-oss has MXFP4 experts and Q8_0 elsewhere. `tiny-N` is no published model: it has N experts of 13 kB in each layer.
+Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
 """
 
 import argparse
 import math
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFWriter, RopeScalingType
 
-Kind = Literal["F32", "Q4_K", "Q6_K", "Q8_0", "MXFP4"]
+Kind = Literal["F32", "Q4_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4"]
 RNG = np.random.default_rng(1)
 
 
@@ -34,6 +37,9 @@ def blocks(kind: Kind, shape: tuple[int, ...], spread: float) -> np.ndarray:
         data[:, 4:12], data[:, 12:16] = 1, 0x11
     elif kind == "Q6_K":
         data[:, 192:208], data[:, 208:] = np.array([1, 255] * 8, np.uint8), half(spread / 18.5)
+    elif kind == "Q4_0":
+        # The codes have a mean of -0.5, so the scales alternate in sign.
+        data[::2, :2], data[1::2, :2] = half(spread / 4.6), half(-spread / 4.6)
     elif kind == "Q8_0":
         data[:, :2] = half(spread / 74)
     else:
@@ -47,6 +53,7 @@ class Model:
     def __init__(self, path: str, architecture: str, layers: int, hidden: int, vocab: int) -> None:
         self.writer: Any = GGUFWriter(path, architecture)
         self.tensors: list[tuple[Kind, tuple[int, ...], float, float]] = []
+        self.size = 0
         self.writer.add_block_count(layers)
         self.writer.add_embedding_length(hidden)
         self.writer.add_context_length(32768)
@@ -72,6 +79,7 @@ class Model:
         cols, size = GGML_QUANT_SIZES[raw]
         self.writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // cols * size, raw)
         self.tensors.append((kind, shape, spread, mean))
+        self.size += math.prod(shape) // cols * size
 
     def add_norm(self, name: str, width: int) -> None:
         self.add(f"{name}.weight", "F32", width, mean=1.0)
@@ -149,6 +157,58 @@ def qwen(path: str, layers: int, vocab: int) -> Model:
     return model
 
 
+def plain_moe(
+    model: Model, kind: Kind, layers: int, vocab: int, hidden: int, *, keys: int, count: int, used: int, width: int
+) -> None:
+    """Adds the tensors that Qwen1.5-MoE and Qwen3-MoE share, with `count` experts of this `width` in each layer."""
+    model.writer.add_rope_freq_base(1e6)
+    model.writer.add_expert_count(count)
+    model.writer.add_expert_used_count(used)
+    model.writer.add_expert_feed_forward_length(width)
+    model.add("token_embd.weight", kind, vocab, hidden, spread=2.0)
+    model.add_norm("output_norm", hidden)
+    model.add("output.weight", kind, vocab, hidden)
+    for layer in range(layers):
+        at = f"blk.{layer}."
+        model.add_norm(at + "attn_norm", hidden)
+        model.add_norm(at + "ffn_norm", hidden)
+        for name, rows in (("q", hidden), ("k", keys), ("v", keys), ("output", hidden)):
+            model.add(f"{at}attn_{name}.weight", kind, rows, hidden)
+        model.add(at + "ffn_gate_inp.weight", "F32", count, hidden)
+        model.add(at + "ffn_gate_exps.weight", kind, count, width, hidden)
+        model.add(at + "ffn_up_exps.weight", kind, count, width, hidden)
+        model.add(at + "ffn_down_exps.weight", kind, count, hidden, width)
+
+
+def qwen15(path: str, layers: int, vocab: int) -> Model:
+    hidden, shared = 2048, 5632
+    model = Model(path, "qwen2moe", layers, hidden, vocab)
+    add_attention_keys(model.writer, 16, 16, 128)
+    model.writer.add_feed_forward_length(shared)
+    model.writer.add_expert_shared_feed_forward_length(shared)
+    plain_moe(model, "Q4_0", layers, vocab, hidden, keys=hidden, count=60, used=4, width=1408)
+    for layer in range(layers):
+        at = f"blk.{layer}."
+        for name in "qkv":
+            model.add(f"{at}attn_{name}.bias", "F32", hidden)
+        model.add(at + "ffn_gate_inp_shexp.weight", "F32", hidden)
+        model.add(at + "ffn_gate_shexp.weight", "Q4_0", shared, hidden)
+        model.add(at + "ffn_up_shexp.weight", "Q4_0", shared, hidden)
+        model.add(at + "ffn_down_shexp.weight", "Q4_0", hidden, shared)
+    return model
+
+
+def tiny(experts: int, path: str, layers: int, vocab: int) -> Model:
+    hidden, head_dim = 64, 32
+    model = Model(path, "qwen3moe", layers, hidden, vocab)
+    add_attention_keys(model.writer, 2, 1, head_dim)
+    plain_moe(model, "Q8_0", layers, vocab, hidden, keys=head_dim, count=experts, used=8, width=64)
+    for layer in range(layers):
+        model.add_norm(f"blk.{layer}.attn_q_norm", head_dim)
+        model.add_norm(f"blk.{layer}.attn_k_norm", head_dim)
+    return model
+
+
 def gpt_oss(path: str, layers: int, vocab: int) -> Model:
     hidden, experts = 2880, 32
     model = Model(path, "gpt-oss", layers, hidden, vocab)
@@ -188,7 +248,12 @@ def gpt_oss(path: str, layers: int, vocab: int) -> Model:
 
 
 # Each shape's builder, and the layers and vocabulary of the published model.
-SHAPES = {"qwen3.6-35b-a3b": (qwen, 40, 248320), "gpt-oss-20b": (gpt_oss, 24, 201088)}
+SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
+    "qwen3.6-35b-a3b": (qwen, 40, 248320),
+    "qwen1.5-moe-a2.7b": (qwen15, 24, 151936),
+    "gpt-oss-20b": (gpt_oss, 24, 201088),
+    **{f"tiny-{experts}": (partial(tiny, experts), 40, 1024) for experts in (64, 256, 768)},
+}
 
 
 def main() -> None:
@@ -201,13 +266,18 @@ def main() -> None:
         action="store_true",
         help="by default the vocabulary shrinks with the layers, so that the output head keeps its share of the work",
     )
+    parser.add_argument("--size", action="store_true", help="print the bytes of the tensors, and write nothing")
     args = parser.parse_args()
     build, layers, vocab = SHAPES[args.shape]
     if args.layers < 1:
         parser.error("--layers must be at least 1")
     if not args.full_vocabulary:
-        vocab = vocab * args.layers // layers // 64 * 64
-    build(args.out, args.layers, vocab).write()
+        vocab = max(1024, vocab * args.layers // layers // 64 * 64)
+    model = build(args.out, args.layers, vocab)
+    if args.size:
+        print(model.size)
+    else:
+        model.write()
 
 
 if __name__ == "__main__":

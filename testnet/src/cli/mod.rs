@@ -18,6 +18,7 @@ use coel_node::cli::console::{self, ReplyText, note, note_part};
 use coel_node::runtime::signals::Stop;
 use coel_store::{Bounds, Split};
 
+use crate::bench::full_size::FullSize;
 use crate::bench::kills::Kills;
 use crate::bench::models::Models;
 use crate::bench::paper::Paper;
@@ -116,6 +117,8 @@ enum Command {
 enum Bench {
     /// Decode, prefill, throughput and failover on two machines over three links, against one machine and llama.cpp RPC.
     Pipeline(Pipeline),
+    /// Time to the first token, speed and overhead with models of real size on default settings, against llama.cpp.
+    FullSize(Box<FullSize>),
     /// Plot the CoEL paper's evaluation: latency on one server against two, and on two against three.
     Paper(Paper),
     /// Kill stages at random points of requests, and count wrong tokens, hangs and leaked KV pages.
@@ -334,6 +337,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
         Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(mesh.launcher()).await,
+        Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Paper(paper))) => return paper.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
         Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,

@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 
 use super::machines::Machines;
 use super::{OUTPUT_TOKENS, PROMPT_TOKENS, SETUPS};
+use crate::bench::llama::{Programs, rpc_flags};
 use crate::bench::rig::Link;
 use crate::network::{self, switch};
 use crate::system::process::{Process, pinned};
@@ -30,8 +31,7 @@ pub(super) struct Test {
 }
 
 pub(super) struct Llama {
-    bench: PathBuf,
-    server: PathBuf,
+    programs: Programs,
     gguf: PathBuf,
     /// The RPC server, from the first test that needs it.
     serving: Option<Process>,
@@ -40,15 +40,10 @@ pub(super) struct Llama {
 impl Llama {
     /// Checks that the programs and the model are there.
     pub fn find(dir: &Path, gguf: &Path) -> Result<Self> {
-        std::fs::read_dir(dir).map_err(fault::at(dir)).context("--llama")?;
+        let programs = Programs::find(dir)?;
         std::fs::metadata(gguf).map_err(fault::at(gguf)).context("--gguf")?;
-        let find = |names: &[&str]| {
-            let found = names.iter().map(|name| dir.join(name)).find(|path| path.is_file());
-            found.with_context(|| format!("--llama {} has no {}", dir.display(), names.join(" or ")))
-        };
         ensure!(gguf.is_file(), "--gguf {} is not a file", gguf.display());
-        let (bench, server) = (find(&["llama-bench"])?, find(&["ggml-rpc-server", "rpc-server"])?);
-        Ok(Self { bench, server, gguf: gguf.to_owned(), serving: None })
+        Ok(Self { programs, gguf: gguf.to_owned(), serving: None })
     }
 
     /// Runs the tests, and returns each with its tokens per second.
@@ -60,9 +55,7 @@ impl Llama {
         }
         if !linked.is_empty() {
             self.serve(machines).await?;
-            // The output head counts as a layer, and stays on the first machine with the embeddings.
-            let (server, layers) = (format!("{}:{PORT}", switch::address(1)), machines.shares.layers() / 2 + 1);
-            let flags = ["--rpc", &server, "-ngl", &layers.to_string(), "-ot", "^(output|token_embd).*=CPU"];
+            let flags = rpc_flags(&[format!("{}:{PORT}", switch::address(1))], machines.shares.layers());
             results.extend(self.run(machines, &linked, &flags).await?);
         }
         Ok(results)
@@ -73,8 +66,7 @@ impl Llama {
             return Ok(());
         }
         let (address, log) = (switch::address(1), machines.two.mesh.folder().join("rpc-server.log"));
-        let mut command = Command::new(&self.server);
-        command.args(["--host", &address.to_string(), "--port", &PORT.to_string(), "--threads", "1"]);
+        let command = self.programs.server(address, PORT);
         let host = machines.two.host(1);
         self.serving = Some(Process::start(host.run(&pinned(&machines.cores[1..], &command)), &log)?);
         let listens = async move || {
@@ -88,8 +80,8 @@ impl Llama {
     }
 
     /// One `llama-bench` process loads the model over a fast link and runs all tests. The link changes as it announces each.
-    async fn run(&self, machines: &Machines, tests: &[Test], flags: &[&str]) -> Result<Vec<(Test, f64)>> {
-        let mut command = Command::new(&self.bench);
+    async fn run(&self, machines: &Machines, tests: &[Test], flags: &[String]) -> Result<Vec<(Test, f64)>> {
+        let mut command = Command::new(&self.programs.bench);
         command.arg("-m").arg(&self.gguf).args(flags);
         command.args(["-t", "1", "-r", "1", "--no-warmup", "--progress", "-o", "json"]);
         // It runs all prompts before all generations.
@@ -104,7 +96,7 @@ impl Llama {
             tokio::process::Command::from(machines.two.host(0).run(&pinned(&machines.cores[..1], &command)));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         machines.two.connect(Link::LOADING);
-        let mut child = command.spawn().with_context(|| format!("cannot run {}", self.bench.display()))?;
+        let mut child = command.spawn().with_context(|| format!("cannot run {}", self.programs.bench.display()))?;
         let mut lines = BufReader::new(child.stderr.take().context("llama-bench has no stderr")?).lines();
         let follow = async {
             let (mut started, mut last) = (0, String::new());

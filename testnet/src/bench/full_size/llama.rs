@@ -1,0 +1,79 @@
+//! A `llama-bench` process whose results are read one test at a time.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+use tokio::net::TcpStream;
+
+use super::setup::{POLL, STEP_LIMIT, Setup, last_line};
+use crate::bench::llama::{Programs, rpc_flags};
+use crate::system::process::{Process, describe, pinned};
+
+pub(super) struct Llama {
+    /// When `llama-bench` started. Its servers were listening by then.
+    pub begun: Instant,
+    bench: Process,
+    _servers: Vec<Process>,
+    log: PathBuf,
+    tests_read: usize,
+}
+
+impl Llama {
+    /// Starts `tests`, which are flags of `llama-bench`, with an RPC server for each machine but the first.
+    pub async fn start(programs: &Programs, setup: &Setup, layers: usize, tests: &str) -> Result<Self> {
+        let (mut servers, mut addresses) = (Vec::new(), Vec::new());
+        for machine in 1..setup.machines {
+            let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+            let log = setup.new_log(&format!("rpc-server-{machine}"))?;
+            let command = pinned(&setup.cores(machine)?, &programs.server(Ipv4Addr::LOCALHOST, port));
+            let (mut server, begun) = (Process::start(command, &log)?, Instant::now());
+            while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_err() {
+                let is_starting = server.wait(POLL).await.is_none() && begun.elapsed() < STEP_LIMIT;
+                ensure!(is_starting, "llama.cpp's RPC server does not listen: {}", last_line(&log));
+            }
+            servers.push(server);
+            addresses.push(format!("{}:{port}", Ipv4Addr::LOCALHOST));
+        }
+        let (cores, log) = (setup.cores(0)?, setup.new_log("llama-bench")?);
+        let mut command = Command::new(&programs.bench);
+        command.arg("-m").arg(&setup.model).args(tests.split(' '));
+        command.args(["-t", &cores.len().to_string(), "-r", "1", "--no-warmup", "-o", "jsonl"]);
+        if !addresses.is_empty() {
+            command.args(rpc_flags(&addresses, layers));
+        }
+        let (begun, bench) = (Instant::now(), Process::start(pinned(&cores, &command), &log)?);
+        Ok(Self { begun, bench, _servers: servers, log, tests_read: 0 })
+    }
+
+    /// Waits for the next test, and returns its tokens per second. All prompts run before all generations.
+    pub async fn next_test(&mut self) -> Result<f64> {
+        self.bench.signal(libc::SIGCONT);
+        let begun = Instant::now();
+        loop {
+            let ended = self.bench.wait(POLL).await;
+            if let Some(tokens_s) = rates(&self.log)?.get(self.tests_read) {
+                self.tests_read += 1;
+                return Ok(*tokens_s);
+            }
+            if let Some(status) = ended {
+                bail!("llama-bench {}: {}", describe(status), last_line(&self.log));
+            }
+            ensure!(begun.elapsed() < STEP_LIMIT, "llama-bench timed out: {}", last_line(&self.log));
+        }
+    }
+
+    /// Stops it until [`next_test`](Self::next_test). It needs `--delay`, or that test's clock may be running already.
+    pub fn suspend(&mut self) {
+        self.bench.signal(libc::SIGSTOP);
+    }
+}
+
+fn rates(log: &Path) -> Result<Vec<f64>> {
+    let bytes = std::fs::read(log).with_context(|| format!("cannot read {}", log.display()))?;
+    let rate = |line: &[u8]| serde_json::from_slice::<Value>(line).ok()?["avg_ts"].as_f64();
+    Ok(bytes.split(|byte| *byte == b'\n').filter_map(rate).collect())
+}

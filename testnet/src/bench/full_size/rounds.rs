@@ -1,0 +1,193 @@
+//! The measurements. One engine runs at a time, and each round reverses their order.
+
+use anyhow::Result;
+use coel_node::cli::console::note;
+use serde_json::json;
+
+use super::llama::Llama;
+use super::nodes::Nodes;
+use super::report::{COEL, Report};
+use super::setup::Setup;
+use crate::bench::llama::Programs;
+use crate::system::process::Launcher;
+
+const LLAMA: &str = "llama.cpp";
+const RPC: &str = "llama.cpp RPC";
+const FIRST_TOKEN: &str = "first token, s";
+const RESTART: &str = "first token after a restart, s";
+const DECODE: &str = "decode, tokens/s";
+const GREEDY: &str = "greedy decode, tokens/s";
+const TOP_P: &str = "decode with top_p, tokens/s";
+
+const WARM_UP_TOKENS: usize = 32;
+/// A round of a mesh takes minutes to load, so it gives several short samples of decode.
+const MESH_SAMPLES: usize = 3;
+const MESH_STEPS: usize = 16;
+const ALONE_STEPS: usize = 64;
+
+pub(super) struct Rounds {
+    pub count: u8,
+    pub prompt_tokens: usize,
+    pub coel: Launcher,
+    pub baseline: Option<Launcher>,
+    pub llama: Option<Programs>,
+}
+
+/// The rounds, each with a turn for coel (`None`) and one for the other engine, if there is one.
+fn turns<T: Copy>(count: u8, other: Option<T>) -> Vec<(u8, Option<T>)> {
+    let round = |round: u8| {
+        let mut engines: Vec<_> = other.map(Some).into_iter().chain([None]).collect();
+        // coel comes last, where its mesh may go on to be measured idle.
+        if (count - round) % 2 == 1 {
+            engines.reverse();
+        }
+        engines.into_iter().map(move |engine| (round, engine))
+    };
+    (1..=count).flat_map(round).collect()
+}
+
+impl Rounds {
+    fn begin(&self, setup: &Setup, round: u8, engine: &str) -> Setup {
+        note(format_args!("round {round} of {}: {engine} ...", self.count));
+        setup.below(&format!("round-{round}"))
+    }
+
+    /// A model on several machines, from its file in every round. Returns the last round's mesh.
+    pub async fn mesh(&self, setup: &Setup, layers: usize, report: &mut Report) -> Result<Option<Nodes>> {
+        // By default an RPC server keeps nothing, so every start of llama.cpp is like its first.
+        report.compare(RESTART, RPC, FIRST_TOKEN);
+        report.compare(GREEDY, RPC, DECODE);
+        report.compare(TOP_P, COEL, GREEDY);
+        let prefill = format!("prefill of {}, tokens/s", self.prompt_tokens);
+        for (round, programs) in turns(self.count, self.llama.as_ref()) {
+            let setup = self.begin(setup, round, programs.map_or(COEL, |_| RPC));
+            setup.reset_page_cache()?;
+            if let Some(programs) = programs {
+                let decodes = format!(" -n {MESH_STEPS}").repeat(MESH_SAMPLES);
+                let tests = format!("-p 1,{WARM_UP_TOKENS},{}{decodes}", self.prompt_tokens);
+                let mut llama = Llama::start(programs, &setup, layers, &tests).await?;
+                llama.next_test().await?;
+                report.add(RPC, FIRST_TOKEN, llama.begun.elapsed().as_secs_f64());
+                llama.next_test().await?;
+                report.add(RPC, &prefill, llama.next_test().await?);
+                for _ in 0..MESH_SAMPLES {
+                    report.add(RPC, DECODE, llama.next_test().await?);
+                }
+                continue;
+            }
+            let mut nodes = Nodes::start(&self.coel, &setup).await?;
+            report.add(COEL, FIRST_TOKEN, nodes.import().await?);
+            nodes.prefill(WARM_UP_TOKENS).await?;
+            report.add(COEL, &prefill, nodes.prefill(self.prompt_tokens).await?);
+            let mut samplings =
+                [(DECODE, json!({})), (GREEDY, json!({"temperature": 0})), (TOP_P, json!({"top_p": 0.95}))];
+            for _ in 0..MESH_SAMPLES {
+                for (figure, sampling) in &samplings {
+                    let prompt = nodes.prompt(1);
+                    report.add(COEL, figure, nodes.decode(&prompt, MESH_STEPS, sampling.clone()).await?);
+                }
+                samplings.rotate_left(1);
+            }
+            report.add(COEL, "peak memory over budget, MiB", nodes.over_budget_mib()?);
+            report.add(COEL, RESTART, nodes.restart().await?);
+            if round == self.count {
+                return Ok(Some(nodes));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The CPU use of a mesh that has nothing left to do: `running`, or a new one.
+    pub async fn idle(&self, setup: &Setup, running: Option<Nodes>, report: &mut Report) -> Result<()> {
+        let mut nodes = match running {
+            Some(nodes) => nodes,
+            None => {
+                let mut nodes = Nodes::start(&self.coel, &setup.below("idle")).await?;
+                nodes.import().await?;
+                nodes
+            }
+        };
+        note("waiting for calibration ...");
+        nodes.finish_import().await?;
+        // Shows that the model is still loaded.
+        nodes.prefill(1).await?;
+        for _ in 0..MESH_SAMPLES {
+            report.add(COEL, "idle CPU per node, %", nodes.idle_percent().await?);
+        }
+        Ok(())
+    }
+
+    /// The first start of a mesh, against its restart.
+    pub async fn start(&self, setup: &Setup, report: &mut Report) -> Result<()> {
+        report.compare(FIRST_TOKEN, COEL, RESTART);
+        for round in 1..=self.count {
+            let mut nodes = Nodes::start(&self.coel, &self.begin(setup, round, COEL)).await?;
+            setup.reset_page_cache()?;
+            report.add(COEL, FIRST_TOKEN, nodes.import().await?);
+            report.add(COEL, RESTART, nodes.restart().await?);
+        }
+        Ok(())
+    }
+
+    /// Decode on one machine after `context` tokens. Each engine loads and prefills once, and is stopped while the other runs.
+    pub async fn alone(&self, setup: &Setup, context: usize, report: &mut Report) -> Result<()> {
+        let mut llama = None;
+        if let Some(programs) = &self.llama {
+            note(format_args!("preparing {LLAMA} ..."));
+            let decodes = format!(" -n {ALONE_STEPS}").repeat(self.count.into());
+            let tests = format!("--delay 1 -d {context} -p 0 -n {WARM_UP_TOKENS}{decodes}");
+            let llama = llama.insert(Llama::start(programs, setup, 0, &tests).await?);
+            llama.next_test().await?;
+            llama.suspend();
+        }
+        note(format_args!("preparing {COEL} ..."));
+        let mut nodes = Nodes::start(&self.coel, setup).await?;
+        nodes.import().await?;
+        let prompt = nodes.prompt(context);
+        for (_, other) in turns(self.count, self.llama.as_ref()) {
+            if let Some(llama) = other.and(llama.as_mut()) {
+                nodes.mesh.node(0).suspend();
+                let tokens_s = llama.next_test().await?;
+                llama.suspend();
+                report.add(LLAMA, DECODE, tokens_s);
+            } else {
+                nodes.mesh.node(0).resume();
+                nodes.decode(&prompt, WARM_UP_TOKENS, json!({})).await?;
+                report.add(COEL, DECODE, nodes.decode(&prompt, ALONE_STEPS, json!({})).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// What a mesh spends until its first token on three models, given with their expert counts in ascending order.
+    pub async fn experts(&self, models: &[(usize, Setup)], report: &mut Report) -> Result<()> {
+        let cost = |experts: usize| format!("CPU per expert at {experts}, ms");
+        report.compare(&cost(models[2].0), COEL, &cost(models[0].0));
+        for (round, baseline) in turns(self.count, self.baseline.as_ref()) {
+            let (engine, models) = if baseline.is_some() { ("baseline", &models[1..2]) } else { (COEL, models) };
+            for (experts, setup) in models {
+                let setup = self.begin(setup, round, engine).below(engine);
+                let mut nodes = Nodes::start(baseline.unwrap_or(&self.coel), &setup).await?;
+                setup.reset_page_cache()?;
+                nodes.import().await?;
+                report.add(engine, &cost(*experts), nodes.cpu_s()? * 1e3 / *experts as f64);
+                report.add(engine, &format!("peak memory over budget at {experts}, MiB"), nodes.over_budget_mib()?);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn engines_alternate_and_coel_comes_last() {
+        let order = |count, other: Option<char>| {
+            turns(count, other).iter().map(|(_, engine)| engine.unwrap_or('c')).collect::<String>()
+        };
+        assert_eq!([1, 2, 3].map(|count| order(count, Some('l'))), ["lc", "cllc", "lccllc"]);
+        assert_eq!(order(2, None), "cc");
+    }
+}
