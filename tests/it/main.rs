@@ -59,6 +59,7 @@ mod power_cut;
 mod precision;
 mod predictor;
 mod pressure;
+mod progress;
 mod promises;
 mod pull;
 mod recovery;

@@ -1,0 +1,65 @@
+//! A node shows what its peers are doing with a model, and how long that will take.
+
+use std::path::Path;
+use std::time::Duration;
+
+use coel_cloud::testing::Hub;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
+use serde_json::{Value, json};
+
+use crate::support::{coel_at, fixture, get, guarded, launcher, post, spec, start, turn};
+
+/// Waits until the `progress` in the node's status is as `wanted`.
+async fn until_progress(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
+    guarded(async {
+        loop {
+            let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+            if wanted(status["progress"].as_array().unwrap()) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    })
+    .await;
+}
+
+fn has_time_left(steps: &[Value], node: &str, phase: &str) -> bool {
+    steps.iter().any(|step| step["name"] == node && step["phase"] == phase && step["seconds_left"].is_u64())
+}
+
+#[tokio::test]
+async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
+    let _turn = turn().await;
+    let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    // Both are so slow that they last until they have been seen.
+    hub.limit(1 << 20);
+    let flags = ["--upload-limit", "1MB/s"].map(Into::into).into();
+    let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
+    mesh.create(NodeSpec { flags, env: env.clone(), ..spec("a") }).await.unwrap();
+    let a = mesh.nodes()[0].data();
+    let mut pull = start(&a, ["model", "pull", "coel/tiny"]);
+    until_progress(&a, |steps| steps.iter().any(|step| step["phase"] == "pulling weights")).await;
+
+    // It joins too late to help, and so knows of the pull only by gossip.
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![NodeSpec { env, ..spec("b") }], &invite).await.unwrap();
+    let (b, api) = (mesh.nodes()[1].data(), mesh.nodes()[1].api().unwrap());
+    until_progress(&b, |steps| has_time_left(steps, "a", "pulling weights")).await;
+    let request = json!({ "model": "coel/tiny", "prompt": "Hello" });
+    let (code, refusal) = post(&format!("{api}/v1/completions"), request.to_string()).await;
+    assert_eq!((code, &refusal["error"]["code"]), (503, &json!("not_ready")), "{refusal}");
+    let mut texts = vec![refusal.to_string(), get(&format!("{api}/readyz")).await.1];
+    texts.push(coel_at(&b, ["chat", "Hello"]).await.stderr);
+    for command in ["status", "ls", "ps"] {
+        texts.push(coel_at(&b, [command]).await.printed().split_whitespace().collect::<Vec<_>>().join(" "));
+    }
+    assert!(texts.iter().all(|text| text.contains("coel/tiny: pulling weights on a, ")), "{texts:#?}");
+
+    hub.limit(0);
+    assert!(guarded(pull.wait()).await.unwrap().success());
+    until_progress(&a, |steps| has_time_left(steps, "b", "transferring weights")).await;
+    mesh.node(1).kill();
+    until_progress(&a, |steps| steps.iter().all(|step| step["name"] == "a" && step["kind"] != "import")).await;
+}
