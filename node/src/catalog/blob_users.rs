@@ -1,11 +1,11 @@
 //! Which blobs belong to which models. Whatever deletes blobs asks here first, because models may share them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_store::internal::MeshState;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobId, Blobs, Manifest, ModelId};
+use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelId, PartKey};
 
 use super::registry::{ModelRegistry, held_manifest};
 
@@ -30,8 +30,9 @@ impl UsedBlobs {
     ) -> Self {
         let mut used = Self::default();
         for model in models {
-            used.ids.insert(BlobId(model.0));
-            match manifest_of(model, blobs, registry) {
+            let attached = state.record(model).details.attached;
+            used.ids.extend(manifest_blobs(model, attached));
+            match manifest_of(model, attached, blobs, registry) {
                 Some(manifest) => used.ids.extend(manifest.blobs().map(|blob| blob.id)),
                 None => used.unknown = Some(model),
             }
@@ -53,10 +54,29 @@ impl UsedBlobs {
     }
 }
 
-/// A model's manifest, from the registry or else from the disk.
-pub(crate) fn manifest_of(model: ModelId, blobs: &Blobs, registry: Option<&ModelRegistry>) -> Option<Arc<Manifest>> {
-    let known = registry.and_then(|registry| registry.get(model)).map(|meta| meta.manifest.clone());
-    known.or_else(|| Manifest::decode_as(&held_manifest(blobs, model)?, model).ok().map(Arc::new))
+/// The ids of a model's manifests.
+pub(crate) fn manifest_blobs(model: ModelId, attached: Option<AttachedManifest>) -> impl Iterator<Item = BlobId> {
+    attached.map(|attached| attached.id).into_iter().chain([model]).map(|id| BlobId(id.0))
+}
+
+/// A model's attached manifest or else its own, from the registry or else from the disk.
+pub(crate) fn manifest_of(
+    model: ModelId,
+    attached: Option<AttachedManifest>,
+    blobs: &Blobs,
+    registry: Option<&ModelRegistry>,
+) -> Option<Arc<Manifest>> {
+    let held = |id| Manifest::decode_as(&held_manifest(blobs, id)?, id).ok().map(Arc::new);
+    let current = registry.and_then(|registry| registry.get_with(model, attached)).map(|meta| meta.manifest.clone());
+    current
+        .or_else(|| held(attached?.id))
+        .or_else(|| Some(registry?.get(model)?.manifest.clone()))
+        .or_else(|| held(model))
+}
+
+/// The key under which the slices of an exact blob are [noted](Blobs::noted) until a manifest lists them.
+pub(crate) fn slices_key(exact: &BlobEntry) -> PartKey {
+    BlobId::of(format!("slices {} {}", coel_model::weights::slices::FORMAT, exact.id).as_bytes()).0
 }
 
 /// The blobs of an adapter version's layers, if its manifest is intact on the disk.
@@ -65,12 +85,31 @@ pub(crate) fn adapter_layers(version: BlobId, blobs: &Blobs) -> Option<Vec<BlobI
     Some(manifest.layers.iter().map(|layer| BlobId(layer.hash)).collect())
 }
 
+/// A model whose manifest is among the blobs.
+pub(crate) struct OnDisk {
+    pub id: ModelId,
+    pub attached: Option<AttachedManifest>,
+    /// The attached one, if there is one.
+    pub manifest: Arc<Manifest>,
+}
+
 /// The models whose manifests are among the blobs, registered or not. Reads the beginning of every blob.
-pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<(ModelId, Arc<Manifest>)> {
+pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
     let could_be = |(id, bytes): &(BlobId, u64)| {
         *bytes <= MANIFEST_BYTES_MAX as u64
             && blobs.read_chunk(id, 0).is_ok_and(|first| first.starts_with(MANIFEST_BEGINNING))
     };
-    let found = blobs.list().unwrap_or_default().into_iter().filter(could_be).map(|(id, _)| ModelId(id.0));
-    found.filter_map(|model| Some((model, manifest_of(model, blobs, None)?))).collect()
+    let found: BTreeMap<_, _> = blobs.list().unwrap_or_default().into_iter().filter(could_be).collect();
+    let mut models = BTreeMap::new();
+    for (hash, bytes) in found.iter().map(|(blob, bytes)| (ModelId(blob.0), *bytes)) {
+        let Some(manifest) = manifest_of(hash, None, blobs, None) else { continue };
+        // Models of earlier releases have no manifest of their source.
+        let source = manifest.source().encode().ok().map(|(_, id)| id);
+        let id = source.filter(|id| found.contains_key(&BlobId(id.0))).unwrap_or(hash);
+        let attached = (id != hash).then_some(AttachedManifest::new(hash, bytes));
+        if attached.is_some() || !models.contains_key(&id) {
+            models.insert(id, OnDisk { id, attached, manifest });
+        }
+    }
+    models.into_values().collect()
 }

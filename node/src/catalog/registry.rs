@@ -14,7 +14,9 @@ use coel_model::weights::config::{ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
 use coel_store::internal::MeshState;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelId, replace_file};
+use coel_store::{
+    AttachedManifest, BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelDetails, ModelId, replace_file,
+};
 use tokio::sync::{Mutex, watch};
 
 use crate::budget::ModelSizes;
@@ -33,13 +35,13 @@ pub(crate) fn text_files(extra: &ExtraFiles) -> impl Iterator<Item = (String, Ve
 
 /// A model without its tensors.
 pub struct ModelMeta {
-    /// The hash of the manifest.
+    /// The hash of the manifest that it was registered with.
     pub id: ModelId,
-    /// The blobs.
+    /// The blobs, including attached ones.
     pub manifest: Arc<Manifest>,
     /// Length of the encoded manifest.
     pub manifest_bytes: u64,
-    /// What it takes on a node.
+    /// What it takes on a node, also at the precisions that are still to be attached.
     pub sizes: Arc<ModelSizes>,
     /// `config.json`, as far as a [`ModelConfig`] holds it. [`ModelSizes::spec`] has all of it.
     pub config: Arc<ModelConfig>,
@@ -71,9 +73,21 @@ impl ModelMeta {
         manifest_bytes: u64,
         files: &BTreeMap<String, Vec<u8>>,
     ) -> Result<Self, String> {
-        let text = files.get("config.json").ok_or("it has no config.json")?;
-        let spec = ModelSpec::from_bytes(text).map_err(|error| error.to_string())?;
-        let text = lenient_text_model(spec.config(), files).map_err(|error| error.to_string())?;
+        Self::build(id, manifest, manifest_bytes, files, None)
+    }
+
+    /// Like [`Self::new`]. `text` spares parsing the tokenizer again.
+    pub(crate) fn build(
+        id: ModelId,
+        manifest: Manifest,
+        manifest_bytes: u64,
+        files: &BTreeMap<String, Vec<u8>>,
+        text: Option<TextModel>,
+    ) -> Result<Self, String> {
+        let config = files.get("config.json").ok_or("it has no config.json")?;
+        let spec = ModelSpec::from_bytes(config).map_err(|error| error.to_string())?;
+        let text =
+            text.map_or_else(|| lenient_text_model(spec.config(), files), Ok).map_err(|error| error.to_string())?;
         let tokens = 0..text.tokenizer.vocab_size() as u32;
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
@@ -81,9 +95,44 @@ impl ModelMeta {
         Ok(Self { id, manifest, manifest_bytes, sizes, config, text, token_bytes_max })
     }
 
+    /// Counts both manifests, and the slices that are announced, so that plans do not depend on when those are attached.
+    pub(crate) fn sized_for(self, registered: &Model, details: &ModelDetails) -> Self {
+        let sizes = match details.preparation.as_ref().filter(|_| details.awaits_slices()) {
+            Some(preparation) => {
+                let mut announced = Manifest::clone(&self.manifest);
+                for (slices, bytes) in announced.slices_mut().zip(preparation.slice_bytes()) {
+                    let entry = |index: usize| Some(BlobEntry { bytes: bytes?[index], ..BlobEntry::default() });
+                    (slices.base, slices.refine) = (entry(0), entry(1));
+                }
+                // The attached manifest lists three blobs for each of the source's.
+                ModelSizes::of_spec(&announced, 4 * self.manifest_bytes, self.sizes.spec())
+            }
+            None if details.attached.is_none() => return self,
+            None => {
+                let bytes = self.manifest_bytes + registered.manifest_bytes.min(self.manifest_bytes);
+                ModelSizes::of_spec(&self.manifest, bytes, self.sizes.spec())
+            }
+        };
+        Self { sizes: Arc::new(sizes), ..self }
+    }
+
     /// The same model with another chat template.
     pub(crate) fn with_text(&self, text: TextModel) -> Self {
         Self { text, manifest: self.manifest.clone(), sizes: self.sizes.clone(), config: self.config.clone(), ..*self }
+    }
+}
+
+/// The parts of a model's details that its entry depends on.
+#[derive(Clone, Default, PartialEq)]
+struct Basis {
+    files: ExtraFiles,
+    attached: Option<AttachedManifest>,
+    awaits_slices: bool,
+}
+
+impl Basis {
+    fn of(details: &ModelDetails) -> Self {
+        Self { files: details.files.clone(), attached: details.attached, awaits_slices: details.awaits_slices() }
     }
 }
 
@@ -93,8 +142,8 @@ pub struct ModelRegistry {
     fetcher: Fetcher,
     blobs: Arc<Blobs>,
     models: Arc<watch::Sender<BTreeMap<ModelId, Arc<ModelMeta>>>>,
-    /// The extra files that each entry was built with. Importing a model again can change them.
-    extra_files: Arc<Mutex<BTreeMap<ModelId, ExtraFiles>>>,
+    /// What each entry was built with. It is written under the lock of `models`.
+    bases: Arc<watch::Sender<BTreeMap<ModelId, Basis>>>,
     /// Where the log publishes the extra files, once it is open.
     state: Arc<OnceLock<watch::Receiver<Arc<MeshState>>>>,
     /// Held while a model's files are read, so that its tokenizer is built once.
@@ -109,7 +158,7 @@ impl ModelRegistry {
             fetcher,
             blobs,
             models: Arc::default(),
-            extra_files: Arc::default(),
+            bases: Arc::default(),
             state: Arc::default(),
             reading: Arc::default(),
             data_dir: None,
@@ -158,15 +207,21 @@ impl ModelRegistry {
     /// Forgets a model that was removed.
     pub(crate) async fn forget(&self, id: ModelId) {
         self.reading.lock().await.remove(&id);
-        let mut built_with = self.extra_files.lock().await;
-        built_with.remove(&id);
-        self.models.send_if_modified(|models| models.remove(&id).is_some());
+        self.models.send_if_modified(|models| {
+            self.bases.send_modify(|bases| drop(bases.remove(&id)));
+            models.remove(&id).is_some()
+        });
     }
 
-    /// The model, if it is known and was built with these extra files.
-    async fn current(&self, id: ModelId, extra: &ExtraFiles) -> Option<Arc<ModelMeta>> {
-        let built_with = self.extra_files.lock().await;
-        self.get(id).filter(|_| built_with.get(&id).map_or(extra.is_empty(), |files| files == extra))
+    /// The model, if it is known and what it was built with `suits`.
+    fn get_if(&self, id: ModelId, suits: impl FnOnce(&Basis) -> bool) -> Option<Arc<ModelMeta>> {
+        let (models, bases) = (self.models.borrow(), self.bases.borrow());
+        models.get(&id).filter(|_| suits(bases.get(&id).unwrap_or(&Basis::default()))).cloned()
+    }
+
+    /// The model, if it is known with this attached manifest.
+    pub(crate) fn get_with(&self, id: ModelId, attached: Option<AttachedManifest>) -> Option<Arc<ModelMeta>> {
+        self.get_if(id, |basis| basis.attached == attached)
     }
 
     /// Rebuilds a known model now if its extra files have changed in the log. If that fails, it stays as it is.
@@ -189,11 +244,14 @@ impl ModelRegistry {
         }
     }
 
-    /// Adds a model that was built with these extra files.
-    pub(crate) async fn insert_with(&self, meta: ModelMeta, files: &ExtraFiles) -> Arc<ModelMeta> {
-        let mut built_with = self.extra_files.lock().await;
-        built_with.insert(meta.id, files.clone());
-        self.insert(meta)
+    /// Adds a model that was built with these details.
+    pub(crate) fn insert_with(&self, meta: ModelMeta, details: &ModelDetails) -> Arc<ModelMeta> {
+        let meta = Arc::new(meta);
+        self.models.send_modify(|models| {
+            self.bases.send_modify(|bases| drop(bases.insert(meta.id, Basis::of(details))));
+            models.insert(meta.id, meta.clone());
+        });
+        meta
     }
 
     /// The model, from this node's blobs or else from `sources`.
@@ -207,44 +265,83 @@ impl ModelRegistry {
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
-        let extra = &state.record(id).details.files;
-        self.obtain_with(id, registered, extra, sources).await
+        let details = &state.record(id).details;
+        let was_sliced_later =
+            details.attached.is_some() && details.preparation.as_ref().is_some_and(|it| it.has_slices());
+        match self.obtain_with(id, registered, details, sources).await {
+            // The exact weights keep serving while the attached manifest is out of reach.
+            Err(RegistryError::Fetch(_)) if was_sliced_later => {
+                let mut earlier = ModelDetails::clone(details);
+                earlier.attached = None;
+                self.obtain_with(id, registered, &earlier, sources).await
+            }
+            obtained => obtained,
+        }
     }
 
-    /// [`Self::obtain`] with these extra files instead of the log's.
+    /// [`Self::obtain`] with these details instead of the log's.
     pub(crate) async fn obtain_with(
         &self,
         id: ModelId,
         registered: &Model,
-        extra: &ExtraFiles,
+        details: &ModelDetails,
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
-        if let Some(meta) = self.current(id, extra).await {
+        let wanted = Basis::of(details);
+        // A caller that read the log just before the slices were attached must not take them away again.
+        let is_ahead = |basis: &Basis| {
+            let logged = self.state.get().and_then(|state| state.borrow().record(id).details.attached);
+            logged.is_some() && (basis.attached, &basis.files) == (logged, &wanted.files)
+        };
+        let current = || self.get_if(id, |basis| *basis == wanted || is_ahead(basis));
+        if let Some(meta) = current() {
             return Ok(meta);
         }
         let turn = self.reading.lock().await.entry(id).or_default().clone();
         let _turn = turn.lock().await;
-        if let Some(meta) = self.current(id, extra).await {
+        if let Some(meta) = current() {
             return Ok(meta);
         }
+        let (hash, manifest_bytes) = details.attached.map_or((id, registered.manifest_bytes), |it| (it.id, it.bytes));
         let blobs = self.blobs.clone();
-        let bytes = match run_blocking(move || held_manifest(&blobs, id)).await {
+        let bytes = match run_blocking(move || held_manifest(&blobs, hash)).await {
             Some(bytes) => bytes,
-            None => self.fetcher.fetch_manifest(BlobId(id.0), registered.manifest_bytes, sources).await?,
+            None => self.fetcher.fetch_manifest(BlobId(hash.0), manifest_bytes, sources).await?,
         };
-        let manifest_bytes = bytes.len() as u64;
-        let manifest = Manifest::decode_as(&bytes, id).map_err(|error| RegistryError::Unusable(error.to_string()))?;
-        let mut files: BTreeMap<_, _> = text_files(extra).collect();
+        let (blobs, manifest_bytes) = (self.blobs.clone(), bytes.len() as u64);
+        let manifest = run_blocking(move || decode(&blobs, &bytes, hash, id)).await.map_err(RegistryError::Unusable)?;
+        let mut files: BTreeMap<_, _> = text_files(&details.files).collect();
         for file in &manifest.files {
             let what = format!("the file {}", file.name);
             let read = self.fetcher.obtain(&what, &file.blob, sources).await?;
             files.insert(file.name.clone(), read);
         }
-        let meta = run_blocking(move || ModelMeta::new(id, manifest, manifest_bytes, &files)).await;
-        let meta = meta.map_err(RegistryError::Unusable)?;
-        self.keep_copy(id, extra).await;
-        Ok(self.insert_with(meta, extra).await)
+        let text = self.get_if(id, |basis| basis.files == details.files).map(|known| known.text.clone());
+        let (registered, logged) = (registered.clone(), details.clone());
+        let build = move || {
+            ModelMeta::build(id, manifest, manifest_bytes, &files, text)
+                .map(|meta| meta.sized_for(&registered, &logged))
+        };
+        let meta = run_blocking(build).await.map_err(RegistryError::Unusable)?;
+        self.keep_copy(id, &details.files).await;
+        Ok(self.insert_with(meta, details))
     }
+}
+
+/// The manifest with this `hash`. An attached one must have the source weights of `model`, whose own manifest is then stored
+/// too: it names the model if the log is lost.
+fn decode(blobs: &Blobs, bytes: &[u8], hash: ModelId, model: ModelId) -> Result<Manifest, String> {
+    let manifest = Manifest::decode_as(bytes, hash).map_err(|error| error.to_string())?;
+    if hash != model {
+        let (source, id) = manifest.source().encode().map_err(|error| error.to_string())?;
+        if id != model {
+            return Err(format!("its attached manifest {hash} lists the weights of another model, {id}"));
+        }
+        if let Err(error) = blobs.put(&source) {
+            tracing::debug!(%error, "cannot store the manifest of the model's source");
+        }
+    }
+    Ok(manifest)
 }
 
 pub(crate) fn extra_files_path(data_dir: &Path, id: ModelId) -> PathBuf {

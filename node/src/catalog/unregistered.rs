@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use coel_store::internal::MeshState;
 use coel_store::state::apply::NAME_BYTES_MAX;
-use coel_store::{Model, ModelDetails, ModelId, Update, cbor, replace_file};
+use coel_store::{Attachment, Model, ModelDetails, ModelId, Update, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "unregistered-";
@@ -25,6 +25,9 @@ pub(crate) struct Unregistered {
     pub aliases: BTreeSet<String>,
     /// Orders the imports, since the first model of a mesh becomes its default.
     pub imported_ms: u64,
+    /// The log had the model, and only attachments were made here. They do not bring it back once it is removed.
+    #[serde(default)]
+    pub is_attachment: bool,
 }
 
 fn path(data: &Path, id: ModelId) -> PathBuf {
@@ -73,13 +76,34 @@ impl Unregistered {
         state.registration(self.id).map_or(name, |known| known.name.clone())
     }
 
+    /// What it has that the registered model's details lack.
+    fn attachments(&self, known: &ModelDetails) -> Vec<Attachment> {
+        let own = &self.details;
+        let manifest = own.attached.filter(|_| known.attached.is_none());
+        let is_calibration = known.gate_energy.is_empty() && !own.gate_energy.is_empty();
+        let mut all = Vec::from_iter(manifest.map(|manifest| Attachment::Manifest { expect: None, manifest }));
+        all.extend(is_calibration.then(|| Attachment::Calibration(Box::new((self.model.clone(), own.clone())))));
+        if let Some((own, known)) = own.preparation.as_ref().zip(known.preparation.as_ref()) {
+            all.extend((own.is_urgent && !known.is_urgent).then_some(Attachment::Urgency));
+            all.extend((own.problem != known.problem).then(|| Attachment::Problem(own.problem.clone())));
+        }
+        all
+    }
+
     /// The updates that add it to `state`. They change no model or name that is there.
     pub fn updates(&self, state: &MeshState) -> Vec<Update> {
         let (id, name) = (self.id, self.name_in(state));
-        let register = (!state.models.contains_key(&id)).then(|| {
-            let model = Model { name: name.clone(), ..self.model.clone() };
-            Update::RegisterModel { id, model, details: self.details.clone() }
-        });
+        let register = match state.models.get(&id) {
+            Some(known) => {
+                let each = self.attachments(&known.details).into_iter();
+                each.map(|attachment| Update::Attach { model: id, attachment }).collect()
+            }
+            None if self.is_attachment => return Vec::new(),
+            None => {
+                let model = Model { name: name.clone(), ..self.model.clone() };
+                vec![Update::RegisterModel { id, model, details: self.details.clone() }]
+            }
+        };
         let names = self.aliases.iter().chain([&self.model.name]);
         let free = names.filter(|alias| **alias != name && state.find(alias).is_none());
         register.into_iter().chain(free.map(|alias| Update::Alias { name: alias.clone(), model: Some(id) })).collect()
@@ -92,7 +116,7 @@ mod tests {
 
     fn imported(id: u8, name: &str) -> Unregistered {
         let (model, (details, aliases)) = (Model { name: name.into(), ..Model::default() }, Default::default());
-        Unregistered { id: ModelId([id; 32]), model, details, aliases, imported_ms: 0 }
+        Unregistered { id: ModelId([id; 32]), model, details, aliases, imported_ms: 0, is_attachment: false }
     }
 
     #[test]
@@ -106,6 +130,21 @@ mod tests {
         }
         assert_eq!(["a", "a-02020202", "b"].map(|name| state.find(name).unwrap().0[0]), [1, 2, 1]);
         assert_eq!(state.models.len(), 4);
+    }
+
+    #[test]
+    fn attachments_reach_a_registered_model_and_revive_no_removed_one() {
+        let (mut state, mut later) = (MeshState::default(), Unregistered { is_attachment: true, ..imported(1, "a") });
+        later.details.attached = Some(coel_store::AttachedManifest::new(ModelId([2; 32]), 9));
+        (later.model.popularity, later.details.gate_energy) = (vec![vec![3]], vec![vec![1.0]]);
+        assert!(later.updates(&state).is_empty());
+        for model in [&imported(1, "a"), &later] {
+            for update in model.updates(&state) {
+                state.apply_update(&update, None).unwrap();
+            }
+        }
+        assert_eq!(*state.record(later.id).details, later.details);
+        assert!(later.updates(&state).is_empty());
     }
 
     #[test]

@@ -36,6 +36,7 @@ impl Known {
 }
 
 /// What a checkpoint is to be called, and the models that it is compared with.
+#[derive(Clone)]
 pub(super) struct Application {
     /// The name that the user gave.
     pub asked: Option<String>,
@@ -44,7 +45,7 @@ pub(super) struct Application {
     /// The one with that name first.
     pub known: Vec<Known>,
     /// Models whose manifest no member has any more. The checkpoint may bring one of them back.
-    lost: Vec<ModelId>,
+    pub lost: Vec<ModelId>,
 }
 
 impl Application {

@@ -5,14 +5,16 @@
 
 use std::sync::Arc;
 
-use coel_store::{Blobs, Manifest, Model, ModelDetails, ModelId, Slices, Update};
+use coel_store::{AttachedManifest, Blobs, Manifest, Model, ModelDetails, ModelId, Preparation, Slices, Update};
+use coel_transfer::exact::ExactBlob;
 use tracing::{info, warn};
 
 use super::Importer;
 use super::admission::check_fit;
+use super::slices::{SliceBytes, announce, kinds};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::models_on_disk;
-use crate::catalog::registry::held_extra_files;
+use crate::catalog::blob_users::{OnDisk, models_on_disk};
+use crate::catalog::registry::{ModelMeta, held_extra_files};
 use crate::mesh::updates::UpdateError;
 use coel_api::service::ModelInfo;
 
@@ -43,9 +45,10 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     let (is_first, node) = (log.models.is_empty(), importer.view.node());
     found.retain(|model| {
         let is_purged = log.removed.get(&model.id).is_some_and(|removed| removed.awaits(node));
-        !log.models.contains_key(&model.id) && !is_purged && (is_first || model.experts + model.trunk > 0)
+        let is_registered = log.ids().any(|(id, _)| id == model.id || model.attached.is_some_and(|it| it.id == id));
+        !is_registered && !is_purged && (is_first || model.experts + model.trunk > 0)
     });
-    let Some(Found { id, manifest, manifest_bytes, experts, .. }) = found.pop() else {
+    let Some(Found { id, attached, manifest, manifest_bytes, experts, .. }) = found.pop() else {
         let names: Vec<_> = log.registrations().map(|(_, model)| format!("'{}'", model.name)).collect();
         return Err(match &names[..] {
             [] => "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
@@ -66,8 +69,13 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     let model = Model { name: name.clone(), manifest_bytes, ..Model::default() };
     let (data, mut details) = (importer.data.clone(), ModelDetails::default());
     details.files = run_blocking(move || held_extra_files(&data, id)).await?;
-    let meta =
-        importer.registry.obtain_with(id, &model, &details.files, &[]).await.map_err(|error| error.to_string())?;
+    details.attached = attached;
+    let meta = importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
+    let (blobs, seen) = (importer.blobs.clone(), meta.clone());
+    if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {
+        details.preparation = Some(Preparation::new(node, &announced).into());
+        importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
+    }
     let (asker, called) = (importer.clone(), name.clone());
     // Nothing is downloaded, and its weights are safer in a registered model than beside one.
     if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
@@ -80,9 +88,22 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     Ok((ModelInfo { id: id.to_string(), name }, found.len()))
 }
 
+/// The slices of a model whose log was lost before they were made, if all its exact weights are here.
+fn missing_slices(blobs: &Blobs, meta: &ModelMeta) -> Option<Vec<SliceBytes>> {
+    if meta.manifest.format != coel_store::manifest::FORMAT
+        || meta.manifest.slices().any(|slices| slices.base.is_some())
+    {
+        return None;
+    }
+    let each = kinds(&meta.manifest).into_iter().zip(meta.manifest.slices());
+    let parts = each.map(|(kind, slices)| ExactBlob::open(blobs, &slices.exact).ok()?.part(kind).ok());
+    Some(announce(meta.sizes.spec(), &parts.collect::<Option<Vec<_>>>()?)).filter(|all| all.iter().any(Option::is_some))
+}
+
 /// A model on this disk, and how many of its parts are here.
 struct Found {
     id: ModelId,
+    attached: Option<AttachedManifest>,
     manifest: Arc<Manifest>,
     manifest_bytes: u64,
     experts: usize,
@@ -91,10 +112,17 @@ struct Found {
 
 /// The models on this disk. The last has most experts here, or else most trunk parts.
 fn find(blobs: &Blobs) -> Vec<Found> {
-    let count = |(id, manifest): (ModelId, Arc<Manifest>)| {
+    let count = |OnDisk { id, attached, manifest }| {
         let trunk = manifest.trunk.iter().filter(|part| is_held(blobs, &part.slices)).count();
         let experts = manifest.experts.values().filter(|slices| is_held(blobs, slices)).count();
-        Some(Found { id, manifest, manifest_bytes: blobs.bytes(&coel_store::BlobId(id.0)).ok()?, experts, trunk })
+        Some(Found {
+            id,
+            attached,
+            manifest,
+            manifest_bytes: blobs.bytes(&coel_store::BlobId(id.0)).ok()?,
+            experts,
+            trunk,
+        })
     };
     let mut found: Vec<_> = models_on_disk(blobs).into_iter().filter_map(count).collect();
     found.sort_by_key(|model| (model.experts, model.trunk, model.id));

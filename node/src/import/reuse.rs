@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use coel_store::{Model, ModelId, cbor};
+use coel_store::{ModelId, cbor};
 
 use super::Registration;
 
@@ -15,16 +15,16 @@ pub fn reuse_calibrations(folder: PathBuf) {
     FOLDER.get_or_init(|| folder);
 }
 
-/// The kept registration of `model` under `name`, or else the result of `measure`.
+/// The kept calibration of `model`, or else the result of `measure`.
 pub(super) fn kept_or(
     model: ModelId,
-    name: String,
-    measure: impl FnOnce(String) -> Result<Registration, String>,
+
+    measure: impl FnOnce() -> Result<Registration, String>,
 ) -> Result<Registration, String> {
-    let Some(file) = FOLDER.get().map(|folder| folder.join(model.to_string())) else { return measure(name) };
+    let Some(file) = FOLDER.get().map(|folder| folder.join(model.to_string())) else { return measure() };
     // A file that another process is still writing does not decode.
     match fs::read(&file).ok().and_then(|bytes| cbor::from_slice::<Registration>(&bytes, bytes.len()).ok()) {
-        Some((kept, details)) => Ok((Model { name, ..kept }, details)),
-        None => measure(name).inspect(|measured| _ = cbor::to_vec(measured).map(|bytes| fs::write(file, bytes))),
+        Some(kept) => Ok(kept),
+        None => measure().inspect(|measured| _ = cbor::to_vec(measured).map(|bytes| fs::write(file, bytes))),
     }
 }

@@ -13,6 +13,7 @@
 //! - `census`: what every member's disk has, including those that are switched off.
 //! - `sources`: which members have which weights, and where this node may get a blob.
 //! - [`updates`]: proposes updates through the view.
+//! - `attachments`: waits for slices that are made after a model is registered.
 //! - `releases`: members that run another release.
 //! - [`quorum`]: whether the voters can agree on anything; pure.
 //! - `local`: loads and imports models without a quorum.
@@ -33,6 +34,7 @@
 pub mod admission;
 pub mod advert;
 pub(crate) mod api_address;
+mod attachments;
 pub(crate) mod calls;
 pub(crate) mod census;
 pub(crate) mod disk;

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::slices::PartBlobs;
 use coel_model::weights::tensors::Tensors;
-use coel_store::{PartEntry, Precision};
+use coel_store::Precision;
 use serde_json::Value;
 
 use super::*;
+use crate::import::registration::{adopt_slices, describe};
+use crate::import::slices::{announce, check_room, complete, resume};
+use crate::import::workspace::{Loan, Workspace};
 
 fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture")
@@ -37,22 +41,46 @@ fn start(header: &serde_json::Map<String, Value>, tensor: &str) -> usize {
     header[tensor]["data_offsets"][0].as_u64().unwrap() as usize
 }
 
-fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>, Vec<Slices>), CutError> {
-    let blobs = Blobs::open(data).unwrap();
-    let checkpoint = Checkpoint::open(dir).unwrap();
-    let cut = Cut::new(&checkpoint, &blobs, data)?;
-    let asked = std::cell::Cell::new(0);
-    let stopped = || {
-        asked.set(asked.get() + 1);
-        stop_after.is_some_and(|after| asked.get() > after)
-    };
-    let slices = cut.run(None, &mut |_, done, total| assert!(done <= total), &stopped)?;
+/// A disk that has every exact blob, and the pauses until its work is stopped.
+struct Alone<'a>(&'a Blobs, usize);
+
+impl Workspace for Alone<'_> {
+    fn blobs(&self) -> &Blobs {
+        self.0
+    }
+
+    fn obtain(&mut self, _: &PartKind, _: &BlobEntry) -> Result<Option<Loan>, String> {
+        Ok(None)
+    }
+
+    fn pause(&mut self) -> Result<(), String> {
+        self.1 = self.1.checked_sub(1).ok_or("stopped")?;
+        Ok(())
+    }
+
+    fn report(&mut self, _: &str, done: u64, total: u64) {
+        assert!(done <= total);
+    }
+}
+
+fn hashed(checkpoint: &Checkpoint, blobs: &Blobs) -> Result<Manifest, CutError> {
+    let cut = Cut::new(checkpoint, blobs)?;
+    Ok(manifest(&cut.parts, &cut.run(&mut |_, done, total| assert!(done <= total), &|| false)?))
+}
+
+fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>, Vec<Slices>), String> {
+    let (blobs, checkpoint) = (Blobs::open(data).unwrap(), Checkpoint::open(dir).unwrap());
+    let (mut manifest, parts) = (hashed(&checkpoint, &blobs).map_err(|error| error.to_string())?, parts(&checkpoint));
+    let announced = announce(checkpoint.spec(), &parts);
+    resume(&blobs, &mut manifest, &announced);
+    complete(&mut Alone(&blobs, stop_after.unwrap_or(usize::MAX)), &mut manifest, &announced, true)?;
+    let slices: Vec<_> = parts.iter().map(|part| slices_in(&manifest, &part.kind).unwrap().clone()).collect();
     // A blob's entry is what its content hashes to, whether it was kept as a file or by reference.
     for entry in slices.iter().take(2).chain(slices.last()).flat_map(Slices::blobs) {
         let content = blobs.read_verified(entry).unwrap();
         assert_eq!(BlobEntry::of(&content), *entry);
     }
-    Ok((cut.parts.clone(), slices))
+    Ok((parts, slices))
 }
 
 #[test]
@@ -80,7 +108,7 @@ fn every_part_has_three_blobs_that_hold_the_same_weights() {
 fn an_interrupted_import_goes_on_where_it_stopped() {
     let data = tempfile::tempdir().unwrap();
     let stopped = run(&fixture(), data.path(), Some(70));
-    assert!(matches!(stopped, Err(CutError::Stopped)), "{:?}", stopped.err());
+    assert_eq!(stopped.unwrap_err(), "stopped");
     // Batches of 32 parts are kept; those after them were not.
     let kept: BTreeSet<_> = files(data.path());
     assert_eq!(kept.len(), 2 * 64);
@@ -122,7 +150,7 @@ fn weights_that_are_no_numbers_are_refused_by_name() {
     for tensor in [EXPERT, NORM] {
         let dir = spoilt(|header, data| data[start(header, tensor)..][..2].copy_from_slice(&[0x80, 0x7f]));
         let data = tempfile::tempdir().unwrap();
-        let error = run(dir.path(), data.path(), None).unwrap_err().to_string();
+        let error = run(dir.path(), data.path(), None).unwrap_err();
         assert!(error.contains(tensor) && error.contains("not a finite number"), "{error}");
     }
 }
@@ -144,42 +172,33 @@ fn weights_beyond_the_slices_are_kept_exactly_only() {
         data[at + 2 * 40..][..2].copy_from_slice(&[0x80, 0x7f]);
     });
     let data = tempfile::tempdir().unwrap();
-    let error = run(dir.path(), data.path(), None).unwrap_err().to_string();
+    let error = run(dir.path(), data.path(), None).unwrap_err();
     assert!(error.contains(EXPERT) && error.contains("row 0, column 40: not a finite number"), "{error}");
 }
 
 #[test]
 fn a_full_disk_is_told_in_bytes() {
-    let full = CutError::Full {
-        folder: "/data".into(),
-        needed_bytes: 5 << 20,
-        free_bytes: 2 << 20,
-        missing_bytes: 3 << 20,
-        done: 3,
-        total: 9,
-    };
-    let text = full.to_string();
-    for part in ["5.0 MiB", "2.0 MiB", "3.0 MiB is missing", "import again", "/data", "3 of 9"] {
+    let data = tempfile::tempdir().unwrap();
+    let text = check_room(&Blobs::open(data.path()).unwrap(), data.path(), 1 << 60).unwrap_err();
+    for part in ["B is free", "B is missing", "import again", data.path().to_str().unwrap()] {
         assert!(text.contains(part), "{text}");
     }
-    assert!(free_disk_bytes(Path::new("/tmp")).unwrap() > 0);
-    assert!(free_disk_bytes(Path::new("/nowhere")).is_err());
+}
+
+#[test]
+fn weights_that_changed_after_hashing_give_no_slices() {
+    let (dir, data) = (spoilt(|_, _| ()), tempfile::tempdir().unwrap());
+    let (blobs, checkpoint) = (Blobs::open(data.path()).unwrap(), Checkpoint::open(dir.path()).unwrap());
+    let (mut manifest, parts) = (hashed(&checkpoint, &blobs).unwrap(), parts(&checkpoint));
+    let file = fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, &[1, 2], parts[0].tensors[0].offset).unwrap();
+    let made = complete(&mut Alone(&blobs, usize::MAX), &mut manifest, &announce(checkpoint.spec(), &parts), true);
+    assert!(made.is_err_and(|why| why.contains("model.safetensors")) && files(data.path()).is_empty());
 }
 
 /// What the mesh would know of these parts.
 fn manifest(parts: &[Part], slices: &[Slices]) -> Manifest {
-    let trunk = |(part, slices): (&Part, &Slices)| match &part.kind {
-        PartKind::Trunk { name } => Some(PartEntry { name: name.clone(), slices: slices.clone() }),
-        PartKind::Expert(_) => None,
-    };
-    let expert = |(part, slices): (&Part, &Slices)| Some((ids::to_store(part.expert()?), slices.clone()));
-    Manifest {
-        format: coel_store::manifest::FORMAT,
-        architecture: "Test".into(),
-        files: Vec::new(),
-        trunk: parts.iter().zip(slices).filter_map(trunk).collect(),
-        experts: parts.iter().zip(slices).filter_map(expert).collect(),
-    }
+    describe("Test", &Default::default(), parts, slices.to_vec())
 }
 
 #[test]
@@ -191,7 +210,7 @@ fn another_model_is_told_by_its_first_bytes() {
     let blobs = Blobs::open(empty.path()).unwrap();
     let could_be = |dir: &Path, manifest: &Manifest| {
         let checkpoint = Checkpoint::open(dir).unwrap();
-        Cut::new(&checkpoint, &blobs, empty.path()).unwrap().could_be(manifest).unwrap()
+        Cut::new(&checkpoint, &blobs).unwrap().could_be(manifest).unwrap()
     };
     assert!(could_be(&fixture(), &manifest));
     const NORM: &str = "model.layers.2.input_layernorm.weight";
@@ -220,20 +239,20 @@ fn slices_that_were_fetched_are_not_made_again() {
         blobs.put(&from.read_verified(&entry).unwrap()).unwrap();
     }
     let checkpoint = Checkpoint::open(&fixture()).unwrap();
-    let cut = Cut::new(&checkpoint, &blobs, node.path()).unwrap();
-    let full = cut.run(None, &mut |_, _, _| (), &|| false).unwrap_err();
-    assert!(matches!(full, CutError::OverBudget { .. }), "{full}");
-    assert_eq!(cut.run(Some(&manifest), &mut |_, _, _| (), &|| false).unwrap(), slices);
-    assert_eq!(blobs.usage().used_bytes, bytes);
+    let (source, announced) = (hashed(&checkpoint, &blobs).unwrap(), announce(checkpoint.spec(), &parts));
+    let mut made = source.clone();
+    assert_eq!(resume(&blobs, &mut made, &announced), bytes, "the headers give the lengths of the slices");
+    assert!(check_room(&blobs, node.path(), bytes).unwrap_err().contains("--disk"));
+    for may_store in [false, true] {
+        made.clone_from(&source);
+        adopt_slices(&blobs, &mut made, &announced, &manifest);
+        complete(&mut Alone(&blobs, usize::MAX), &mut made, &announced, may_store).unwrap();
+        assert_eq!((&made, blobs.usage().used_bytes == bytes), (&manifest, may_store));
+    }
 
     // Slices of other weights are not taken for these.
-    let mut other = manifest;
-    for slices in other.experts.values_mut() {
-        slices.exact = BlobEntry::of(b"other weights");
-    }
-    let node = tempfile::tempdir().unwrap();
-    let blobs = Blobs::open(node.path()).unwrap();
-    blobs.put(&from.read_verified(slices.last().unwrap().base.as_ref().unwrap()).unwrap()).unwrap();
-    let cut = Cut::new(&checkpoint, &blobs, node.path()).unwrap();
-    assert_eq!(cut.run(Some(&other), &mut |_, _, _| (), &|| false).unwrap(), slices);
+    let (mut other, mut made) = (manifest, source.clone());
+    other.slices_mut().for_each(|slices| slices.exact = BlobEntry::of(b"other weights"));
+    adopt_slices(&blobs, &mut made, &announced, &other);
+    assert_eq!(made, source);
 }

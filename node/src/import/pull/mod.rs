@@ -1,53 +1,42 @@
 //! Registers a model that lies in the cloud: the nodes of the mesh fetch it together, one copy in all.
 //!
 //! Owns [`pull`]. The node that was asked hands out the parts of the checkpoint one by one, to itself and to the members that help, so
-//! each pulls as fast as its line is. A part of a member that fails goes to another one. Meanwhile it measures the experts that have
-//! come. [`part`] pulls one part, [`helper`] does so for
+//! each pulls as fast as its line is. A part of a member that fails goes to another one. [`part`] pulls one part, [`helper`] does so for
 //! a member, [`wire`] is what they say to each other. Invariants: every part is pulled once, and a pull that was interrupted goes on
 //! with what lies on any of the nodes; nothing is registered before every part is there.
 
-mod experts;
 pub mod helper;
 mod likeness;
 pub mod part;
 mod spot_checks;
 pub mod wire;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coel_cloud::{Location, Wait};
 use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId};
-use coel_model::text::model::TextModel;
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
-use coel_model::weights::tensors::Tensors;
+use coel_store::Slices;
 use coel_store::internal::Rounded;
-use coel_store::{Model, ModelDetails, Slices};
 use futures::future::BoxFuture;
-use futures::future::{OptionFuture, join, try_join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, instrument, warn};
 
 use super::admission::{Application, Known};
 use super::files::Files;
 use super::source::default_name;
-use super::{
-    Calibration, ImportProgress, Importer, assemble, describe, load_text, read_files, register, registration, surveyed,
-};
-use crate::base::ids;
+use super::{Hashed, ImportProgress, Importer, Progress, Until, load_text, read_files, register};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::mesh::updates::UpdateError;
 use coel_api::service::ModelInfo;
-use coel_transfer::exact::mapped_tensors;
-use coel_transfer::sources::{BlobSource, Likelihood, Priority, Source};
-use experts::{AHEAD, PulledExperts};
+use coel_transfer::sources::{BlobSource, Likelihood, Source};
 use likeness::{has_chunk_of, is_like};
 use part::{PartPuller, stored_bytes};
 use spot_checks::SpotChecks;
@@ -71,14 +60,25 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_RETRY: Duration = Duration::from_millis(50);
 
 /// Pulls the model at `location` and registers it under `name`; without one, under the name the mesh knows it by, or its own.
+/// The model is sliced and calibrated by then.
 ///
 /// # Errors
 /// In words: what is wrong with the checkpoint, the cloud, the budget or the mesh, and what to do. What was pulled is kept.
-#[instrument(skip(importer, progress), fields(%location))]
 pub async fn pull(
     importer: &Importer,
     location: &Location,
     name: Option<String>,
+    progress: impl FnMut(&str, u64, u64) + Send + 'static,
+) -> Result<ModelInfo, String> {
+    pull_until(importer, location, name, Until::Complete, progress).await
+}
+
+#[instrument(name = "pull", skip(importer, until, progress), fields(%location))]
+pub(crate) async fn pull_until(
+    importer: &Importer,
+    location: &Location,
+    name: Option<String>,
+    until: Until,
     mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
     let turn =
@@ -106,8 +106,14 @@ pub async fn pull(
         let registered = state.registration(model.meta.id);
         source.is_some() && registered.is_some_and(|registered| registered.source == source)
     };
+    let is_enough = |model: &&Known| {
+        let details = &state.record(model.meta.id).details;
+        until == Until::Servable || !(details.awaits_slices() || details.awaits_calibration())
+    };
     let is_pinned = checkpoint.location().is_pinned();
-    if let Some(model) = application.known.iter().filter(is_from_there).find(|model| is_pinned || is_meant(model)) {
+    if let Some(model) =
+        application.known.iter().filter(is_from_there).filter(is_enough).find(|model| is_pinned || is_meant(model))
+    {
         return present(importer, model);
     }
     let files = read_files(checkpoint.headers())?;
@@ -115,7 +121,7 @@ pub async fn pull(
     // Faults of these are reported before hours of pulling.
     let text = load_text(checkpoint.headers().config(), &files, false);
     let text = text.map_err(|error| format!("{location}: {error}"))?;
-    for model in candidates.iter().filter(|model| is_meant(model)) {
+    for model in candidates.iter().filter(|model| is_meant(model) && is_enough(model)) {
         let (fetcher, meta) = (importer.fetcher.clone(), model.meta.clone());
         if importer.view.others(meta.id).1 || run_blocking(move || fetcher.inventory(meta.id, &meta.manifest).0).await {
             return present(importer, model);
@@ -124,16 +130,17 @@ pub async fn pull(
     application.check_name(importer, &candidates)?;
     let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
     if candidates.is_empty() {
-        let (importer, checkpoint) = (importer.clone(), checkpoint.clone());
+        let (importer, checkpoint, application) = (importer.clone(), checkpoint.clone(), application.clone());
         run_blocking(move || application.check_new(&importer, checkpoint.headers(), is_cached)).await?;
     }
     checkpoint.check_head().await.map_err(|error| error.to_string())?;
-    let progress = Shared::new(move |what: &str, done, total| {
+    let shown = turn.clone();
+    let mut progress = move |what: &str, done, total| {
         if !Wait::is_message(what) {
-            turn.set(what, done, total);
+            shown.set(what, done, total);
         }
         progress(what, done, total);
-    });
+    };
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");
     let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
     if let Some(file) = checkpoint.location().gguf().filter(|file| location.gguf() != Some(file)) {
@@ -150,29 +157,19 @@ pub async fn pull(
         lanes.check_space(&called, needed_bytes)?;
     }
     importer.disk().make_room(None, needed_bytes).await;
-    let (arrivals, arrived) = watch::channel(vec![None; checkpoint.parts().len()]);
-    // Experts are measured as they come. It ends with the pull, if that fails.
-    let pulling = lanes.pull(&checkpoint, arrivals, &what, &progress);
-    let mut measurement = Some(measure(importer, &checkpoint, text, arrived, &progress));
-    // What looks like a registered model is measured afterwards, and only if it turns out to be another one.
-    let (pulled, found) = join(pulling, OptionFuture::from(measurement.take_if(|_| candidates.is_empty()))).await;
-    let pulled = pulled?;
-    let parts = checkpoint.parts().iter().zip(pulled).map(|(part, (slices, _))| (part.kind.clone(), slices)).collect();
-    let (blobs, headers) = (importer.blobs.clone(), checkpoint.clone());
-    let made = run_blocking(move || {
-        let architecture = headers.headers().spec().family().name();
-        assemble(&blobs, describe(&blobs, architecture, &files, parts, &candidates)?, &files)
+    if until == Until::Servable && candidates.is_empty() {
+        lanes.skip_slices_if_alone();
+    }
+    let pulled = lanes.pull(&checkpoint, &what, &mut progress).await?;
+    let (importing, blobs) = (importer.clone(), pulled.into_iter().map(|(slices, _)| slices).collect());
+    let assembled = run_blocking(move || {
+        let hashed = Hashed::new(checkpoint.headers().spec(), checkpoint.parts(), blobs, files, text);
+        hashed.assemble(&importing, &application, until, &mut progress)
     });
-    let meta = made.await.map_err(|why| format!("{location}: {why}"))?;
-    let registered = importer.view.mesh().registration(meta.id).cloned();
-    let (found, details) = match (registered, found.transpose()?, measurement) {
-        (Some(registered), ..) => (registered, ModelDetails::default()),
-        (None, Some(found), _) => registration(called, &meta, &found),
-        (None, None, late) => registration(called, &meta, &late.expect("it was not taken").await?),
-    };
-    let model = Model { source, ..found };
+    let mut assembled = assembled.await.map_err(|why| format!("{location}: {why}"))?;
+    assembled.model.source = source;
     // Members keep what they pulled for as long as they help; then the mesh knows what it is.
-    let registered = register(importer, meta, (model, details), name).await;
+    let registered = register(importer, assembled).await;
     drop(lanes);
     registered
 }
@@ -212,81 +209,11 @@ fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
     Ok(ModelInfo { id: id.to_string(), name: model.name.clone() })
 }
 
-/// Measures experts as they arrive, each once, after the trunk has.
-async fn measure(
-    importer: &Importer,
-    checkpoint: &Arc<CloudCheckpoint>,
-    text: TextModel,
-    arrived: watch::Receiver<Arrived>,
-    progress: &Shared,
-) -> Result<Calibration, String> {
-    let parts = checkpoint.parts().iter().enumerate();
-    let trunk = parts.filter(|(_, part)| part.expert().is_none()).map(|(index, part)| {
-        let (mut arrived, what) = (arrived.clone(), format!("the trunk part {}", part.kind));
-        async move {
-            let (slices, holder) = arrival(&mut arrived, index).await?;
-            importer.blobs.mark_used([slices.exact.id]);
-            // It may lie on the member that pulled it.
-            if let Some(holder) = holder {
-                let fetched = importer.fetcher.replace(&what, &slices.exact, &[holder], Priority::Unserved).await;
-                fetched.map_err(|error| error.to_string())?;
-            }
-            Ok::<_, String>((what, slices.exact))
-        }
-    });
-    let trunk = try_join_all(trunk).await?;
-    let (runtime, progress) = (tokio::runtime::Handle::current(), progress.clone());
-    let (importer, checkpoint) = (importer.clone(), checkpoint.clone());
-    run_blocking(move || {
-        let Importer { blobs, fetcher, stopping, .. } = importer;
-        let trunk = trunk.iter().map(|(what, exact)| mapped_tensors(&blobs, exact, what));
-        let trunk = Tensors::merge(trunk.collect::<Result<Vec<_>, _>>()?).map_err(|error| error.to_string())?;
-        let parts = checkpoint.parts().iter().enumerate();
-        let parts = parts.filter_map(|(index, part)| Some((ids::to_store(part.expert()?), index))).collect();
-        let mut experts = PulledExperts {
-            runtime,
-            blobs,
-            fetcher,
-            stopping,
-            parts,
-            arrived,
-            progress,
-            present: None,
-            coming: VecDeque::new(),
-        };
-        surveyed(checkpoint.headers().spec(), &text, &trunk, &mut experts)
-    })
-    .await
-}
-
-/// What is counted, how many are done, of how many.
-type Tell = dyn FnMut(&str, u64, u64) + Send;
-
-/// Progress that is told from two places.
-#[derive(Clone)]
-struct Shared(Arc<Mutex<Tell>>);
-
-impl Shared {
-    fn new(progress: impl FnMut(&str, u64, u64) + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(progress)))
-    }
-
-    fn show(&self, what: &str, done: u64, total: u64) {
-        (self.0.lock().unwrap_or_else(PoisonError::into_inner))(what, done, total);
-    }
-}
-
 /// A part's blobs, and the member that has them; `None` where that is this node.
 type Pulled = (Slices, Option<BlobSource>);
 
 /// What was pulled so far of each part.
 type Arrived = Vec<Option<Pulled>>;
-
-/// Waits for a part. An error once it will not come.
-async fn arrival(arrived: &mut watch::Receiver<Arrived>, index: usize) -> Result<Pulled, String> {
-    let found = arrived.wait_for(|parts| parts[index].is_some()).await;
-    found.ok().and_then(|parts| parts[index].clone()).ok_or_else(|| "the pull was abandoned".into())
-}
 
 /// What a lane reports while it pulls.
 enum Report {
@@ -356,6 +283,16 @@ impl Lanes {
         Ok(lanes)
     }
 
+    /// Leaves slices for later, unless members help: each slices its parts while the next ones arrive, and later they would have
+    /// to be sent to one node first.
+    fn skip_slices_if_alone(&mut self) {
+        for lane in self.idle.iter_mut().filter(|_| self.kept.len() == 1 && self.greetings.is_empty()) {
+            if let Puller::Here(puller) = &mut lane.puller {
+                puller.makes_slices = false;
+            }
+        }
+    }
+
     fn greeted(&mut self, name: &str, greeted: Greeted) {
         match greeted {
             Ok((pullers, kept, space_bytes)) => {
@@ -409,7 +346,7 @@ impl Lanes {
     }
 
     /// Whether the lane may take the part. Where members help, this node keeps room for what it has to get from them: the rest of the
-    /// trunk, and some experts at a time to measure them.
+    /// trunk, and an expert to measure it.
     fn has_room(&self, lane: &Lane, checkpoint: &CloudCheckpoint, index: usize, pulled: &Arrived) -> bool {
         let Puller::Here(puller) = &lane.puller else { return true };
         let Some(room) = puller.room_bytes().filter(|_| self.kept.iter().filter_map(Weak::upgrade).count() > 1) else {
@@ -422,23 +359,23 @@ impl Lanes {
         let expert = parts.filter(|(_, part)| part.expert().is_some()).map(|(_, part)| part.data_bytes()).max();
         // Its slices have half of its bytes. Other lanes of this node may have begun as much.
         let part = checkpoint.parts()[index].data_bytes().max(expert.unwrap_or(0)) * 3 / 2 * PARTS_AT_ONCE as u64;
-        room >= part + trunk + (1 + AHEAD as u64) * expert.unwrap_or(0)
+        room >= part + trunk + expert.unwrap_or(0)
     }
 
-    /// Pulls every part of the checkpoint, and tells of each as it comes. `progress` is told how many bytes have come, of how many.
+    /// Pulls every part of the checkpoint. `progress` is told how many bytes have come, of how many.
     ///
     /// # Errors
     /// In words, where no node is left that could go on.
     async fn pull(
         &mut self,
         checkpoint: &Arc<CloudCheckpoint>,
-        pulled: watch::Sender<Arrived>,
         what: &str,
-        progress: &Shared,
+        progress: Progress<'_>,
     ) -> Result<Vec<Pulled>, String> {
         let parts = checkpoint.parts();
         let total = parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()).sum();
         let checks = SpotChecks::of(total);
+        let mut pulled: Arrived = vec![None; parts.len()];
         let (came, mut arrivals) = unbounded_channel();
         let (mut running, mut done) = (FuturesUnordered::new(), 0u64);
         // All lanes of a member report the same wait.
@@ -448,9 +385,7 @@ impl Lanes {
             // A lane that finds nothing to do may take over later from one that fails.
             for lane in std::mem::take(&mut self.idle) {
                 match next_part(&open, &lane.kept, |index| self.lies_somewhere(index)) {
-                    Some(index)
-                        if lane.kept.contains(&index) || self.has_room(&lane, checkpoint, index, &pulled.borrow()) =>
-                    {
+                    Some(index) if lane.kept.contains(&index) || self.has_room(&lane, checkpoint, index, &pulled) => {
                         open.remove(&index);
                         running.push(lane.pull(checkpoint, index, &checks, came.clone()));
                     }
@@ -464,20 +399,20 @@ impl Lanes {
                 Some(report) = arrivals.recv() => match report {
                     Report::Came(bytes) => {
                         done = done.saturating_add(bytes);
-                        progress.show(what, done.min(total), total);
+                        progress(what, done.min(total), total);
                     }
                     Report::Waits { member, .. } if waited.get(&member).is_some_and(|at| at.elapsed() < SAME_WAIT) => {}
                     Report::Waits { member, message } => {
                         let message = format!("{message}, on node {member}");
                         warn!("{message}");
-                        progress.show(&message, 0, 0);
+                        progress(&message, 0, 0);
                         waited.insert(member, Instant::now());
                     }
                 },
                 Some((name, greeted)) = self.greetings.next() => self.greeted(&name, greeted),
                 Some((lane, index, outcome)) = running.next() => match outcome {
                     Ok(slices) => {
-                        pulled.send_modify(|pulled| pulled[index] = Some((slices, lane.holder())));
+                        pulled[index] = Some((slices, lane.holder()));
                         self.idle.push(lane);
                     }
                     Err(why) => {
@@ -491,7 +426,7 @@ impl Lanes {
             self.note("this node", "--disk leaves too little room for more of the model");
         }
         let (missing, all) = (open.len(), parts.len());
-        let pulled = pulled.borrow().iter().cloned().collect::<Option<_>>();
+        let pulled = pulled.into_iter().collect::<Option<_>>();
         pulled.ok_or_else(|| {
             let why = self.faults.join("; ");
             format!("{missing} of {all} parts were not pulled: {why}. Fix that and pull again; the pull resumes")

@@ -59,12 +59,13 @@ pub struct PartPuller {
     blobs: Arc<Blobs>,
     slicing: Arc<Semaphore>,
     disk: Option<Arc<Disk>>,
+    pub(super) makes_slices: bool,
 }
 
 impl PartPuller {
     /// A puller into `blobs`.
     pub fn new(blobs: Arc<Blobs>) -> Self {
-        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None }
+        Self { blobs, slicing: Arc::new(Semaphore::new(SLICING_MAX)), disk: None, makes_slices: true }
     }
 
     /// Lets it evict spare weights of the mesh's models.
@@ -136,7 +137,7 @@ impl PartPuller {
     ) -> Result<Slices, PullError> {
         let part = &checkpoint.parts()[index];
         let (key, bytes) = (checkpoint.part_key(part), part.header().len() as u64 + part.data_bytes());
-        let (blobs, is_sliced) = (self.blobs.clone(), !checkpoint.exact_only().includes(part));
+        let (blobs, is_sliced) = (self.blobs.clone(), self.makes_slices && !checkpoint.exact_only().includes(part));
         if let Some(slices) = run_blocking(move || blobs.noted(&key)).await? {
             came(bytes);
             return Ok(slices);

@@ -40,7 +40,7 @@ impl MeshView {
         fork.advance(&self.unscoped().agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
     }
 
-    /// Stores a new model, or a new alias of one. Any other update needs the quorum.
+    /// Stores a new model, a new alias of one, or an attachment. Any other update needs the quorum.
     pub(super) async fn register_locally(&self, update: Update) -> Result<(), String> {
         let (whole, refusal) = (self.unscoped(), || self.no_quorum().describe(self));
         let (shown, agreed) = (whole.mesh(), whole.agreed());
@@ -49,7 +49,7 @@ impl MeshView {
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
             // A model that the log lists is stored too: the mesh may have removed it meanwhile.
-            Update::RegisterModel { id, .. } => {
+            Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
                 if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {
                     return Err(refusal());
                 }
@@ -57,7 +57,9 @@ impl MeshView {
                     stored(*id).map_or(([].into(), now_ms()), |it| (it.aliases, it.imported_ms));
                 let record = next.record(*id);
                 let (model, details) = ((*record.registration).clone(), (*record.details).clone());
-                Unregistered { id: *id, model, details, aliases, imported_ms }
+                let is_attachment =
+                    matches!(update, Update::Attach { .. }) && stored(*id).is_none_or(|it| it.is_attachment);
+                Unregistered { id: *id, model, details, aliases, imported_ms, is_attachment }
             }
             Update::Alias { name, model: Some(id) } if shown.find(name).is_none_or(|named| named == *id) => {
                 let mut pending = stored(*id).ok_or_else(refusal)?;
@@ -92,7 +94,7 @@ impl MeshView {
         for pending in self.fork(|fork| fork.unregistered.clone()) {
             let agreed = self.agreed();
             let (id, asked, name) = (pending.id, &pending.model.name, pending.name_in(&agreed));
-            if agreed.check_registration(id, &name).is_err() {
+            if !pending.is_attachment && agreed.check_registration(id, &name).is_err() {
                 continue;
             }
             for update in pending.updates(&agreed).into_iter().chain([Update::Sync]) {
@@ -102,11 +104,11 @@ impl MeshView {
                 }
             }
             let agreed = self.agreed();
-            if !agreed.models.contains_key(&id) {
-                return Err(self.no_quorum());
+            if !pending.is_attachment {
+                agreed.registration(id).ok_or_else(|| self.no_quorum())?;
+                info!(%id, name, "registered a model that was imported without a quorum");
             }
-            info!(%id, name, "registered a model that was imported without a quorum");
-            let renamed = (agreed.find(asked) != Some(id)).then(|| {
+            let renamed = (!pending.is_attachment && agreed.find(asked) != Some(id)).then(|| {
                 format!("the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name")
             });
             let undeleted = self.forget_pending(id).await.err();

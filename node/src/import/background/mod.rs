@@ -1,0 +1,275 @@
+//! Slices and calibrates registered models while they serve, and attaches the results.
+//!
+//! The log says what is left to do, so the work resumes after a restart and moves to another node if the importer is away.
+//! If two nodes do it, the first result stays. One job runs at a time, on a thread of its own.
+
+mod pace;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_model::internal::give_way;
+use coel_store::{Attachment, ModelId, Preparation, Update};
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tracing::{debug, info, warn};
+
+use self::pace::{Pace, worker};
+use super::registration::{make_room, put_manifest};
+use super::workspace::{Borrow, OnNode, Workspace};
+use super::{Importer, calibration, slices};
+use crate::base::beat;
+use crate::base::system::{resident_bytes, trim_heap, yield_to_everybody};
+use crate::catalog::registry::ModelMeta;
+use crate::config::Size;
+use crate::placement::Liveness;
+
+/// How often the mesh is looked at while a job runs, and while work is left that this node cannot do.
+const PERIOD: Duration = Duration::from_millis(250);
+const PERIOD_WAITING: Duration = Duration::from_secs(2);
+/// The pause after a failure, which doubles.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+/// What a process may use beyond its memory budget: code, tokenizers and buffers.
+const OVERHEAD_BYTES: u64 = 150 << 20;
+
+/// In the order of precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    UrgentSlices,
+    Slices,
+    Calibration,
+}
+
+type Job = (Kind, ModelId);
+
+/// The background work of one node.
+pub(crate) struct Background {
+    importer: Importer,
+    borrow: Arc<Borrow>,
+    /// Of each job that has failed: when, and the pause until its next attempt.
+    failures: BTreeMap<Job, (Instant, Duration)>,
+    pace: watch::Sender<Pace>,
+}
+
+impl Background {
+    pub fn new(importer: Importer, borrow: Arc<Borrow>) -> Self {
+        Self { importer, borrow, failures: BTreeMap::new(), pace: watch::Sender::default() }
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(mut self) {
+        let (mut log, mut known) = (self.importer.view.watch_mesh(), self.importer.registry.subscribe());
+        loop {
+            let open = self.open();
+            self.failures.retain(|job, _| open.contains_key(job));
+            if let Some(&job) = self.due().first() {
+                if let Err(why) = self.attempt(job).await {
+                    self.fail(job, why).await;
+                }
+                continue;
+            }
+            tokio::select! {
+                Ok(()) = log.changed() => {}
+                Ok(()) = known.changed() => {}
+                () = beat::sleep(PERIOD_WAITING), if !open.is_empty() => {}
+            }
+        }
+    }
+
+    /// The next job of each model that this node knows.
+    fn open(&self) -> BTreeMap<Job, Preparation> {
+        let (view, state) = (&self.importer.view, self.importer.view.mesh());
+        let each = state.models.iter().filter_map(|(&model, record)| {
+            let preparation = record.details.preparation.as_deref().filter(|_| view.model_meta(model).is_some())?;
+            let kind = match (preparation.has_slices() && view.lacks_slices(model), preparation.is_urgent) {
+                (true, true) => Kind::UrgentSlices,
+                (true, false) => Kind::Slices,
+                (false, _) => record.details.awaits_calibration().then_some(Kind::Calibration)?,
+            };
+            Some(((kind, model), preparation.clone()))
+        });
+        each.collect()
+    }
+
+    /// Those that this node is to do now, the most pressing first.
+    fn due(&self) -> Vec<Job> {
+        let Importer { view, offer, stopping, .. } = &self.importer;
+        let is_due = |(job, preparation): &(Job, Preparation)| {
+            let members = view.for_model(job.1).plan_facts().members.into_iter();
+            let live = members.filter(|(_, member)| member.liveness != Liveness::Down).map(|(node, member)| {
+                let has_all = member.offer.is_some_and(|offer| offer.has_all_of(job.1));
+                (node, (has_all, view.budget_of(node).unwrap_or(0)))
+            });
+            // Without a quorum, another node's result would not arrive.
+            let is_own = worker(preparation.importer, &live.collect()) == Some(view.node())
+                || (job.0 == Kind::UrgentSlices && view.is_local());
+            // Importing the model again clears its problem, and is a reason to retry.
+            let pause = |pause: Duration| if preparation.problem.is_some() { pause } else { RETRY_MIN };
+            let is_paused = self.failures.get(job).is_some_and(|(at, full)| at.elapsed() < pause(*full));
+            let lacks_memory = job.0 == Kind::Calibration && offer.allowance().borrow().critical;
+            is_own && !is_paused && !lacks_memory && !stopping.is_cancelled()
+        };
+        self.open().into_iter().filter(is_due).map(|(job, _)| job).collect()
+    }
+
+    fn observe(&self) {
+        let Importer { view, imports, .. } = &self.importer;
+        let (mut loads, mut has_requests) = (imports.progress().map(|import| import.done), false);
+        for (&model, record) in &view.mesh().models {
+            let members = Vec::from_iter(view.members_of(model).into_values());
+            has_requests |= members.iter().any(|member| member.requests_running > 0);
+            let is_loading = members.iter().any(|member| member.bytes_held < member.bytes_assigned)
+                || ((record.resident.is_some() || record.wish.is_some())
+                    && !members.iter().any(|member| member.is_ready));
+            if is_loading {
+                loads =
+                    Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
+            }
+        }
+        self.pace.send_modify(|pace| pace.observe(loads, has_requests, Instant::now()));
+    }
+
+    /// Does a job, unless it ceases to be due or an urgent one comes up.
+    async fn attempt(&self, job @ (kind, model): Job) -> Result<(), String> {
+        let Importer { view, registry, .. } = &self.importer;
+        let (state, mut log) = (view.mesh(), view.watch_mesh());
+        let Some(record) = state.models.get(&model) else { return Ok(()) };
+        // Slices that are attached are made again only if no member has their manifest.
+        let sources = view.blob_peers(&state, model, None);
+        let meta = registry.obtain(model, &record.registration, &sources).await.map_err(|error| error.to_string())?;
+        let Some(preparation) = self.open().remove(&job) else { return Ok(()) };
+        self.observe();
+        let (importer, _stop) = self.importer.guarded();
+        let ((sender, mut outcome), (advanced, mut advances)) = (oneshot::channel(), watch::channel(()));
+        let (borrow, pace, mut has_problem) =
+            (self.borrow.clone(), self.pace.subscribe(), preparation.problem.is_some());
+        let work = Work { importer, runtime: Handle::current(), borrow, pace, advanced, kind, meta, preparation };
+        let thread = std::thread::Builder::new().name("coel-prepare".into());
+        thread.spawn(move || drop(sender.send(work.run()))).map_err(|error| error.to_string())?;
+        let attachment = loop {
+            tokio::select! {
+                ended = &mut outcome => break ended.map_err(|_| "its thread has panicked")??,
+                Ok(()) = advances.changed(), if has_problem && kind != Kind::Calibration => {
+                    // Commands that need the slices wait again instead of failing.
+                    has_problem = self.attach(model, Attachment::Problem(None)).await.is_err();
+                }
+                Ok(()) = log.changed() => {}
+                () = beat::sleep(PERIOD) => {}
+            }
+            let due = self.due();
+            if !due.contains(&job) || (kind != Kind::UrgentSlices && due[0].0 == Kind::UrgentSlices) {
+                return Ok(());
+            }
+            self.observe();
+        };
+        while let Err(why) = self.attach(model, attachment.clone()).await {
+            // A result is worth keeping through an election.
+            if view.leader().is_some() || view.is_local() {
+                return Err(why);
+            }
+            beat::sleep(PERIOD_WAITING).await;
+        }
+        registry.refresh(model).await;
+        let what = if kind == Kind::Calibration { "calibration" } else { "slices" };
+        info!(model = record.registration.name, "attached the model's {what}");
+        Ok(())
+    }
+
+    async fn attach(&self, model: ModelId, attachment: Attachment) -> Result<(), String> {
+        self.importer.view.update_or_local(Update::Attach { model, attachment }).await?;
+        self.importer.view.catch_up().await;
+        Ok(())
+    }
+
+    /// Schedules the next attempt, and tells the mesh why the job has failed.
+    async fn fail(&mut self, job @ (kind, model): Job, why: String) {
+        let pause = self.failures.get(&job).map_or(RETRY_MIN, |(_, pause)| RETRY_MAX.min(2 * *pause));
+        self.failures.insert(job, (Instant::now(), pause));
+        let Some(preparation) = self.open().remove(&job).filter(|_| !self.importer.stopping.is_cancelled()) else {
+            return;
+        };
+        let (state, verb) = (self.importer.view.mesh(), if kind == Kind::Calibration { "calibrate" } else { "slice" });
+        let (node, name) = (state.labels().of(self.importer.view.node()), &state.record(model).registration.name);
+        let problem = format!("{node} cannot {verb} '{name}' yet: {why}");
+        let problem: String = problem.chars().take(Preparation::PROBLEM_BYTES_MAX / 4).collect();
+        if preparation.problem.as_ref() != Some(&problem) {
+            warn!("{problem}");
+            if let Err(why) = self.attach(model, Attachment::Problem(Some(problem))).await {
+                debug!(why, "cannot report a failure of background work");
+            }
+        }
+    }
+}
+
+/// What a job's thread owns.
+struct Work {
+    importer: Importer,
+    runtime: Handle,
+    borrow: Arc<Borrow>,
+    pace: watch::Receiver<Pace>,
+    /// Notified of each step after the first.
+    advanced: watch::Sender<()>,
+    kind: Kind,
+    meta: Arc<ModelMeta>,
+    preparation: Preparation,
+}
+
+impl Work {
+    fn run(self) -> Result<Attachment, String> {
+        let (importer, model, is_urgent) = (&self.importer, self.meta.id, self.kind == Kind::UrgentSlices);
+        let task = if is_urgent { importer.imports.foreground(model) } else { importer.imports.background(model) };
+        if !is_urgent {
+            // This cannot be undone, so a job that becomes urgent moves to a new thread.
+            yield_to_everybody();
+        }
+        let (mut resumed, mut first) = (Instant::now(), None);
+        let rest = &mut || {
+            let (since, may_rest) = (Instant::now(), || !is_urgent && !importer.stopping.is_cancelled());
+            while may_rest() && self.pace.borrow().rests(since - resumed, since, Instant::now()) {
+                std::thread::sleep(PERIOD);
+            }
+            // A calibration gives way to other programs by itself.
+            if self.kind == Kind::Slices {
+                give_way(1, may_rest);
+            }
+            resumed = Instant::now();
+        };
+        let progress = &mut |what: &str, done: u64, total: u64| {
+            task.set(what, done, total);
+            self.advanced.send_if_modified(|()| total > 0 && *first.get_or_insert(done) < done);
+        };
+        let (runtime, borrow) = (self.runtime.clone(), Some(&*self.borrow));
+        let workspace = &mut OnNode { importer, runtime, model, borrow, is_urgent, rest, progress };
+        workspace.report(if self.kind == Kind::Calibration { calibration::STEP } else { slices::STEP }, 0, 0);
+        workspace.pause()?;
+        let made = if self.kind == Kind::Calibration { self.calibrate(workspace) } else { self.slice(workspace) };
+        trim_heap();
+        made
+    }
+
+    fn slice(&self, workspace: &mut dyn Workspace) -> Result<Attachment, String> {
+        let (blobs, mut manifest) = (&self.importer.blobs, self.meta.manifest.source());
+        let announced: Vec<_> = self.preparation.slice_bytes().collect();
+        let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
+        // Only the importer has set disk aside for all of them.
+        let may_store = self.preparation.importer == self.importer.view.node()
+            && make_room(&self.importer, &self.runtime, Some(self.meta.id), missing_bytes).is_ok();
+        slices::complete(workspace, &mut manifest, &announced, may_store)?;
+        Ok(Attachment::Manifest { expect: None, manifest: put_manifest(blobs, &manifest)? })
+    }
+
+    fn calibrate(&self, workspace: &mut dyn Workspace) -> Result<Attachment, String> {
+        let (budget, needed) = (self.importer.limits.memory_bytes, calibration::memory_bytes(&self.meta));
+        // A node that computes nothing has no budget.
+        if budget > 0 && resident_bytes() + needed > budget.saturating_add(OVERHEAD_BYTES) {
+            return Err(format!(
+                "it needs {} that --memory does not leave. Until then all experts count as equally sensitive. Unload the \
+                 model for a while, or import it again with --wait",
+                Size(needed)
+            ));
+        }
+        calibration::calibrate(workspace, &self.meta).map(|measured| Attachment::Calibration(Box::new(measured)))
+    }
+}

@@ -1,0 +1,77 @@
+//! Which node does a model's background work, and when that work rests. Pure.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use coel_store::NodeId;
+
+/// A request usually follows a load or another request within this time.
+const SETTLE: Duration = Duration::from_secs(2);
+/// A load that has made no progress for this long is not waited for.
+const STALLED: Duration = Duration::from_secs(30);
+/// Beside requests, work rests this many times as long as it has run, so that a mesh that is never idle still finishes it.
+const REST_FACTOR: u32 = 19;
+
+/// The importer if it is among the `live` members. Otherwise one that has all weights, and then the one with most memory.
+pub(super) fn worker(importer: NodeId, live: &BTreeMap<NodeId, (bool, u64)>) -> Option<NodeId> {
+    live.iter().max_by_key(|(node, merits)| (**node == importer, **merits, Reverse(**node))).map(|(node, _)| *node)
+}
+
+/// What the mesh has been doing.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Pace {
+    /// The progress of the loads, and since when it has had that value.
+    loads: Option<(u64, Instant)>,
+    loaded_at: Option<Instant>,
+    served_at: Option<Instant>,
+}
+
+impl Pace {
+    /// `loads` is set while a model is imported or loaded, and changes with the progress.
+    pub fn observe(&mut self, loads: Option<u64>, has_requests: bool, now: Instant) {
+        self.loads =
+            loads.map(|progress| self.loads.filter(|(before, _)| *before == progress).unwrap_or((progress, now)));
+        if self.loads.is_some_and(|(_, since)| now < since + STALLED) {
+            self.loaded_at = Some(now);
+        }
+        if has_requests {
+            self.served_at = Some(now);
+        }
+    }
+
+    /// Whether work that has run for `worked` and has rested `since` then goes on resting.
+    pub fn rests(&self, worked: Duration, since: Instant, now: Instant) -> bool {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + SETTLE);
+        is_recent(self.loaded_at) || (is_recent(self.served_at) && now < since + worked * REST_FACTOR)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_node_takes_over_only_from_an_absent_importer() {
+        let live = [(1, false, 1), (2, false, 9), (3, true, 2), (4, true, 2)];
+        let live: BTreeMap<_, _> = live.map(|(node, has_all, memory)| (NodeId(node), (has_all, memory))).into();
+        assert_eq!([1, 5].map(|importer| worker(NodeId(importer), &live)), [Some(NodeId(1)), Some(NodeId(3))]);
+    }
+
+    #[test]
+    fn work_stops_for_a_load_and_slows_down_for_requests_but_never_starves() {
+        // The second at which work resumes after running for one.
+        let resumes = |loads: fn(u64) -> Option<u64>, has_requests| {
+            let (mut pace, start) = (Pace::default(), Instant::now());
+            (0..600).find(|&second| {
+                let now = start + Duration::from_secs(second);
+                pace.observe(loads(second), has_requests, now);
+                !pace.rests(Duration::from_secs(1), start, now)
+            })
+        };
+        assert_eq!(resumes(|_| None, false), Some(0));
+        assert_eq!(resumes(|_| None, true), Some(19));
+        assert_eq!(resumes(|second| (second < 100).then_some(second), false), Some(101));
+        assert_eq!(resumes(|_| Some(7), false), Some(31), "a model that never loads");
+    }
+}

@@ -1,0 +1,173 @@
+//! Measures a model's experts and wire precisions on the built-in text. Each weight is read once.
+
+use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT, WINDOW_TOKENS};
+use coel_model::tools::survey::{self, Calibration, Survey, SurveySource};
+use coel_model::weights::error::LoadError;
+use coel_model::weights::layout::ExpertId;
+use coel_model::weights::memory::{Buffer, WeightBytes};
+use coel_model::weights::parts::PartKind;
+use coel_model::weights::slices::{PartBlobs, Precision};
+use coel_model::weights::tensors::Tensors;
+use coel_store::{BlobEntry, Loss, Manifest, Model, ModelDetails, Slices};
+use coel_transfer::exact::mapped_tensors;
+
+use super::workspace::Workspace;
+use super::{Registration, reuse};
+use crate::base::ids;
+use crate::base::system::trim_heap;
+use crate::catalog::registry::ModelMeta;
+
+pub(super) const STEP: &str = "calibrating, layers";
+/// At most this many windows repeat the first one, for wire precisions, fusion and pruning.
+const TRIALS: usize = 10;
+/// Of each value of a row: the residual, the normed and the sent copy in f32, and the sum in f64.
+const VALUE_BYTES: usize = 20;
+
+/// The popularity of a model before it is measured. Its shape lists the experts.
+pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
+    let config = &meta.config;
+    (0..config.num_hidden_layers)
+        .map(|layer| vec![0; if config.is_sparse(layer) { config.num_experts } else { 0 }])
+        .collect()
+}
+
+/// An estimate of the memory that [`calibrate`] allocates. The trunk is only mapped.
+pub(super) fn memory_bytes(meta: &ModelMeta) -> u64 {
+    let tokens = meta.text.tokenizer.encode(CALIBRATION_TEXT, true).map_or(0, |tokens| tokens.len());
+    let rows_bytes = (tokens + TRIALS * WINDOW_TOKENS) * meta.config.hidden_size * VALUE_BYTES;
+    rows_bytes as u64 + 2 * meta.sizes.largest_expert_bytes(coel_store::Precision::Exact)
+}
+
+/// The measured parts of the model's registration.
+pub(super) fn calibrate(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Registration, String> {
+    reuse::kept_or(meta.id, || {
+        let Calibration { survey: found, wire, lossy, gate_energy, .. } = measure(workspace, meta)?;
+        let (popularity, sensitivity) = measurements(&found);
+        let mut details = ModelDetails::default();
+        if !meta.sizes.is_dense() {
+            details.wire_kl = wire.to_map();
+            details.wire_kl.extend(lossy.to_map());
+        }
+        details.gate_energy = finite_or_zero(&gate_energy);
+        Ok((Model { popularity, sensitivity, popularity_text: CALIBRATION_NAME.into(), ..Model::default() }, details))
+    })
+}
+
+fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibration, String> {
+    let tokens = meta.text.tokenizer.encode(CALIBRATION_TEXT, true).map_err(|error| error.to_string())?;
+    let (mut experts, mut trunk) = (Experts { workspace, manifest: &meta.manifest, present: None }, Vec::new());
+    // A dense model is not run.
+    for part in meta.manifest.trunk.iter().filter(|_| !meta.sizes.is_dense()) {
+        experts.go_on(0, meta.config.num_hidden_layers);
+        let (kind, exact) = (PartKind::Trunk { name: part.name.clone() }, &part.slices.exact);
+        experts.workspace.pause()?;
+        experts.workspace.obtain(&kind, exact)?;
+        let blobs = experts.workspace.blobs();
+        blobs.verify(exact).map_err(|error| format!("{kind}: {error}"))?;
+        trunk.push(mapped_tensors(blobs, exact, &kind.to_string())?);
+    }
+    let trunk = Tensors::merge(trunk).map_err(|error| error.to_string())?;
+    let measured = Calibration::measure(meta.sizes.spec().clone(), &trunk, &tokens, 0, &mut experts);
+    experts.workspace.pause()?;
+    measured.map_err(|error| error.to_string())
+}
+
+struct Experts<'a> {
+    workspace: &'a mut dyn Workspace,
+    manifest: &'a Manifest,
+    /// The exact weights of the expert that is being measured.
+    present: Option<(ExpertId, Tensors)>,
+}
+
+impl Experts<'_> {
+    fn read(&self, entry: &BlobEntry) -> Result<WeightBytes, String> {
+        let read = self.workspace.blobs().read_verified_into(entry, Buffer::new);
+        read.map(WeightBytes::from).map_err(|error| error.to_string())
+    }
+
+    fn exact(&mut self, id: ExpertId, entry: &BlobEntry) -> Result<Tensors, LoadError> {
+        if let Some((_, tensors)) = self.present.as_ref().filter(|(present, _)| *present == id) {
+            return Ok(tensors.clone());
+        }
+        self.present = None;
+        let file = format!("expert {id}");
+        let failed = |why: String| LoadError::Io { file: file.clone(), source: std::io::Error::other(why) };
+        self.workspace.pause().map_err(failed)?;
+        let loan = self.workspace.obtain(&PartKind::Expert(id), entry).map_err(failed)?;
+        if loan.is_some() {
+            // The buffers of its transfer would stay with their threads.
+            trim_heap();
+        }
+        let tensors = Tensors::parse(self.read(entry).map_err(failed)?, &file)?;
+        Ok(self.present.insert((id, tensors)).1.clone())
+    }
+
+    fn stored(&self, slices: &Slices, precision: Precision) -> Option<PartBlobs> {
+        let main = self.read(slices.base.as_ref()?).ok()?;
+        let refine = slices.refine.as_ref().filter(|_| precision == Precision::Q8);
+        Some(PartBlobs { main, refine: refine.map(|entry| self.read(entry)).transpose().ok()? })
+    }
+}
+
+impl SurveySource for Experts<'_> {
+    fn expert(&mut self, id: ExpertId, precision: Precision) -> Result<Option<Tensors>, LoadError> {
+        let Some(slices) = self.manifest.experts.get(&ids::to_store(id)) else { return Ok(None) };
+        match precision {
+            Precision::Exact => self.exact(id, &slices.exact).map(Some),
+            _ if slices.base.is_none() => Ok(None),
+            _ => match self.stored(slices, precision) {
+                Some(blobs) => Tensors::parse_part(blobs, &format!("{precision} of {id}")).map(Some),
+                None => self.exact(id, &slices.exact)?.sliced(precision).map(Some),
+            },
+        }
+    }
+
+    fn go_on(&mut self, done: usize, total: usize) -> bool {
+        trim_heap();
+        self.workspace.report(STEP, done as u64, total as u64);
+        self.workspace.pause().is_ok()
+    }
+
+    fn pause(&mut self) {
+        // A stop is noticed again at the next expert.
+        let _ = self.workspace.pause();
+    }
+}
+
+/// Routed rows and losses of a survey, both `[layers][experts]`, as the log keeps them and the planner reads them.
+pub fn measurements(found: &Survey) -> (Vec<Vec<u32>>, Vec<Vec<Loss>>) {
+    (counts(found), losses(found))
+}
+
+fn counts(found: &Survey) -> Vec<Vec<u32>> {
+    found.counts.iter().map(|layer| layer.iter().map(|&rows| saturate(rows)).collect()).collect()
+}
+
+fn losses(found: &Survey) -> Vec<Vec<Loss>> {
+    found.losses.iter().map(|layer| layer.iter().copied().map(loss).collect()).collect()
+}
+
+fn loss(measured: Option<survey::Loss>) -> Loss {
+    // Where nothing was measured the planner takes the layer's mean.
+    measured.map_or(Loss::default(), |loss| Loss { q4: loss.q4, q8: loss.q8 })
+}
+
+/// Weights that overflow give no measurement, which must not fail the import.
+fn finite_or_zero(energy: &[Vec<f32>]) -> Vec<Vec<f32>> {
+    let finite = |&energy: &f32| if energy.is_finite() { energy } else { 0.0 };
+    energy.iter().map(|layer| layer.iter().map(finite).collect()).collect()
+}
+
+fn saturate(rows: u64) -> u32 {
+    u32::try_from(rows).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gate_energy_that_overflowed_is_registered_as_zero() {
+        assert_eq!(finite_or_zero(&[vec![f32::NAN, 0.5], vec![f32::INFINITY, 2.0]]), [[0.0, 0.5], [0.0, 2.0]]);
+    }
+}

@@ -1,0 +1,198 @@
+//! From hashed weights to a registered model: finds its id, and does the slicing and calibration that cannot be left for later.
+
+use std::collections::BTreeMap;
+
+use coel_api::service::ModelInfo;
+use coel_model::text::model::TextModel;
+use coel_model::weights::config::ModelSpec;
+use coel_model::weights::parts::{Part, PartKind};
+use coel_store::manifest::FORMAT;
+use coel_store::{
+    AttachedManifest, BlobEntry, BlobId, Blobs, FileEntry, Manifest, Model, ModelDetails, ModelId, PartEntry,
+    Preparation, Slices, Update,
+};
+use tokio::runtime::Handle;
+use tracing::info;
+
+use super::admission::Application;
+use super::calibration::{calibrate, unmeasured};
+use super::files::{self, Files};
+use super::slices::{self, SliceBytes, check_room};
+use super::workspace::OnNode;
+use super::{Importer, Progress, Until};
+use crate::base::ids;
+use crate::base::system::{run_blocking, trim_heap};
+use crate::catalog::registry::ModelMeta;
+
+/// A checkpoint whose exact blobs are on the mesh's disks.
+pub(super) struct Hashed {
+    /// It has the slices that happen to exist.
+    manifest: Manifest,
+    announced: Vec<SliceBytes>,
+    files: Files,
+    text: TextModel,
+}
+
+/// A model that is ready to be registered.
+pub(super) struct Assembled {
+    meta: ModelMeta,
+    pub model: Model,
+    details: ModelDetails,
+}
+
+impl Hashed {
+    pub fn new(spec: &ModelSpec, parts: &[Part], blobs: Vec<Slices>, files: Files, text: TextModel) -> Self {
+        let manifest = describe(spec.family().name(), &files, parts, blobs);
+        Self { manifest, announced: slices::announce(spec, parts), files, text }
+    }
+
+    /// Stores the model's files and manifests. Blocks.
+    pub fn assemble(
+        self,
+        importer: &Importer,
+        application: &Application,
+        until: Until,
+        progress: Progress<'_>,
+    ) -> Result<Assembled, String> {
+        let Self { mut manifest, mut announced, files, text } = self;
+        let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
+        let source_id = id_of(&source)?;
+        let mut known = application.known.iter().map(|model| &model.meta);
+        let same = known.find(|meta| meta.manifest.source().same_content(&source));
+        for meta in application.known.iter().map(|model| &model.meta) {
+            // Entries of an older manifest are not valid in a new one.
+            if meta.manifest.format == FORMAT || same.is_some_and(|same| same.id == meta.id) {
+                adopt_slices(blobs, &mut manifest, &announced, &meta.manifest);
+            }
+        }
+        let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
+        // Only its slices can show that this is a lost model of an earlier release.
+        let is_new =
+            application.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
+        let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
+        let slices_later = until == Until::Servable
+            && is_new
+            && missing_bytes > 0
+            && is_local()
+            && check_room(blobs, &importer.data, missing_bytes + promised_bytes(importer, source_id)).is_ok();
+
+        let (runtime, rest) = (Handle::current(), &mut || ());
+        let workspace =
+            &mut OnNode { importer, runtime, model: source_id, borrow: None, is_urgent: true, rest, progress };
+        if slices_later {
+            manifest.clone_from(&source);
+        } else if missing_bytes > 0 {
+            make_room(importer, &workspace.runtime, None, missing_bytes)?;
+            slices::complete(workspace, &mut manifest, &announced, true).map_err(|why| {
+                let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
+                check_room(blobs, &importer.data, missing_bytes).err().unwrap_or(why)
+            })?;
+        }
+        // A model of an earlier release keeps its manifest, whose hash is its id.
+        if let Some(earlier) = same.filter(|same| same.id != source_id) {
+            manifest.clone_from(&earlier.manifest);
+        }
+        files::hashed(&files).try_for_each(|(_, bytes)| put(blobs, bytes))?;
+        let stored = put_manifest(blobs, &manifest)?;
+        let is_own = stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
+        let own = if is_own { stored } else { put_manifest(blobs, &source)? };
+        let meta = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text))?;
+
+        let is_calibrated = !state.record(own.id).details.gate_energy.is_empty();
+        // Under a disk budget, slices may displace the exact weights on the other nodes before they could be measured.
+        let is_last_chance = !is_own && importer.limits.disk_bytes.is_some() && !is_local();
+        let calibrates_later = !is_calibrated && until == Until::Servable && !meta.sizes.is_dense() && !is_last_chance;
+        let (measured, mut details) = match is_calibrated || calibrates_later {
+            true => (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default()),
+            false => calibrate(workspace, &meta)?,
+        };
+        if slices_later || calibrates_later {
+            announced.retain(|_| slices_later);
+            details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
+        }
+        (details.files, details.attached) = (files::extra(&files), (!is_own).then_some(stored));
+        let registered = state.registration(own.id).map(|model| &model.name);
+        let name = application.asked.as_ref().or(registered).unwrap_or(&application.called).clone();
+        let model = Model { name, manifest_bytes: own.bytes, ..measured };
+        Ok(Assembled { meta: meta.sized_for(&model, &details), model, details })
+    }
+}
+
+pub(super) async fn register(importer: &Importer, assembled: Assembled) -> Result<ModelInfo, String> {
+    run_blocking(trim_heap).await;
+    let Assembled { meta, model, mut details } = assembled;
+    let (id, name) = (meta.id, model.name.clone());
+    // A registered model's slices may have been attached meanwhile.
+    let known =
+        importer.registry.get(id).filter(|_| details.awaits_slices() && importer.view.mesh().models.contains_key(&id));
+    let meta = known.unwrap_or_else(|| importer.registry.insert_with(meta, &details));
+    let logged_files = files::keeping_user_template(&details.files, &importer.view.mesh().record(id).details.files);
+    details.files.clone_from(&logged_files);
+
+    let fetcher = importer.fetcher.clone();
+    let (complete, holds) = run_blocking(move || fetcher.inventory(id, &meta.manifest)).await;
+    importer.offer.set_inventory(id, complete, holds);
+    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    registered.map_err(|why| format!("the model could not be registered: {why}"))?;
+    info!(%id, name, "registered");
+    importer.registry.keep_copy(id, &logged_files).await;
+    importer.registry.refresh(id).await;
+    importer.view.until_applied_everywhere().await;
+    Ok(ModelInfo { id: id.to_string(), name })
+}
+
+/// The manifest of `parts`, which have these `blobs`.
+pub(super) fn describe(architecture: &str, files: &Files, parts: &[Part], blobs: Vec<Slices>) -> Manifest {
+    let files = files::hashed(files).map(|(name, bytes)| FileEntry { name: name.clone(), blob: BlobEntry::of(bytes) });
+    let (mut trunk, mut experts) = (Vec::new(), BTreeMap::new());
+    for (part, slices) in parts.iter().zip(blobs) {
+        match &part.kind {
+            PartKind::Trunk { name } => trunk.push(PartEntry { name: name.clone(), slices }),
+            PartKind::Expert(expert) => drop(experts.insert(ids::to_store(*expert), slices)),
+        }
+    }
+    Manifest { format: FORMAT, architecture: architecture.to_owned(), files: files.collect(), trunk, experts }
+}
+
+/// Takes over the slices that `other` has of the same weights, if they are on this disk.
+pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[SliceBytes], other: &Manifest) {
+    for ((own, theirs), bytes) in manifest.slices_mut().zip(other.slices()).zip(announced) {
+        if bytes.is_some() && own.base.is_none() && own.exact.same_content(&theirs.exact) {
+            blobs.mark_used(theirs.blobs().map(|blob| blob.id));
+            if theirs.base.iter().chain(&theirs.refine).all(|slice| blobs.lies_in(slice).is_ok()) {
+                (own.base, own.refine) = (theirs.base.clone(), theirs.refine.clone());
+            }
+        }
+    }
+}
+
+/// The disk that the slices of this node's earlier imports may still take.
+fn promised_bytes(importer: &Importer, except: ModelId) -> u64 {
+    let state = importer.view.mesh();
+    let open = state.models.iter().filter(|(id, record)| **id != except && record.details.awaits_slices());
+    let open = open.filter_map(|(_, record)| record.details.preparation.as_deref());
+    open.filter(|it| it.importer == importer.view.node()).flat_map(|it| it.slice_bytes().flatten().flatten()).sum()
+}
+
+/// Evicts spare weights of models other than `own`, if that makes `bytes` of slices fit. Blocks.
+pub(super) fn make_room(importer: &Importer, runtime: &Handle, own: Option<ModelId>, bytes: u64) -> Result<(), String> {
+    let (disk, check) = (importer.disk(), || check_room(&importer.blobs, &importer.data, bytes));
+    if check().is_err() && runtime.block_on(disk.space_for(own)) >= bytes {
+        runtime.block_on(disk.make_room(own, bytes));
+    }
+    check()
+}
+
+fn id_of(manifest: &Manifest) -> Result<ModelId, String> {
+    manifest.encode().map(|(_, id)| id).map_err(|error| error.to_string())
+}
+
+fn put(blobs: &Blobs, bytes: &[u8]) -> Result<(), String> {
+    blobs.mark_used([BlobId::of(bytes)]);
+    blobs.put(bytes).map(drop).map_err(|error| error.to_string())
+}
+
+pub(super) fn put_manifest(blobs: &Blobs, manifest: &Manifest) -> Result<AttachedManifest, String> {
+    let (encoded, id) = manifest.encode().map_err(|error| error.to_string())?;
+    put(blobs, &encoded).map(|()| AttachedManifest::new(id, encoded.len() as u64))
+}

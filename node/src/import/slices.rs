@@ -1,0 +1,177 @@
+//! Makes the Q4 and Q8 slices of a model from its exact blobs.
+//!
+//! Slices are noted under their exact blob's id, so an interrupted run resumes, and models share those of equal parts.
+
+use std::io::{self, Write};
+use std::path::Path;
+
+use coel_model::weights::config::ModelSpec;
+use coel_model::weights::parts::{Part, PartKind};
+use coel_model::weights::slices::SliceError;
+use coel_model::weights::slicing::part_slices::{part_bytes, write_part};
+use coel_model::weights::slicing::quantized::ExactOnly;
+use coel_store::internal::Rounded;
+use coel_store::{BlobEntry, BlobHasher, Blobs, Manifest, NewPart, NewSlices, Slices};
+use coel_transfer::exact::ExactBlob;
+use tracing::warn;
+
+use super::workspace::Workspace;
+use crate::base::ids;
+use crate::base::system::free_disk_bytes;
+use crate::catalog::blob_users::slices_key;
+use crate::config::Size;
+
+/// What an interruption may cost, against a sync of the index for each batch.
+const BATCH_BYTES: u64 = 64 << 20;
+/// Each part of a batch has two files open.
+const BATCH_PARTS: usize = 32;
+/// Room beyond the slices, for the index of the blobs.
+const INDEX_BYTES: u64 = 4 << 20;
+pub(super) const STEP: &str = "slicing weights, bytes";
+
+/// The lengths of a part's base and refine slice, if it has any.
+pub(super) type SliceBytes = Option<[u64; 2]>;
+
+/// The slices that these parts will have, in the order of their manifest.
+pub(super) fn announce(spec: &ModelSpec, parts: &[Part]) -> Vec<SliceBytes> {
+    let (exact_only, mut sorted) = (ExactOnly::of(spec, parts), Vec::from_iter(parts));
+    sorted.sort_by_key(|part| part.expert().map(ids::to_store));
+    let bytes = |part: &Part| if exact_only.includes(part) { None } else { part_bytes(part).ok() };
+    sorted.into_iter().map(|part| bytes(part).map(|bytes| [bytes.base, bytes.refine])).collect()
+}
+
+/// The parts of a manifest, in its order.
+pub(super) fn kinds(manifest: &Manifest) -> Vec<PartKind> {
+    let trunk = manifest.trunk.iter().map(|part| PartKind::Trunk { name: part.name.clone() });
+    trunk.chain(manifest.experts.keys().map(|expert| PartKind::Expert(ids::to_model(*expert)))).collect()
+}
+
+/// Adds to `manifest` the slices that earlier runs have kept, and returns the bytes of those that it still lacks.
+pub(super) fn resume(blobs: &Blobs, manifest: &mut Manifest, announced: &[SliceBytes]) -> u64 {
+    let mut missing_bytes = 0;
+    for (slices, bytes) in manifest.slices_mut().zip(announced) {
+        let Some([base, refine]) = bytes.filter(|_| slices.base.is_none()) else { continue };
+        match blobs.noted(&slices_key(&slices.exact)) {
+            Ok(Some(noted)) => *slices = noted,
+            _ => missing_bytes += base + refine,
+        }
+    }
+    missing_bytes
+}
+
+/// Checks that the disk budget and the file system of `folder` hold this many bytes of slices.
+pub(super) fn check_room(blobs: &Blobs, folder: &Path, bytes: u64) -> Result<(), String> {
+    let usage = blobs.usage();
+    if let Some((budget, room)) = usage.budget_bytes.zip(usage.room_bytes()).filter(|(_, room)| bytes > *room) {
+        return Err(format!(
+            "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {} is missing. Raise \
+             --disk and import again to resume",
+            Size(bytes),
+            Size(budget),
+            Size(usage.used_bytes),
+            Rounded::Up(bytes - room)
+        ));
+    }
+    let needed = if bytes == 0 { 0 } else { bytes + INDEX_BYTES + Blobs::RESERVE_BYTES };
+    let free = free_disk_bytes(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    if needed <= free {
+        return Ok(());
+    }
+    Err(format!(
+        "the slices of this model need {} more in {}, where {} is free: {} is missing. Free some space there, or give the \
+         node a data folder on a larger disk, and import again to resume",
+        Size(needed),
+        folder.display(),
+        Size(free),
+        Rounded::Up(needed - free)
+    ))
+}
+
+/// Adds the announced slices that `manifest` lacks. They are stored if their exact blob is here and `may_store` holds.
+/// Otherwise only their hashes are computed, and the nodes that need them make them again.
+pub(super) fn complete(
+    workspace: &mut dyn Workspace,
+    manifest: &mut Manifest,
+    announced: &[SliceBytes],
+    may_store: bool,
+) -> Result<(), String> {
+    let (blobs, kinds) = (workspace.blobs().clone(), kinds(manifest));
+    let total = manifest.slices().map(|slices| slices.exact.bytes).sum::<u64>();
+    let parts = manifest.slices_mut().zip(kinds).zip(announced);
+    let open: Vec<_> = parts.filter(|((slices, _), bytes)| slices.base.is_none() && bytes.is_some()).collect();
+    let mut done = total - open.iter().map(|((slices, _), _)| slices.exact.bytes).sum::<u64>();
+    let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+    for ((slices, kind), bytes) in open {
+        workspace.report(STEP, done, total);
+        workspace.pause()?;
+        let exact = slices.exact.clone();
+        let failed = |error: coel_store::BlobError| format!("{kind}: {error}");
+        let loan = workspace.obtain(&kind, &exact)?;
+        done += exact.bytes;
+        if loan.is_some() || !may_store {
+            if let Some([base, refine]) = write(&blobs, &kind, &exact, [Hashed::default(), Hashed::default()])? {
+                (slices.base, slices.refine) = (Some(base.0.finish()), Some(refine.0.finish()));
+            }
+            continue;
+        }
+        let drafts = [blobs.draft().map_err(failed)?, blobs.draft().map_err(failed)?];
+        let Some(drafts) = write(&blobs, &kind, &exact, drafts)? else { continue };
+        let (key, segments) = (slices_key(&exact), blobs.lies_in(&exact).map_err(failed)?);
+        batch.push((slices, NewPart { key, exact: (exact, segments), slices: NewSlices::Made(drafts) }));
+        batch_bytes += bytes.iter().flatten().sum::<u64>();
+        if batch_bytes >= BATCH_BYTES || batch.len() >= BATCH_PARTS {
+            keep(workspace, std::mem::take(&mut batch))?;
+            batch_bytes = 0;
+        }
+    }
+    keep(workspace, batch)?;
+    workspace.report(STEP, total, total);
+    Ok(())
+}
+
+fn keep(workspace: &mut dyn Workspace, batch: Vec<(&mut Slices, NewPart)>) -> Result<(), String> {
+    // Nothing is stored for a model that has been removed meanwhile.
+    workspace.pause()?;
+    let (entries, parts): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+    let kept = workspace.blobs().keep(parts).map_err(|error| error.to_string())?;
+    entries.into_iter().zip(kept).for_each(|(entry, slices)| *entry = slices);
+    Ok(())
+}
+
+/// Writes a part's base and refine slice. `None` if slices cannot express its weights.
+fn write<W: Write>(
+    blobs: &Blobs,
+    kind: &PartKind,
+    exact: &BlobEntry,
+    mut out: [W; 2],
+) -> Result<Option<[W; 2]>, String> {
+    let failed = |error: &dyn std::fmt::Display| format!("{kind}: {error}");
+    let source = ExactBlob::open(blobs, exact).map_err(|error| failed(&error))?;
+    let part = source.part(kind.clone()).map_err(|error| failed(&error))?;
+    let [base, refine] = &mut out;
+    let written = write_part(&part, &source, base, refine);
+    // Last, so that a change during slicing is noticed too.
+    blobs.verify(exact).map_err(|error| failed(&error))?;
+    match written {
+        Ok(()) => Ok(Some(out)),
+        Err(why @ SliceError::Range { .. }) => {
+            warn!(part = %kind, %why, "no slices of this part");
+            Ok(None)
+        }
+        Err(error) => Err(failed(&error)),
+    }
+}
+
+#[derive(Default)]
+struct Hashed(BlobHasher);
+
+impl Write for Hashed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! What slicing and calibration need of the node: exact weights wherever they are, pauses, and a place for progress.
+
+use std::sync::Arc;
+
+use coel_model::weights::parts::PartKind;
+use coel_store::{BlobEntry, BlobId, Blobs, ModelId, Slice};
+use coel_transfer::sources::Priority;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::OwnedRwLockWriteGuard;
+
+use super::cut::CutError;
+use super::{Importer, Progress};
+use crate::base::ids;
+
+/// Every method may block.
+pub(super) trait Workspace: Send {
+    fn blobs(&self) -> &Blobs;
+
+    /// Gets a part's exact blob onto this disk. If there is a loan, the blob stays only as long as that.
+    fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, String>;
+
+    /// Gives way to other work. Fails once this work is to stop.
+    fn pause(&mut self) -> Result<(), String>;
+
+    fn report(&mut self, what: &str, done: u64, total: u64);
+}
+
+/// Keeps hosting from counting on an exact blob while the guard exists. `None` if hosting wants that blob itself.
+pub(crate) type Borrow = dyn Fn(BlobId) -> BoxFuture<'static, Option<OwnedRwLockWriteGuard<()>>> + Send + Sync;
+
+/// A blob that is deleted when this is dropped.
+pub(super) struct Loan {
+    blobs: Arc<Blobs>,
+    id: BlobId,
+    _guard: Option<OwnedRwLockWriteGuard<()>>,
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        let _ = self.blobs.discard(&self.id);
+    }
+}
+
+/// A running node.
+pub(super) struct OnNode<'a> {
+    pub importer: &'a Importer,
+    pub runtime: Handle,
+    pub model: ModelId,
+    /// `None` before the model is registered.
+    pub borrow: Option<&'a Borrow>,
+    /// Whether requests or commands wait for the work. Only then may it read the cloud.
+    pub is_urgent: bool,
+    pub rest: &'a mut (dyn FnMut() + Send),
+    pub progress: Progress<'a>,
+}
+
+impl Workspace for OnNode<'_> {
+    fn blobs(&self) -> &Blobs {
+        &self.importer.blobs
+    }
+
+    fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, String> {
+        let Importer { blobs, fetcher, view, stopping, .. } = self.importer;
+        blobs.mark_used([exact.id]);
+        if fetcher.has(exact) {
+            return Ok(None);
+        }
+        let expert = if let PartKind::Expert(id) = part { Some((ids::to_store(*id), Slice::Exact)) } else { None };
+        let (sources, priority) = match self.is_urgent {
+            true => (view.blob_sources(&view.mesh(), self.model, expert), Priority::Placed),
+            false => (view.blob_peers(&view.mesh(), self.model, expert), Priority::Finer),
+        };
+        let fetch = async {
+            let loan = |guard| Loan { blobs: blobs.clone(), id: exact.id, _guard: guard };
+            let loan = match self.borrow {
+                // Calibration reads the trunk from its start to its end.
+                _ if expert.is_none() => None,
+                Some(borrow) => borrow(exact.id).await.map(|guard| loan(Some(guard))),
+                None => Some(loan(None)),
+            };
+            let fetched = fetcher.replace(&part.to_string(), exact, &sources, priority).await;
+            fetched.map(|()| loan).map_err(|error| error.to_string())
+        };
+        self.runtime.block_on(stopping.run_until_cancelled(fetch)).unwrap_or_else(|| Err(CutError::Stopped.to_string()))
+    }
+
+    fn pause(&mut self) -> Result<(), String> {
+        (self.rest)();
+        if self.importer.stopping.is_cancelled() { Err(CutError::Stopped.to_string()) } else { Ok(()) }
+    }
+
+    fn report(&mut self, what: &str, done: u64, total: u64) {
+        (self.progress)(what, done, total);
+    }
+}

@@ -1,0 +1,63 @@
+//! Waits for the slices that are made after a model is registered.
+
+use std::time::Duration;
+
+use coel_store::{Attachment, ModelId, Update};
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::MeshView;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+impl MeshView {
+    /// Whether the model has or will have slices that this node's copy of its manifest does not list.
+    pub(crate) fn lacks_slices(&self, model: ModelId) -> bool {
+        let details = self.mesh().record(model).details.clone();
+        details.awaits_slices()
+            || (details.attached.is_some() && self.registry().get_with(model, details.attached).is_none())
+    }
+
+    /// Asks for the model's slices at full priority, and waits until [`Self::model_meta`] lists them. Fails with the reason
+    /// if they cannot be made.
+    pub(crate) async fn until_sliced(&self, model: ModelId) -> Result<(), String> {
+        let (mut log, mut known) = (self.watch_mesh(), self.registry().subscribe());
+        while self.lacks_slices(model) {
+            let state = self.mesh();
+            let record = state.record(model);
+            if record.details.attached.is_some() {
+                let sources = self.blob_peers(&state, model, None);
+                self.registry()
+                    .obtain(model, &record.registration, &sources)
+                    .await
+                    .map_err(|error| error.to_string())?;
+            }
+            let Some(preparation) = record.details.preparation.as_ref().filter(|_| self.lacks_slices(model)) else {
+                break;
+            };
+            if !preparation.is_urgent
+                && let Err(why) = self.update_or_local(Update::Attach { model, attachment: Attachment::Urgency }).await
+            {
+                debug!(%model, why, "cannot ask for the model's slices; retrying");
+            }
+            if let Some(problem) = &preparation.problem {
+                return Err(problem.clone());
+            }
+            tokio::select! {
+                Ok(()) = log.changed() => {}
+                Ok(()) = known.changed() => {}
+                () = sleep(RETRY) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Why models are not being sliced or calibrated.
+    pub(crate) fn preparation_problems(&self) -> Vec<String> {
+        let whole = self.unscoped();
+        let state = whole.mesh();
+        let open =
+            state.models.iter().filter(|(id, record)| record.details.awaits_calibration() || whole.lacks_slices(**id));
+        open.filter_map(|(_, record)| record.details.preparation.as_ref()?.problem.clone()).collect()
+    }
+}
