@@ -40,6 +40,7 @@ use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
 use crate::deployment::hosting::{Broker, repair};
 use crate::deployment::{purge, served};
+use crate::import::background::Background;
 use crate::import::pull::{helper, wire as pull_wire};
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
@@ -436,6 +437,12 @@ async fn serve(
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
     task("census", Box::pin(mesh::census::follow(parts.view.clone(), data.clone())));
     task("purge", Box::pin(purge::follow(parts.purge)));
+    let store = parts.commands.parts.clone();
+    let borrow = move |blob: coel_store::BlobId| {
+        let store = store.clone();
+        futures::FutureExt::boxed(async move { store.borrow(&blob).await })
+    };
+    task("preparation", Box::pin(Background::new(parts.commands.importer.clone(), std::sync::Arc::new(borrow)).run()));
     let trained = training.clone();
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));
     let deriver = Deriver::start(blobs.clone());

@@ -241,6 +241,9 @@ enum Model {
         /// Model name in API requests, up to 128 bytes [default: the folder's name].
         #[arg(long)]
         name: Option<String>,
+        /// Slice and calibrate the model now, instead of in the background while it serves.
+        #[arg(long)]
+        wait: bool,
     },
     /// Download a checkpoint and register it.
     ///
@@ -303,6 +306,9 @@ struct Pull {
     /// Model name in API requests, up to 128 bytes [default: ORG/NAME, or the folder's name].
     #[arg(long)]
     name: Option<String>,
+    /// Slice and calibrate the model now, instead of in the background while it serves.
+    #[arg(long)]
+    wait: bool,
 }
 
 /// `--json`, for commands that print data.
@@ -417,7 +423,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Chat { model, chat, data, api_key } => {
             block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
         }
-        Command::Model(Model::Import { dir, client, name }) => block_on(client::import(dir, client, name)),
+        Command::Model(Model::Import { dir, client, name, wait }) => block_on(client::import(dir, client, name, wait)),
         Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),

@@ -12,10 +12,10 @@ use tokio::time::sleep;
 use super::console::note;
 use super::paths;
 use super::print::Progress;
-use super::{Failure, client, interruptible, models, until_interrupted};
+use super::{Failure, client, interruptible, models};
 use crate::catalog::work::LOADING;
 use crate::control::models::ModelRequest;
-use crate::control::{ControlError, Request, Scope, ask};
+use crate::control::{ControlError, Request, Scope};
 use crate::mesh::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
@@ -197,7 +197,7 @@ async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failur
     match wanted {
         WantedModel::Folder(folder) => {
             note(format_args!("Importing {wanted}"));
-            send(data, &Request::Import { dir: folder.clone(), name: None }).await
+            client::add_model(&Request::Import { dir: folder.clone(), name: None }, data, false).await
         }
         WantedModel::Remote(location) => {
             note(format_args!("Pulling {wanted}"));
@@ -205,12 +205,6 @@ async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failur
         }
         WantedModel::Name(name) => Err(unknown_model(name)),
     }
-}
-
-async fn send(data: &Path, request: &Request) -> Result<ModelInfo, Failure> {
-    let mut progress = Progress::new();
-    until_interrupted(async { Ok(ask(data, request, |what, done, total| progress.set(what, done, total)).await?) })
-        .await
 }
 
 fn unknown_model(name: &str) -> Failure {

@@ -25,9 +25,9 @@ pub use crate::compat::views::member_named;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::PartStore;
 use crate::deployment::{Deployment, Deployments};
-use crate::import::pull::pull;
+use crate::import::pull::pull_until;
 use crate::import::restore::restore;
-use crate::import::{Importer, import};
+use crate::import::{Importer, import_until};
 use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::members::{Departure, FAREWELL};
@@ -131,6 +131,7 @@ pub(crate) async fn converse_with(
     if is_change && let Err(duplicate) = node.view.gossip().confirmed().await {
         return conversation.say(&Reply::Failed(duplicate.to_string())).await;
     }
+    let until = conversation.until;
     let answer = match request {
         Request::Status => match deployments {
             Some(all) => all.find(asked.as_deref()).and_then(|one| json(&node.status.full_for(all, &one))),
@@ -141,11 +142,14 @@ pub(crate) async fn converse_with(
         Request::Invites => json(&invites(&node.view.mesh(), now_ms())),
         Request::Revoke { invite } => revoke(&node.view, &invite).await.and_then(|()| json(&())),
         Request::Import { dir, name } => {
-            tell_progress(&mut conversation, Waits::none(), |note| import(&node.importer, &dir, name, note)).await
+            tell_progress(&mut conversation, Waits::none(), |note| {
+                import_until(&node.importer, &dir, name, until, note)
+            })
+            .await
         }
         Request::Pull { location, name } => {
             tell_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull(&node.importer, &location, name, note)
+                pull_until(&node.importer, &location, name, until, note)
             })
             .await
         }

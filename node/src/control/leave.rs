@@ -123,6 +123,12 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
         once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
     }
+    // The others may need lower precisions to take over, and making them can take longer than a handover may.
+    for model in view.mesh().residency().into_keys() {
+        if let Err(why) = view.until_sliced(model).await {
+            warn!(why, "leaving before the model is sliced");
+        }
+    }
     hand_over_last_copies(&models).await?;
     let handovers: Vec<_> = models.iter().map(|model| handed_over(&model.view, runs_layers(&model.view))).collect();
     propose(view, Command::Leaving { node, leaving: true }).await?;

@@ -22,6 +22,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::import::Until;
 use coel_cloud::{Environment, Location, Wait};
 use coel_store::{Bounds, ExpertId, NodeId, Preference, Split, replace_file};
 use serde::de::DeserializeOwned;
@@ -188,13 +189,23 @@ pub async fn ask<T: DeserializeOwned>(
     converse(data, request, on_progress(progress)).await
 }
 
-/// The same, with the variables of this process overriding the node's for access to the cloud.
-pub(crate) async fn ask_with_environment<T: DeserializeOwned>(
+/// The same for a request that registers a model. A pull reaches the cloud with the variables of this process. Older nodes
+/// always finish the model first.
+pub(crate) async fn ask_to_add<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
+    serve_first: bool,
     progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
-    exchange(data.into(), Line { request, environment: Some(&Environment::of_process()) }, on_progress(progress)).await
+    #[derive(Serialize)]
+    struct AddLine<'a> {
+        #[serde(flatten)]
+        line: Line<'a>,
+        serve_first: bool,
+    }
+    let environment = matches!(request, Request::Pull { .. }).then(Environment::of_process);
+    let line = Line { request, environment: environment.as_ref() };
+    exchange(data.into(), AddLine { line, serve_first }, on_progress(progress)).await
 }
 
 /// Asks for a plan as if the mesh had this `split`. Older nodes ignore the field.
@@ -325,6 +336,8 @@ pub struct Conversation {
     split: Option<Split>,
     /// The model that the request names.
     model: Option<String>,
+    /// When an import or a pull returns.
+    until: Until,
 }
 
 impl Conversation {
@@ -340,11 +353,14 @@ impl Conversation {
         #[derive(Deserialize)]
         struct Named {
             model: Option<String>,
+            #[serde(default)]
+            serve_first: bool,
         }
         // A malformed name must not select the default model.
         match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
-            (Ok(_), Ok((request, Named { model }))) => {
+            (Ok(_), Ok((request, Named { model, serve_first }))) => {
                 self.model = model;
+                self.until = if serve_first { Until::Servable } else { Until::Complete };
                 #[derive(Deserialize)]
                 struct Variables {
                     environment: Environment,
@@ -413,7 +429,13 @@ impl Listener {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     self.is_told = false;
-                    return Conversation { stream, environment: None, split: None, model: None };
+                    return Conversation {
+                        stream,
+                        environment: None,
+                        split: None,
+                        model: None,
+                        until: Until::Complete,
+                    };
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut self.is_told, true) {

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 use super::Deployments;
 use super::hosting::{PartStore, predictor};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_of};
+use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_blobs, manifest_of, slices_key};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
@@ -94,6 +94,9 @@ impl PurgeHandles {
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
+        // Before the tracker exists, because reading a note marks its blobs as used.
+        let (node, is_attached) = (self.clone(), removed.attached.is_some());
+        let unlisted = if is_attached { Vec::new() } else { run_blocking(move || node.unlisted_slices(model)).await };
         let _tracker = self.blobs.track();
         // A log that is catching up may show a removal that a later import has undone.
         view.update(Update::Sync).await.map_err(|error| error.to_string())?;
@@ -101,7 +104,7 @@ impl PurgeHandles {
         if !is_pending(&log, model, removal) {
             return Ok(());
         }
-        let deleted = run_blocking(move || node.delete(model, &log)).await;
+        let deleted = run_blocking(move || node.delete(model, unlisted, &log)).await;
         // Also after a partial purge: if the model comes back, its files have to be fetched again.
         self.registry.forget(model).await;
         deleted?;
@@ -111,18 +114,27 @@ impl PurgeHandles {
         Ok(())
     }
 
-    fn delete(&self, model: ModelId, log: &MeshState) -> Result<(), String> {
+    /// The slices that were made of a model that was removed before they could be attached.
+    fn unlisted_slices(&self, model: ModelId) -> Vec<BlobId> {
+        let manifest = manifest_of(model, None, &self.blobs, Some(&self.registry));
+        let unsliced = manifest.iter().flat_map(|manifest| manifest.slices()).filter(|slices| slices.base.is_none());
+        let noted = unsliced.filter_map(|slices| self.blobs.noted(&slices_key(&slices.exact)).ok()?);
+        noted.flat_map(|slices| [slices.base, slices.refine]).flatten().map(|blob| blob.id).collect()
+    }
+
+    fn delete(&self, model: ModelId, unlisted: Vec<BlobId>, log: &MeshState) -> Result<(), String> {
         let removed = &log.removed[&model];
         let check_current = || {
             let now = self.log();
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
             is_same.then_some(()).ok_or("the mesh's models have changed")
         };
-        let manifest = manifest_of(model, &self.blobs, Some(&self.registry));
+        let manifest = manifest_of(model, removed.attached, &self.blobs, Some(&self.registry));
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
-        let contents: BTreeSet<_> = weights.chain(layers).collect();
-        let manifests: BTreeSet<_> = removed.adapters.iter().copied().chain([BlobId(model.0)]).collect();
+        let contents: BTreeSet<_> = weights.chain(layers).chain(unlisted).collect();
+        let manifests: BTreeSet<_> =
+            removed.adapters.iter().copied().chain(manifest_blobs(model, removed.attached)).collect();
         let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
         let used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
         if let Some(other) = used.unknown.filter(|_| !contents.is_empty()) {

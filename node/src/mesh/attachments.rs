@@ -18,6 +18,12 @@ impl MeshView {
             || (details.attached.is_some() && self.registry().get_with(model, details.attached).is_none())
     }
 
+    /// Whether that holds for any model, so that a blob of no known manifest may be one of its slices.
+    pub(crate) fn lacks_any_slices(&self) -> bool {
+        let whole = self.unscoped();
+        whole.mesh().models.keys().any(|model| whole.lacks_slices(*model))
+    }
+
     /// Asks for the model's slices at full priority, and waits until [`Self::model_meta`] lists them. Fails with the reason
     /// if they cannot be made.
     pub(crate) async fn until_sliced(&self, model: ModelId) -> Result<(), String> {

@@ -9,8 +9,8 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::import::Importer;
-use crate::import::pull::pull;
+use crate::import::pull::pull_until;
+use crate::import::{Importer, Until};
 
 /// Pulls models for the API.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ impl ApiPuller {
             move |what: &str, done, total| progress.send_modify(|progress| advance(progress, what, done, total));
         let mut waits = self.importer.cloud.waits();
         // With a name, a pull would rename a model that the mesh has under another one.
-        let mut pulling = Box::pin(pull(&self.importer, &location, None, report.clone()));
+        let mut pulling = Box::pin(pull_until(&self.importer, &location, None, Until::Servable, report.clone()));
         let model = loop {
             tokio::select! {
                 pulled = &mut pulling => break pulled?,

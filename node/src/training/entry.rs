@@ -164,6 +164,10 @@ impl ModelTraining<'_> {
 
     /// Sends a plan, and until there is one, each new reason for waiting.
     async fn send_plan(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
+        if job.precision.is_some_and(|precision| precision != Precision::Exact) {
+            let sliced = async { self.node.view.until_sliced(self.model).await.map_err(Fault::Failed) };
+            link.during(sliced, || Packet::Alive).await?;
+        }
         let (start, mut told) = (Instant::now(), None);
         let (mut stuck_since, mut held_bytes) = (start, 0);
         loop {

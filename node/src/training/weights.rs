@@ -85,6 +85,10 @@ impl ModelTraining<'_> {
 
     /// What this node's disk has of each layer.
     pub(super) async fn capacity(&self, meta: &ModelMeta, job: &Job) -> Result<Capacity, Fault> {
+        if job.precision.is_some_and(|precision| precision != Precision::Exact) && self.node.view.lacks_slices(meta.id)
+        {
+            return Err(Fault::Lost("it does not know the model's slices yet".into()));
+        }
         let stored = |parts: &Vec<WantedPart<'_>>| parts.iter().map(StoredPart::of).collect::<Result<Vec<_>, _>>();
         let layers = self.parts_by_layer(meta, job)?.iter().map(stored).collect::<Result<Vec<_>, _>>()?;
         let (blobs, data) = (self.node.blobs.clone(), self.all.data.clone());

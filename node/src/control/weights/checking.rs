@@ -40,7 +40,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
     let mut uses = BTreeMap::new();
     for (((stock, _), parts), adapters) in stocks.models.iter().zip(&parts).zip(&adapters) {
         uses.extend(adapters.iter().map(|(id, name)| (*id, (stock, Use::Adapter(name)))));
-        uses.insert(BlobId(stock.model.0), (stock, Use::Manifest));
+        uses.extend(stock.manifests().into_keys().map(|id| (id, (stock, Use::Manifest))));
         for part in parts {
             uses.extend(part.blobs.iter().map(|(slice, blob)| (blob.id, (stock, Use::Part(part, *slice, blob)))));
         }
@@ -182,12 +182,11 @@ fn needs_peers(stock: &Stock) -> String {
 
 /// Replaces the manifest, or deletes a damaged blob that is no part of the model.
 async fn replace_other(stock: &Stock, id: BlobId) -> Result<(), String> {
-    let (blobs, manifest) = (stock.blobs.clone(), stock.manifest.clone());
-    let is_manifest = id.0 == stock.model.0;
+    let (blobs, manifest) = (stock.blobs.clone(), stock.manifests().remove(&id));
     let replaced = run_blocking(move || {
         blobs.remove(&id)?;
-        if is_manifest {
-            blobs.put(&manifest.encode()?.0)?;
+        if let Some(manifest) = manifest {
+            blobs.put(&manifest)?;
         }
         Ok::<_, BlobError>(())
     });

@@ -227,7 +227,8 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
     let files = blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) });
     let files: Vec<_> = files.collect();
     // In this order: when an import ends, the log lists its model.
-    let importing = running.as_ref().is_some_and(|running| running.imports.is_running());
+    let importing =
+        running.as_ref().is_some_and(|running| running.imports.is_running() || running.view.lacks_any_slices());
     let others = stocks.others();
     let (mut verdicts, mut has_unknown) = (BTreeMap::new(), importing || others.unknown.is_some());
     for (stock, shares) in &stocks.models {
@@ -243,7 +244,10 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
             *known = verdict.max(*known);
         }
         verdicts.extend(adapters.names.keys().map(|id| (*id, Verdict::Needed)));
-        has_unknown |= adapters.has_unknown;
+        let (manifests, details) = (stock.manifests(), &stock.state.record(stock.model).details);
+        verdicts.extend(manifests.keys().map(|id| (*id, Verdict::Needed)));
+        let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
+        has_unknown |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
     }
     let verdict = |file: &WeightFile| match verdicts.get(&file.id) {
         _ if others.has(&file.id) => Verdict::Needed,

@@ -27,7 +27,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
     // Weights arrive after the manifest.
-    if run_blocking(move || manifest_of(model?, &blobs, Some(&registry))).await.is_none() {
+    if run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_none() {
         return Ok(());
     }
     let stock = Stock::of(node).await?;

@@ -262,7 +262,25 @@ pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> Re
 
 /// Does the task on the model that `node` is scoped to.
 pub(crate) async fn run_only(node: &CommandHandles, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
-    run_one(&stock::Stock::of(node).await?, task, talk).await
+    run_one(&stock_for(node, &task, talk).await?, task, talk).await
+}
+
+/// The weights of the model that `node` is scoped to, once it has the slices that the task lists, moves or deletes.
+async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<stock::Stock, String> {
+    let (waits, is_required) = match task {
+        Task::Verify { .. } | Task::Export { .. } => (false, false),
+        Task::Ls { .. } | Task::Gc { .. } => (true, false),
+        Task::Fetch { precision, .. } | Task::Push { precision, .. } => {
+            (*precision != Some(Precision::Exact), precision.is_some())
+        }
+    };
+    if let Some(model) = node.view.mesh().default.filter(|model| waits && node.view.lacks_slices(*model)) {
+        talk.progress("waiting until the model is sliced", 0, 0);
+        // If that fails, these tools are what finds and repairs the cause.
+        node.view.until_sliced(model).await.or_else(|why| if is_required { Err(why) } else { Ok(()) })?;
+        node.view.until_applied_everywhere().await;
+    }
+    stock::Stock::of(node).await
 }
 
 /// Does a task that names no model: `verify` and `gc` on all of them, the others on the default one.
@@ -274,7 +292,8 @@ pub(crate) async fn run_all(
 ) -> Result<serde_json::Value, String> {
     let mut stocks = Vec::new();
     for deployment in if task.covers_disk() { deployments.all() } else { vec![deployments.default()] } {
-        stocks.push(stock::Stock::of(&node.scoped(&deployment)).await.map(|stock| (stock, Deployment::default())));
+        stocks
+            .push(stock_for(&node.scoped(&deployment), &task, talk).await.map(|stock| (stock, Deployment::default())));
     }
     run_on(&Stocks::new(stocks).await?, task, talk).await
 }

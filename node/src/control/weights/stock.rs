@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::MeshState;
-use coel_store::{BlobEntry, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices};
+use coel_store::{BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices};
 
 use super::running::Running;
 
@@ -72,6 +72,12 @@ impl Stock {
             node: Some(view.node()),
             running: Some(running),
         })
+    }
+
+    /// The model's manifests, encoded: that of its source, and the attached one. A model of an earlier release has only one.
+    pub(super) fn manifests(&self) -> BTreeMap<BlobId, Vec<u8>> {
+        let source = self.manifest.source().encode().ok().filter(|(_, id)| *id == self.model);
+        source.into_iter().chain(self.manifest.encode()).map(|(bytes, id)| (BlobId(id.0), bytes)).collect()
     }
 
     /// The model's name, or its id where no log knows it.

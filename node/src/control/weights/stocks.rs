@@ -12,8 +12,8 @@ use super::stock::NO_MODEL;
 use super::stock::Stock;
 use super::{Shares, Step};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::{UsedBlobs, manifest_of, models_on_disk};
-use crate::catalog::unregistered;
+use crate::catalog::blob_users::{OnDisk, UsedBlobs, manifest_of, models_on_disk};
+use crate::catalog::unregistered::{self, Unregistered};
 
 /// One or more models on one node's disk.
 #[derive(Clone)]
@@ -105,14 +105,19 @@ impl Stocks {
     /// The blobs of the models that the task does not cover. Reads files.
     pub fn others(&self) -> UsedBlobs {
         let Stock { data, blobs, running, .. } = self.any();
-        let unregistered = unregistered::ids(data);
+        let read = |id| (id, Unregistered::read(data, id).ok().and_then(|model| model.details.attached));
+        let unregistered: Vec<_> = unregistered::ids(data).into_iter().map(read).collect();
         let live = running.as_ref().map(|running| running.view.unscoped().mesh());
-        let (models, log) = match live.or_else(|| self.logged.clone()) {
-            Some(log) => (log.models.keys().copied().collect::<Vec<_>>(), log),
-            None => (models_on_disk(blobs).into_iter().map(|(id, _)| id).collect(), Arc::default()),
+        let (mut models, log) = match live.or_else(|| self.logged.clone()) {
+            Some(log) => (log.models.keys().map(|id| (*id, None)).collect::<Vec<_>>(), log),
+            None => {
+                (models_on_disk(blobs).into_iter().map(|model| (model.id, model.attached)).collect(), Arc::default())
+            }
         };
-        let others =
-            models.into_iter().chain(unregistered).filter(|id| self.models.iter().all(|(stock, _)| stock.model != *id));
+        models.extend(unregistered);
+        models.retain(|(id, _)| self.models.iter().all(|(stock, _)| stock.model != *id));
+        // An attached manifest that the log does not name counts as a model of its own.
+        let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         UsedBlobs::of(others, &log, blobs, None)
     }
 
@@ -129,14 +134,18 @@ impl Stocks {
 fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
     if let Some(default) = log.default {
         let others = log.models.keys().copied().filter(|id| *id != default);
-        return [default].into_iter().chain(others).map(|id| (id, manifest_of(id, blobs, None))).collect();
+        return [default]
+            .into_iter()
+            .chain(others)
+            .map(|id| (id, manifest_of(id, log.record(id).details.attached, blobs, None)))
+            .collect();
     }
     let mut found = models_on_disk(blobs);
-    found.sort_by_cached_key(|(id, manifest)| {
+    found.sort_by_cached_key(|OnDisk { id, manifest, .. }| {
         let here = manifest.blobs().filter(|blob| blobs.has(&blob.id));
         (here.map(|blob| blob.bytes).sum::<u64>(), *id)
     });
-    found.into_iter().rev().map(|(id, manifest)| (id, Some(manifest))).collect()
+    found.into_iter().rev().map(|model| (model.id, Some(model.manifest))).collect()
 }
 
 /// The model that `asked` means: by the log's names, or by the beginning of its id. The default is the first of `models`.

@@ -80,7 +80,10 @@ impl HostingHandles {
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
             return;
         };
-        let (model, manifest) = (meta.id, meta.manifest.clone());
+        // Slices are on the disk before a manifest lists them, and the exact weights are their only source.
+        let (is_slicing, is_unsliced) = (self.view.lacks_any_slices(), self.view.lacks_slices(meta.id));
+        let model = meta.id;
+        let manifest = self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
         // Judging the blobs looks at all of them, so a large model makes room for many experts at once.
         let frees_ahead = spares_last_copies && manifest.experts.len() > FEW_EXPERTS;
         let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
@@ -108,14 +111,15 @@ impl HostingHandles {
                 held: &held,
                 there,
                 complete,
-                importing: importing || adapters.has_unknown || others.unknown.is_some(),
-                under_pressure: under_pressure || view.is_forked() || others.unknown.is_some(),
+                importing: importing || is_slicing || adapters.has_unknown || others.unknown.is_some(),
+                under_pressure: under_pressure || is_unsliced || view.is_forked() || others.unknown.is_some(),
             };
             // A blob that this model shares with an idle one may go if peers have it.
             let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).filter(|_| disk.under_pressure).collect();
             files.retain(|(id, _)| !others.has(id) || (own.contains(id) && !running.has(id)));
             files.retain(|(id, _)| !blobs.is_promised(id) && !blobs.is_pinned(id) && !adapters.names.contains_key(id));
             files.retain(|(id, _)| !census.is_replica(id));
+            files.retain(|(id, _)| state.record(model).details.attached.is_none_or(|it| it.id.0 != id.0));
             let going = to_discard(&disk, &files, usage.used_bytes + bytes - budget);
             let mut gone = 0;
             for id in going.iter().filter(|id| !blobs.is_marked(id)) {

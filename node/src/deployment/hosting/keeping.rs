@@ -40,7 +40,7 @@ impl HostingHandles {
         let (mut log, mut pause) = (self.view.watch_mesh(), RETRY);
         let described = |log: &MeshState| {
             let source = log.registration(model).map(|registered| registered.source.clone());
-            (source, log.record(model).details.files.clone())
+            (source, log.record(model).details.files.clone(), log.record(model).details.attached)
         };
         loop {
             let seen = described(&log.borrow_and_update());
@@ -60,6 +60,7 @@ impl HostingHandles {
             let changed = async { log.wait_for(|log| described(log) != seen).await.is_ok() };
             tokio::select! {
                 true = forgotten, if is_usable => {}
+                () = beat::sleep(PERIOD), if is_usable && seen.2.is_some() && self.view.lacks_slices(model) => {}
                 is_running = changed => if !is_running { return },
             }
         }

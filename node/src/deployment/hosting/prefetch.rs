@@ -87,6 +87,14 @@ impl HostingHandles {
     }
 
     async fn fetch_layout(&self, meta: &ModelMeta, layout: &Layout) -> Result<(), HostingError> {
+        let whole = self.offer.trunk().filter(|_| layout.stages.is_empty());
+        let trunks = layout.stages.values().map(|stage| stage.trunk).chain(whole);
+        let lowest = trunks.chain(layout.replicas.values().flat_map(|hosts| hosts.values().copied())).min();
+        if lowest.is_some_and(|lowest| lowest != Precision::Exact) {
+            self.view.until_sliced(meta.id).await.map_err(|why| HostingError::load("the next layout", why))?;
+        }
+        let latest = self.registry.get(meta.id);
+        let meta = latest.as_deref().unwrap_or(meta);
         let mut missing = Vec::new();
         for part in self.parts_of(meta, layout)? {
             let mut bytes = 0;

@@ -187,6 +187,7 @@ impl StatusView {
             .chain(standing.filter(|_| exclusion.is_none()))
             .chain(exclusion)
             .chain(self.view.local_warnings())
+            .chain(self.view.preparation_problems())
             .chain(others)
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))

@@ -54,7 +54,10 @@ impl Driver {
     }
 
     pub(super) fn engine(&self, index: u8) -> Hosted {
-        self.engines().into_iter().find(|model| model.device == index).expect("the machine names only started engines")
+        let found = self.engines().into_iter().find(|model| model.device == index);
+        let model = found.expect("the machine names only started engines");
+        // Slices may have been attached since it started.
+        Hosted { meta: self.meta().unwrap_or(model.meta), ..model }
     }
 
     fn is_serving(&self, index: u8) -> bool {

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::engine::Engine;
-use coel_store::Command;
+use coel_store::{Command, Precision};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -166,7 +166,24 @@ impl Driver {
         known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
     }
 
+    /// Waits for the model's slices if the action reads any.
+    async fn await_slices(&self, action: &Action) -> Result<(), Stop> {
+        let reads_slices = match action {
+            Action::FetchTrunk(index, trunk) | Action::LoadTrunk(index, trunk) => {
+                *trunk != Precision::Exact && self.engine(*index).role != super::roles::Role::NoLayers
+            }
+            Action::Load(_, loads, _) => loads.iter().any(|load| load.precision != Precision::Exact),
+            _ => false,
+        };
+        if reads_slices {
+            let sliced = self.interruptible(self.node.view.until_sliced(self.meta()?.id)).await?;
+            sliced.map_err(|why| HostingError::load("the model", why))?;
+        }
+        Ok(())
+    }
+
     async fn carry_out(&self, action: Action) -> Result<Event, Stop> {
+        self.await_slices(&action).await?;
         let (node, loaded, holds) = (&self.node, &self.node.loaded, self.node.loaded.kv_holds());
         match action {
             Action::Wait(time) => {
