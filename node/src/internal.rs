@@ -1,6 +1,7 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::control::handover::{Handover, last_copies};
+pub use crate::import::ahead::decode_ahead;
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
 

@@ -40,6 +40,7 @@ use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
 use crate::deployment::hosting::{Broker, repair};
 use crate::deployment::{purge, served};
+use crate::import::ahead;
 use crate::import::background::Background;
 use crate::import::pull::{helper, wire as pull_wire};
 use crate::mesh::admission::invite::Invite;
@@ -429,7 +430,8 @@ async fn serve(
     let calls = Calls { gossip: gossip.clone(), lifecycle: lifecycle.clone() };
     let (raft_log, join_view) = (log.clone(), parts.view.clone());
     task("raft", calls.serve(raft_network::PROTOCOL, Access::Members, |calls| raft_network::serve(calls, raft_log)));
-    let helper = parts.helper;
+    let (helper, importer) = (parts.helper, parts.commands.importer.clone());
+    task("ahead", calls.serve(ahead::PROTOCOL, Access::Members, |calls| ahead::serve(calls, importer)));
     task("pull", calls.serve(pull_wire::PROTOCOL, Access::Members, |calls| helper::serve(calls, helper)));
     task("admission", calls.serve(protocol::PROTOCOL, Access::Anyone, move |calls| protocol::serve(calls, join_view)));
     let uploads = Uploads::new(config.upload_limit.map(|rate| rate.0));

@@ -8,14 +8,16 @@ use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::ReadAt;
 use coel_model::weights::slicing::source::{SourceError, SourceFiles};
+use coel_model::weights::slicing::writer::PartError;
 use coel_store::{BlobEntry, BlobError, Blobs, CHUNK_BYTES, Manifest, NewPart, NewSlices, PartKey, Segment, Slices};
 
 use super::Progress;
+use super::ahead::Ahead;
 use super::hash::hash_parts;
 use crate::base::ids;
 
-/// What an interruption may cost, against a sync of the index for each batch.
-const BATCH_BYTES: u64 = 1 << 30;
+/// What peers wait for and an interruption may cost, against a sync of the index for each batch.
+const BATCH_BYTES: u64 = 128 << 20;
 const BATCH_PARTS: usize = 1024;
 
 /// Why a checkpoint was not cut, or not to the end.
@@ -110,24 +112,38 @@ impl<'a> Cut<'a> {
     ///
     /// # Errors
     /// [`CutError`]; what was kept by then is found again.
-    pub fn run(&self, progress: Progress<'_>, stopped: &dyn Fn() -> bool) -> Result<Vec<Slices>, CutError> {
+    pub fn run(
+        &self,
+        ahead: &Ahead,
+        progress: Progress<'_>,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<Vec<Slices>, CutError> {
         let mut cut = self.keys.iter().map(|key| self.blobs.noted(key)).collect::<Result<Vec<_>, _>>()?;
-        let open: Vec<_> = (0..cut.len()).filter(|index| cut[*index].is_none()).collect();
+        let mut open: Vec<_> = (0..cut.len()).filter(|index| cut[*index].is_none()).collect();
         let total: u64 = self.parts.iter().map(Part::data_bytes).sum();
         let mut done = total - open.iter().map(|index| self.parts[*index].data_bytes()).sum::<u64>();
-        let (mut batch, mut kept) = (Vec::new(), done);
-        hash_parts(&self.parts, &self.source, &open, |index, exact| {
-            cut[index] = Some(Slices::exact_only(exact.clone()));
-            batch.push(self.part(index, exact));
-            done += self.parts[index].data_bytes();
-            if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS {
-                self.blobs.keep(std::mem::take(&mut batch))?;
+        ahead.announce(cut.iter().enumerate().filter_map(|(index, noted)| Some((index, &noted.as_ref()?.exact))));
+        ahead.sort(&mut open);
+        let (mut batch, mut kept, mut left) = (Vec::new(), done, open.len());
+        let hashed = hash_parts(&self.parts, &self.source, &open, |index, exact| {
+            batch.push((index, self.part(index, exact)));
+            (done, left) = (done + self.parts[index].data_bytes(), left - 1);
+            if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS || left == 0 {
+                let (indices, parts): (Vec<usize>, Vec<_>) = batch.drain(..).unzip();
+                let blobs = self.blobs.keep(parts)?;
+                ahead.announce(indices.iter().copied().zip(blobs.iter().map(|slices| &slices.exact)));
+                indices.into_iter().zip(blobs).for_each(|(index, slices)| cut[index] = Some(slices));
                 kept = done;
             }
             progress("hashing weights, bytes", done, total);
             if stopped() { Err(CutError::Stopped) } else { Ok(()) }
+        });
+        ahead.stop();
+        hashed.map_err(|error| match error {
+            PartError::Slice { part, source } => CutError::Slice { part, source },
+            PartError::Source(error) => error.into(),
+            PartError::Sink(error) => error,
         })?;
-        self.blobs.keep(batch)?;
         Ok(cut.into_iter().map(|slices| slices.expect("every part was noted or hashed")).collect())
     }
 

@@ -6,6 +6,7 @@
 //! checkpoint's files, which must stay where they are.
 
 mod admission;
+pub(crate) mod ahead;
 pub(crate) mod background;
 mod calibration;
 mod cut;
@@ -40,6 +41,7 @@ use crate::config::Limits;
 use crate::mesh::disk::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use admission::Application;
+use ahead::Ahead;
 use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
 use cut::{Cut, CutError};
@@ -143,14 +145,11 @@ pub(crate) async fn import_until(
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
-        cut(&importing, &checkpoint, &application, &mut progress)?.assemble(
-            &importing,
-            &application,
-            until,
-            &mut progress,
-        )
+        let (hashed, ahead) = cut(&importing, &checkpoint, &application, &mut progress)?;
+        Ok::<_, String>((hashed.assemble(&importing, &application, until, &mut progress)?, ahead))
     });
-    register(importer, assembled.await?).await
+    let (assembled, _ahead) = assembled.await?;
+    register(importer, assembled).await
 }
 
 /// Hashes the checkpoint. Refuses at once what the mesh would not take.
@@ -159,7 +158,7 @@ fn cut(
     checkpoint: &Checkpoint,
     application: &Application,
     progress: Progress<'_>,
-) -> Result<Hashed, String> {
+) -> Result<(Hashed, Ahead), String> {
     let words = |error: CutError| error.to_string();
     let (files, cut) = (read_files(checkpoint)?, Cut::new(checkpoint, &importer.blobs).map_err(words)?);
     let mut candidates = Vec::new();
@@ -169,9 +168,11 @@ fn cut(
     // Faults of these are reported before the weights are read.
     let text = load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
     application.check_name(importer, &candidates)?;
+    let mut ahead = Ahead::default();
     if candidates.is_empty() {
         application.check_new(importer, checkpoint, true)?;
+        ahead = Ahead::plan(importer, checkpoint, cut.parts());
     }
-    let blobs = cut.run(progress, &|| importer.stopping.is_cancelled()).map_err(words)?;
-    Ok(Hashed::new(checkpoint.spec(), cut.parts(), blobs, files, text))
+    let blobs = cut.run(&ahead, progress, &|| importer.stopping.is_cancelled()).map_err(words)?;
+    Ok((Hashed::new(checkpoint.spec(), cut.parts(), blobs, files, text), ahead))
 }

@@ -91,8 +91,7 @@ impl MeshView {
         let (serves, derives) = (serving(wanted), serving(Slice::Exact));
         let index = expert.and_then(|(expert, _)| {
             let meta = self.registry().get(model)?;
-            let layer = meta.config.sparse_layers().position(|layer| layer == usize::from(expert.layer))?;
-            Some(layer * meta.config.num_experts + usize::from(expert.index))
+            coel_placement::internal::expert_position(&meta.sizes, expert)
         });
         let lies_there = |facts: &MemberFacts, slice| {
             let holds =

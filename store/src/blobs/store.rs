@@ -338,9 +338,12 @@ impl Blobs {
     /// promise one another the same blob; where their promises are firm in one direction of a fixed order alone, one copy stays.
     pub fn promise(&self, id: &BlobId, is_firm: bool) {
         let mut promised = lock(&self.0.promised);
-        promised.retain(|_, (since, _)| since.elapsed() < Self::PROMISE);
+        // Expired promises are dropped only as the map doubles.
+        if promised.len().is_power_of_two() && !promised.contains_key(id) {
+            promised.retain(|_, (since, _)| since.elapsed() < Self::PROMISE);
+        }
         let promise = promised.entry(*id).or_insert((Instant::now(), is_firm));
-        *promise = (Instant::now(), promise.1 || is_firm);
+        *promise = (Instant::now(), (promise.1 && promise.0.elapsed() < Self::PROMISE) || is_firm);
         self.0.changes.send_replace(());
     }
 

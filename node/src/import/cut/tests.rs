@@ -65,7 +65,7 @@ impl Workspace for Alone<'_> {
 
 fn hashed(checkpoint: &Checkpoint, blobs: &Blobs) -> Result<Manifest, CutError> {
     let cut = Cut::new(checkpoint, blobs)?;
-    Ok(manifest(&cut.parts, &cut.run(&mut |_, done, total| assert!(done <= total), &|| false)?))
+    Ok(manifest(&cut.parts, &cut.run(&Ahead::default(), &mut |_, done, total| assert!(done <= total), &|| false)?))
 }
 
 fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>, Vec<Slices>), String> {
