@@ -97,6 +97,11 @@ pub const DECODERS: &[Decoder] = &[
         samples: weight_requests,
     },
     Decoder { name: "weights-reply", accepts: is_weights_reply, samples: weight_replies },
+    Decoder {
+        name: "ahead-list",
+        accepts: |bytes| coel_node::internal::decode_ahead(bytes).is_some(),
+        samples: || vec![cbor_of(&vec![BlobEntry::of(b"part")])],
+    },
     Decoder { name: "pull-request", accepts: is_cbor::<pull::Ask>, samples: || vec![cbor_of(&pull::Ask::Part(3))] },
     Decoder { name: "pull-reply", accepts: is_cbor::<pull::Answer>, samples: pull_replies },
     Decoder { name: "push-selection", accepts: is_cbor::<Selection>, samples: selections },
