@@ -444,7 +444,7 @@ async fn serve(
         let store = store.clone();
         futures::FutureExt::boxed(async move { store.borrow(&blob).await })
     };
-    task("preparation", Box::pin(Background::new(parts.commands.importer.clone(), std::sync::Arc::new(borrow)).run()));
+    task("preparation", Box::pin(Background::new(parts.commands.importer.clone(), Arc::new(borrow)).run()));
     let trained = training.clone();
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));
     let deriver = Deriver::start(blobs.clone());

@@ -65,6 +65,7 @@ mod pull;
 mod recovery;
 mod routes;
 mod schemas;
+mod serve_first;
 mod settings;
 mod several_gpus;
 mod shutdown;

@@ -10,6 +10,7 @@ use std::process::Stdio;
 
 use coel_node::status::Status;
 use coel_testnet::ask;
+use coel_testnet::assigned::Assigned;
 use coel_testnet::checks::RSS_SLACK_BYTES;
 use coel_testnet::report::{NodeReport, Report};
 use serde_json::{Value, json};
@@ -223,7 +224,7 @@ fn held_by(status: &Status, node: u64) -> BTreeSet<String> {
     status.placement.iter().filter(|(_, replicas)| holds(replicas)).map(|(expert, _)| expert.clone()).collect()
 }
 
-/// Length of the manifest, which is a blob like others, named by the model's id.
+/// Length of the manifest that nodes fetch.
 fn manifest_bytes(data: &Path, model: &str) -> u64 {
-    data.join("blobs").join(&model[..2]).join(model).metadata().unwrap().len()
+    Assigned::read(data, model).unwrap().manifest().encode().unwrap().0.len() as u64
 }

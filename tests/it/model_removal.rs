@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coel_store::Manifest;
+use coel_testnet::assigned::Assigned;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 
@@ -36,8 +36,14 @@ fn files(data: &Path) -> BTreeSet<String> {
 async fn import(data: &Path, dir: &Path, name: &str) -> BTreeSet<String> {
     let imported = coel_at(data, ["model", "import", dir.to_str().unwrap(), "--name", name]).await;
     let id = imported.printed().split_whitespace().last().unwrap();
-    let manifest = Manifest::decode_as(&std::fs::read(blob_path(data, id)).unwrap(), id.parse().unwrap()).unwrap();
-    manifest.blobs().map(|blob| blob.id.to_string()).chain([id.to_owned()]).collect()
+    // This waits for the slices.
+    coel_at(data, ["weights", "ls", "--model", name]).await.printed();
+    let manifest = Assigned::read(data, id).unwrap().manifest().clone();
+    manifest
+        .blobs()
+        .map(|blob| blob.id.to_string())
+        .chain([id.to_owned(), manifest.encode().unwrap().1.to_string()])
+        .collect()
 }
 
 async fn two_nodes() -> (Mesh, PathBuf, PathBuf) {
@@ -62,18 +68,18 @@ async fn a_removal_frees_every_disk_and_spares_shared_blobs_and_checkpoints() {
     let first = import(&a, &fixture(), "first").await;
     let second = import(&a, &copy.dir(), "second").await;
     let own = &second - &first;
-    assert_eq!(own.len(), 4, "an expert's three blobs and the manifest");
+    assert_eq!(own.len(), 5, "an expert's three blobs and both manifests");
     until_known(&mut mesh, 1, 2).await;
     coel_at(&b, ["weights", "fetch", "--model", "second", "--expert", "5.0"]).await.printed();
     mesh.node(1).kill();
 
     // A stopped node's tools take no model for the leftovers of another.
     let on_b = &files(&b) & &own;
-    assert!(on_b.len() >= 2, "{on_b:?}");
+    assert!(on_b.len() >= 3, "{on_b:?}");
     coel_at(&b, ["weights", "gc", "--model", "first"]).await.printed();
     assert_eq!(&files(&b) & &own, on_b);
     coel_at(&b, ["weights", "gc"]).await.printed();
-    assert!((&files(&b) & &own).len() >= 2, "the manifest and the last copy that it knows of");
+    assert!((&files(&b) & &own).len() >= 3, "the manifests and the last copy that it knows of");
     coel_at(&b, ["weights", "ls", "--model", "third"]).await.refused(1, &["unknown model", "first", "second"]);
 
     until(&mut mesh, 0, "b is down", |status| is_down(status, "b")).await;
@@ -110,7 +116,8 @@ async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
     // In case it was loaded on a for a moment.
     let lacks = coel_at(&a, ["weights", "ls", "--model", "second", "--json"]).await;
     let manifest = serde_json::from_str::<serde_json::Value>(lacks.printed()).unwrap()["model"].clone();
-    for id in own.iter().filter(|id| manifest != **id) {
+    let model = Assigned::read(&a, manifest.as_str().unwrap()).unwrap();
+    for id in own.iter().filter(|id| model.manifest().blob(&id.parse().unwrap()).is_some()) {
         let _ = std::fs::remove_file(blob_path(&a, id));
     }
 

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::{Counts, ReplicaStatus, Status};
-use coel_store::{ExpertId, Manifest, ModelId, Precision, Slices};
+use coel_store::{ExpertId, Manifest, Precision, Slices};
 use coel_testnet::ask;
+use coel_testnet::assigned::Assigned;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 
@@ -33,8 +34,7 @@ pub fn all_serve(status: &Status, nodes: usize) -> bool {
 /// The manifest of the placed model, from the importer's folder.
 pub fn manifest(mesh: &Mesh, status: &Status) -> Manifest {
     let id = &status.model.as_ref().unwrap().id;
-    let path = mesh.nodes()[0].data().join("blobs").join(&id[..2]).join(id);
-    Manifest::decode_as(&std::fs::read(path).unwrap(), id.parse::<ModelId>().unwrap()).unwrap()
+    Assigned::read(&mesh.nodes()[0].data(), id).unwrap().manifest().clone()
 }
 
 /// The slices of every expert that the placement gives a node.

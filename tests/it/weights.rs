@@ -155,7 +155,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let (flipped, damaged): (BTreeSet<_>, BTreeSet<_>) = (slices(&files[..10]), slices(&files));
     let is_damaged = |found: BTreeSet<String>| found.is_superset(&flipped) && found.is_subset(&damaged);
     assert!(is_damaged(named(&steps, "damaged")), "{found:?}");
-    assert_eq!(report.blobs(Did::Damaged) + report.blobs(Did::Verified), mine.len() as u64 + 1, "and the manifest");
+    assert_eq!(report.blobs(Did::Damaged) + report.blobs(Did::Verified), mine.len() as u64 + 2, "and the manifests");
     // The node, which runs, now knows of them.
     let hashes_now = || -> Vec<_> {
         let found = files.iter().map(|row| path(&data, row));

@@ -18,8 +18,8 @@ use crate::base::system::trim_heap;
 use crate::catalog::registry::ModelMeta;
 
 pub(super) const STEP: &str = "calibrating, layers";
-/// At most this many windows repeat the first one, for wire precisions, fusion and pruning.
-const TRIALS: usize = 10;
+/// Windows that repeat the first one, for wire precisions, fusion and pruning.
+const TRIALS: usize = 6;
 /// Of each value of a row: the residual, the normed and the sent copy in f32, and the sum in f64.
 const VALUE_BYTES: usize = 20;
 

@@ -3,6 +3,8 @@
 //! Owns [`Assigned`], read from the manifest that an import leaves in the importer's data folder under the model's id. Every
 //! member gets the manifest, the files and the trunk; its share of the experts is what the placement says.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -20,7 +22,8 @@ pub struct Assigned {
 }
 
 impl Assigned {
-    /// Reads the manifest of `model` (an id in hex) from a data folder that holds it.
+    /// Reads the manifest of `model` (an id in hex) from a data folder that holds it. That is the attached one, if the folder
+    /// has it.
     ///
     /// # Errors
     /// A manifest that is not there, or is not the one of that id.
@@ -29,7 +32,13 @@ impl Assigned {
         let bytes = std::fs::read(&path).with_context(|| format!("the manifest {}", path.display()))?;
         let id: ModelId = model.parse()?;
         let manifest = Manifest::decode_as(&bytes, id).with_context(|| format!("the manifest {}", path.display()))?;
-        Ok(Self { manifest, manifest_bytes: bytes.len() as u64 })
+        let manifest = attached(data, &manifest).unwrap_or(manifest);
+        Ok(Self { manifest_bytes: manifest.encode()?.0.len() as u64, manifest })
+    }
+
+    /// The model's blobs.
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
     }
 
     /// Bytes of everything that a node gets by the placement in `status`.
@@ -56,6 +65,17 @@ pub(crate) fn blob_sizes(report: &Report) -> Result<BlobSizes> {
         copy_bytes: manifest_bytes + copied.map(|blob| blob.bytes).sum::<u64>(),
         smallest_expert_bytes: manifest.experts.values().map(|slices| slices.exact.bytes).min().unwrap_or(0),
         slice_bytes: parts.flat_map(|slices| slices.base.iter().chain(&slices.refine)).map(|blob| blob.bytes).sum(),
+    })
+}
+
+/// The manifest in a data folder that adds slices to `source`.
+fn attached(data: &Path, source: &Manifest) -> Option<Manifest> {
+    let entries = |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let (encoded, _) = source.encode().ok()?;
+    entries(data.join("blobs")).flat_map(entries).find_map(|path| {
+        let mut start = [0; 16];
+        File::open(&path).ok()?.read_exact(&mut start).ok().filter(|()| encoded.starts_with(&start))?;
+        Manifest::decode(&std::fs::read(path).ok()?).ok().filter(|found| found != source && found.source() == *source)
     })
 }
 

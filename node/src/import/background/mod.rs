@@ -119,7 +119,7 @@ impl Background {
         let (mut loads, mut has_requests) = (imports.progress().map(|import| import.done), false);
         for (&model, record) in &view.mesh().models {
             let members = Vec::from_iter(view.members_of(model).into_values());
-            has_requests |= members.iter().any(|member| member.requests_running > 0);
+            has_requests |= members.iter().any(|member| member.is_in_use);
             let is_loading = members.iter().any(|member| member.bytes_held < member.bytes_assigned)
                 || ((record.resident.is_some() || record.wish.is_some())
                     && !members.iter().any(|member| member.is_ready));
@@ -172,8 +172,11 @@ impl Background {
             beat::sleep(PERIOD_WAITING).await;
         }
         registry.refresh(model).await;
-        let what = if kind == Kind::Calibration { "calibration" } else { "slices" };
-        info!(model = record.registration.name, "attached the model's {what}");
+        let model = &record.registration.name;
+        match attachment {
+            Attachment::Manifest { manifest, .. } => info!(model, manifest = %manifest.id, "sliced"),
+            _ => info!(model, "calibrated"),
+        }
         Ok(())
     }
 
@@ -225,10 +228,20 @@ impl Work {
             yield_to_everybody();
         }
         let (mut resumed, mut first) = (Instant::now(), None);
+        let step = if self.kind == Kind::Calibration { calibration::STEP } else { slices::STEP };
+        let reached = watch::Sender::new((0, 0));
+        let show = |what: &str| {
+            let (done, total) = *reached.borrow();
+            task.set(what, done, total);
+        };
         let rest = &mut || {
             let (since, may_rest) = (Instant::now(), || !is_urgent && !importer.stopping.is_cancelled());
             while may_rest() && self.pace.borrow().rests(since - resumed, since, Instant::now()) {
+                show(&step.replace(',', " (paused),"));
                 std::thread::sleep(PERIOD);
+            }
+            if since.elapsed() >= PERIOD {
+                show(step);
             }
             // A calibration gives way to other programs by itself.
             if self.kind == Kind::Slices {
@@ -237,12 +250,13 @@ impl Work {
             resumed = Instant::now();
         };
         let progress = &mut |what: &str, done: u64, total: u64| {
-            task.set(what, done, total);
+            reached.send_replace((done, total));
+            show(what);
             self.advanced.send_if_modified(|()| total > 0 && *first.get_or_insert(done) < done);
         };
         let (runtime, borrow) = (self.runtime.clone(), Some(&*self.borrow));
         let workspace = &mut OnNode { importer, runtime, model, borrow, is_urgent, rest, progress };
-        workspace.report(if self.kind == Kind::Calibration { calibration::STEP } else { slices::STEP }, 0, 0);
+
         workspace.pause()?;
         let made = if self.kind == Kind::Calibration { self.calibrate(workspace) } else { self.slice(workspace) };
         trim_heap();
