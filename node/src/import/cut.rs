@@ -3,6 +3,8 @@
 //! Parts are kept in batches, each with a note, so an interrupted import resumes. A note holds only for the very files that
 //! it was made from (paths, lengths, times).
 
+use std::path::PathBuf;
+
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::SliceError;
@@ -56,7 +58,7 @@ pub fn are_parts_of(manifest: &Manifest, parts: &[Part]) -> bool {
 
 /// A checkpoint on its way into blobs.
 pub struct Cut<'a> {
-    checkpoint: &'a Checkpoint,
+    paths: &'a [PathBuf],
     source: SourceFiles,
     parts: Vec<Part>,
     keys: Vec<PartKey>,
@@ -69,10 +71,14 @@ impl<'a> Cut<'a> {
     /// # Errors
     /// [`CutError::Source`].
     pub fn new(checkpoint: &'a Checkpoint, blobs: &'a Blobs) -> Result<Self, CutError> {
-        let source = SourceFiles::open(checkpoint.weight_files())?;
-        let parts = parts(checkpoint);
+        Self::of_files(checkpoint.weight_files(), parts(checkpoint), blobs)
+    }
+
+    /// The same for `parts` whose tensors are in the files at `paths`.
+    pub fn of_files(paths: &'a [PathBuf], parts: Vec<Part>, blobs: &'a Blobs) -> Result<Self, CutError> {
+        let source = SourceFiles::open(paths)?;
         let keys = source.part_keys(&parts);
-        Ok(Self { checkpoint, source, keys, parts, blobs })
+        Ok(Self { paths, source, keys, parts, blobs })
     }
 
     /// The parts.
@@ -96,7 +102,7 @@ impl<'a> Cut<'a> {
                 let wanted = (CHUNK_BYTES.saturating_sub(start) as u64).min(tensor.bytes) as usize;
                 first.resize(start + wanted, 0);
                 let read = self.source.read_at(tensor.file, tensor.offset, &mut first[start..]);
-                let path = || self.checkpoint.weight_files()[tensor.file].clone();
+                let path = || self.paths[tensor.file].clone();
                 read.map_err(|source| SourceError::Io { path: path(), source })?;
             }
             first.truncate(CHUNK_BYTES);
@@ -152,7 +158,7 @@ impl<'a> Cut<'a> {
         let part = &self.parts[index];
         let mut segments = vec![Segment::Inline(part.header())];
         segments.extend(part.tensors.iter().map(|tensor| Segment::File {
-            path: self.checkpoint.weight_files()[tensor.file].clone(),
+            path: self.paths[tensor.file].clone(),
             offset: tensor.offset,
             bytes: tensor.bytes,
         }));

@@ -47,7 +47,7 @@ pub(super) struct OnNode<'a> {
     pub importer: &'a Importer,
     pub runtime: Handle,
     pub model: ModelId,
-    /// `None` before the model is registered.
+    /// Without it, whatever is fetched of a registered model stays.
     pub borrow: Option<&'a Borrow>,
     /// Whether requests or commands wait for the work. Only then may it read the cloud.
     pub is_urgent: bool,
@@ -77,7 +77,7 @@ impl Workspace for OnNode<'_> {
                 // Calibration reads the trunk from its start to its end.
                 _ if expert.is_none() => None,
                 Some(borrow) => borrow(exact.id).await.map(|guard| loan(Some(guard))),
-                None => Some(loan(None)),
+                None => (!view.mesh().models.contains_key(&self.model)).then(|| loan(None)),
             };
             let fetched = fetcher.replace(&part.to_string(), exact, &sources, priority).await;
             fetched.map(|()| loan).map_err(|error| error.to_string())

@@ -177,6 +177,11 @@ impl CloudCheckpoint {
         part.tensors.iter().map(|tensor| self.cached[tensor.file].as_deref()).collect()
     }
 
+    /// Its weight files in the Hugging Face cache, if all are there.
+    pub(crate) fn cached_paths(&self) -> Option<Vec<PathBuf>> {
+        self.cached.iter().cloned().collect()
+    }
+
     /// Its weight files, with what the content of each is known by.
     pub fn states(&self) -> BTreeMap<String, String> {
         self.weight_files.iter().cloned().zip(self.states.iter().cloned()).collect()

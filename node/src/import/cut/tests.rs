@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::slices::PartBlobs;

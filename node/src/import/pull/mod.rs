@@ -31,7 +31,7 @@ use tracing::{info, instrument, warn};
 use super::admission::{Application, Known};
 use super::files::Files;
 use super::source::default_name;
-use super::{Hashed, ImportProgress, Importer, Progress, Until, load_text, read_files, register};
+use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, load_text, read_files, register};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::mesh::updates::UpdateError;
@@ -160,13 +160,31 @@ pub(crate) async fn pull_until(
     if until == Until::Servable && candidates.is_empty() {
         lanes.skip_slices_if_alone();
     }
-    let pulled = lanes.pull(&checkpoint, &what, &mut progress).await?;
-    let (importing, blobs) = (importer.clone(), pulled.into_iter().map(|(slices, _)| slices).collect());
+    // A checkpoint that is whole in the cache is hashed in place, as by an import.
+    let cached = checkpoint.cached_paths().filter(|_| importer.pulled.takes_cached(&checkpoint));
+    let pulled = if cached.is_some() { Vec::new() } else { lanes.pull(&checkpoint, &what, &mut progress).await? };
+    let importing = importer.clone();
     let assembled = run_blocking(move || {
-        let hashed = Hashed::new(checkpoint.headers().spec(), checkpoint.parts(), blobs, files, text);
-        hashed.assemble(&importing, &application, until, &mut progress)
+        let (headers, parts) = (checkpoint.headers(), checkpoint.parts());
+        let ahead = if cached.is_some() && candidates.is_empty() {
+            Ahead::plan(&importing, headers, parts)
+        } else {
+            Ahead::default()
+        };
+        let blobs = match cached {
+            Some(paths) => Cut::of_files(&paths, parts.to_vec(), &importing.blobs)
+                .and_then(|cut| {
+                    cut.run(&ahead, &mut |_, done, total| progress(&what, done, total), &|| {
+                        importing.stopping.is_cancelled()
+                    })
+                })
+                .map_err(|error| error.to_string())?,
+            None => pulled.into_iter().map(|(slices, _)| slices).collect(),
+        };
+        let hashed = Hashed::new(headers.spec(), parts, blobs, files, text);
+        Ok::<_, String>((hashed.assemble(&importing, &application, until, &mut progress)?, ahead))
     });
-    let mut assembled = assembled.await.map_err(|why| format!("{location}: {why}"))?;
+    let (mut assembled, _ahead) = assembled.await.map_err(|why| format!("{location}: {why}"))?;
     assembled.model.source = source;
     // Members keep what they pulled for as long as they help; then the mesh knows what it is.
     let registered = register(importer, assembled).await;
