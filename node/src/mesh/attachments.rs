@@ -46,7 +46,7 @@ impl MeshView {
             {
                 debug!(%model, why, "cannot ask for the model's slices; retrying");
             }
-            if let Some(problem) = &preparation.problem {
+            if let Some(problem) = preparation.problem.as_ref().filter(|_| preparation.is_urgent) {
                 return Err(problem.clone());
             }
             tokio::select! {

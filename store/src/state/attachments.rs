@@ -69,7 +69,7 @@ pub enum Attachment {
     },
     /// The measurements in these parts of a registration. A model that is calibrated already keeps its own.
     Calibration(Box<(Model, ModelDetails)>),
-    /// Sets [`Preparation::is_urgent`].
+    /// Sets [`Preparation::is_urgent`]. That starts a new attempt, so it clears the problem.
     Urgency,
     /// Sets [`Preparation::problem`].
     Problem(Option<String>),

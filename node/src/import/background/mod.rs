@@ -31,6 +31,7 @@ const PERIOD_WAITING: Duration = Duration::from_secs(2);
 /// The pause after a failure, which doubles.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
+const RETRY_MAX_URGENT: Duration = Duration::from_secs(5);
 /// What a process may use beyond its memory budget: code, tokenizers and buffers.
 const OVERHEAD_BYTES: u64 = 150 << 20;
 
@@ -188,7 +189,8 @@ impl Background {
 
     /// Schedules the next attempt, and tells the mesh why the job has failed.
     async fn fail(&mut self, job @ (kind, model): Job, why: String) {
-        let pause = self.failures.get(&job).map_or(RETRY_MIN, |(_, pause)| RETRY_MAX.min(2 * *pause));
+        let most = if kind == Kind::UrgentSlices { RETRY_MAX_URGENT } else { RETRY_MAX };
+        let pause = self.failures.get(&job).map_or(RETRY_MIN, |(_, pause)| most.min(2 * *pause));
         self.failures.insert(job, (Instant::now(), pause));
         let Some(preparation) = self.open().remove(&job).filter(|_| !self.importer.stopping.is_cancelled()) else {
             return;

@@ -75,7 +75,9 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
         }
         Attachment::Calibration(measured) if details.gate_energy.is_empty() => return calibrate(record, id, measured),
         Attachment::Calibration(_) => return Ok(()),
-        Attachment::Urgency => preparation.for_each(|it| it.is_urgent = true),
+        Attachment::Urgency => {
+            preparation.filter(|it| !it.is_urgent).for_each(|it| (it.is_urgent, it.problem) = (true, None))
+        }
         Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
     }
     check_details(&details)?;
