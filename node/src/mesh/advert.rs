@@ -12,7 +12,8 @@ mod own;
 mod publisher;
 pub(super) mod work;
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use coel_base::text::{abridged, single_line};
 use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
@@ -140,32 +141,46 @@ pub(crate) fn encode(facts: &Facts) -> bytes::Bytes {
 }
 
 pub(crate) fn decode(view: &PeerView) -> Option<Facts> {
-    cbor::from_slice(view.facts.as_ref()?, FACTS_BYTES_MAX).ok()
+    decoded(view).as_deref().cloned()
+}
+
+/// Keeps the latest adverts decoded. Gossip publishes the same bytes again with every round trip that it measures.
+fn decoded(view: &PeerView) -> Option<Arc<Facts>> {
+    const KEPT: usize = 32;
+    static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Facts>)>> = Mutex::new(VecDeque::new());
+    let (bytes, mut latest) = (view.facts.as_ref()?, LATEST.lock().unwrap_or_else(PoisonError::into_inner));
+    if let Some((_, facts)) = latest.iter().find(|(known, _)| known.as_ptr_range() == bytes.as_ptr_range()) {
+        return Some(facts.clone());
+    }
+    let facts = Arc::new(cbor::from_slice::<Facts>(bytes, FACTS_BYTES_MAX).ok()?);
+    latest.truncate(KEPT - 1);
+    latest.push_front((bytes.clone(), facts.clone()));
+    Some(facts)
 }
 
 /// Where a peer's API listens.
 pub(super) fn api_of(view: &PeerView) -> Option<ApiAddress> {
-    decode(view)?.api
+    decoded(view)?.api
 }
 
 /// Which node's log a peer has, and how far it has got; `None` until it has said so.
 pub fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
-    decode(view)?.log
+    decoded(view)?.log
 }
 
 /// Whether a peer has said that its log is not what it was.
 pub fn has_lost_log(view: &PeerView) -> bool {
-    decode(view).is_some_and(|facts| facts.has_lost_log)
+    decoded(view).is_some_and(|facts| facts.has_lost_log)
 }
 
 /// The versions that a peer speaks, as [`formats`] lists them, if it has said anything. Older releases say no versions.
 pub fn spoken_by(view: &PeerView) -> Option<String> {
-    decode(view).map(|facts| facts.speaks.unwrap_or_else(|| "older versions".into()))
+    decoded(view).map(|facts| facts.speaks.clone().unwrap_or_else(|| "older versions".into()))
 }
 
 /// The release that a peer runs.
 pub(crate) fn release_of(view: &PeerView) -> Option<String> {
-    Some(decode(view)?.about.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect())
+    Some(decoded(view)?.about.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect())
 }
 
 /// A problem that a peer reports, as short and printable text.
@@ -175,7 +190,7 @@ pub(super) fn printable_problem(said: &str) -> String {
 
 /// Addresses of a peer that this node's log may lack. Any member passes them on.
 pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
-    let mut said = decode(view).map(|facts| facts.addresses).unwrap_or_default();
+    let mut said = decoded(view).map(|facts| facts.addresses.clone()).unwrap_or_default();
     said.truncate(ADDRESSES_MAX);
     parse_addresses(&said)
 }

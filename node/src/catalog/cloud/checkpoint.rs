@@ -54,6 +54,7 @@ pub struct CloudCheckpoint {
     location: Location,
     checkpoint: Checkpoint,
     parts: Vec<Part>,
+    positions: BTreeMap<PartKind, usize>,
     exact_only: ExactOnly,
     /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
     weight_files: Vec<String>,
@@ -153,6 +154,7 @@ impl CloudCheckpoint {
             repository,
             location,
             checkpoint,
+            positions: parts.iter().map(|part| part.kind.clone()).zip(0..).collect(),
             parts,
             exact_only,
             weight_files,
@@ -244,7 +246,7 @@ impl CloudCheckpoint {
 
     /// A part by what it holds.
     pub fn part(&self, kind: &PartKind) -> Option<&Part> {
-        self.parts.iter().find(|part| part.kind == *kind)
+        self.parts.get(*self.positions.get(kind)?)
     }
 
     /// What identifies the blobs of a part of this checkpoint, in the present format. A file that changes changes only its own parts.
