@@ -40,6 +40,7 @@ mod local_mode;
 mod lossy;
 mod main_job;
 mod manual;
+mod many_experts;
 mod membership;
 mod model_commands;
 mod model_removal;

@@ -325,3 +325,38 @@ impl Hosting {
         Ok(Event::Done)
     }
 }
+
+#[test]
+fn an_idle_node_repeats_its_pass_only_after_a_change_or_a_failure() {
+    let (id, limits, device) = (catalog::MODELS[0], catalog::limits(0), Device::Cpu);
+    let executor = Default::default();
+    let request =
+        Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: true, devices: 1 };
+    let setup = Setup { request, devices: vec![(device, limits)], split: None, is_store_only: true };
+    let around = |disk_changes| Surroundings {
+        facts: coel_placement::internal::PlanFacts { model: Some(catalog::facts(id).clone()), ..Default::default() },
+        log_changes: 0,
+        disk_changes,
+        leased_bytes: 0,
+        unleased_bytes: 0,
+        adapter_bytes: 0,
+        adapter_bytes_loaded: 0,
+        lost_engine: None,
+    };
+    let mut now = Instant::now();
+    let mut machine = Machine::new(setup, None, around(0), now);
+    for (disk_changes, failures, expected) in [(0, 0, 1), (0, 0, 0), (1, 0, 1), (2, 3, 4), (2, 0, 0)] {
+        let (end, mut passes, mut event) = (now + Duration::from_secs(3600), 0, Event::Done);
+        while now < end {
+            match machine.next(std::mem::replace(&mut event, Event::Done), around(disk_changes), &[], now) {
+                Action::Wait(time) => now += time,
+                Action::Store if passes < failures => {
+                    (passes, event) = (passes + 1, Event::Failed(Fault::Passing, "no source".into()))
+                }
+                Action::Store => passes += 1,
+                _ => {}
+            }
+        }
+        assert_eq!(passes, expected);
+    }
+}

@@ -1,0 +1,29 @@
+//! A model with enough experts that its bookkeeping is batched and runs on other threads.
+
+use coel_model::tools::synth::SynthSpec;
+use coel_testnet::mesh::Mesh;
+use serde_json::json;
+
+use crate::support::{Copy, QUESTION, coel_at, launcher, spec, turn, until};
+
+#[tokio::test]
+async fn two_nodes_load_over_a_thousand_experts_in_a_few_log_entries() {
+    let _turn = turn().await;
+    let (like, folder) = (Copy::new(), tempfile::tempdir().unwrap());
+    like.edit_config(|config| {
+        (config["hidden_size"], config["moe_intermediate_size"], config["num_experts"]) =
+            (json!(64), json!(32), json!(176));
+        (config["num_attention_heads"], config["num_key_value_heads"]) = (json!(2), json!(2));
+    });
+    let model = folder.path().join("many");
+    SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let desk = mesh.create(spec("desk")).await.unwrap().data();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    coel_at(&desk, ["model", "import", model.to_str().unwrap()]).await.printed();
+    let status = until(&mut mesh, 1, "both hold every expert", |it| it.readiness.ready && it.replicas_min == 2).await;
+    assert_eq!((status.placement.len(), status.coverage), (1056, 1.0));
+    assert!(status.applied < 100, "{} entries", status.applied);
+    coel_at(&mesh.nodes()[1].data(), ["chat", "--max-tokens", "2", QUESTION]).await.printed();
+}
