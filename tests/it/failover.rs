@@ -5,7 +5,7 @@
 
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
-use coel_testnet::ask::{self, AskError};
+use coel_testnet::ask::{self};
 use coel_testnet::job::settle;
 use coel_testnet::layout::Route;
 use coel_testnet::mesh::Mesh;
@@ -86,7 +86,7 @@ async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
         back_in_service(&mut mesh, victim, wanted).await;
     }
 
-    an_answer_waits_for_its_experts_and_a_minority_agrees_on_nothing(&mut mesh, &prompt).await;
+    a_minority_serves_from_its_disk_and_agrees_on_nothing(&mut mesh, &prompt).await;
 }
 
 async fn question(api: &str) -> String {
@@ -157,7 +157,7 @@ async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::s
 }
 
 /// With two of three nodes gone at once, some experts have no replica left, and the remaining node has no majority.
-async fn an_answer_waits_for_its_experts_and_a_minority_agrees_on_nothing(mesh: &mut Mesh, prompt: &[u32]) {
+async fn a_minority_serves_from_its_disk_and_agrees_on_nothing(mesh: &mut Mesh, prompt: &[u32]) {
     let api = mesh.nodes()[0].api().unwrap();
     let (begun, mut pieces) = (Notify::new(), 0);
     let answer = continue_tokens(&api, prompt, LONG_TOKENS, |_| {
@@ -170,18 +170,11 @@ async fn an_answer_waits_for_its_experts_and_a_minority_agrees_on_nothing(mesh: 
         begun.notified().await;
         mesh.node(1).kill();
         mesh.node(2).kill();
-        until(mesh, 0, "an answer that waits", |status| status.own.answers_waiting == 1).await
     };
-    tokio::select! {
-        answer = answer => panic!("nobody holds the experts of {answer:?}"),
-        _ = deaths => {}
-    }
-    // The client has gone.
-    until(mesh, 0, "no answer that waits", |status| status.own.answers_waiting == 0).await;
-    let status = until(mesh, 0, "coverage that counts the dead", |status| !status.readiness.ready).await;
-    assert!(status.readiness.coverage < 1.0, "{:?}", status.readiness);
-    let refused = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap_err();
-    assert!(matches!(refused, AskError::Refused { status: 503, .. }), "{refused}");
+    let (answer, ()) = tokio::join!(answer, deaths);
+    assert!(answer.unwrap().tokens.len() > PIECES);
+    assert_eq!(question(&api).await, ANSWER);
+    until(mesh, 0, "local mode", |status| status.warnings.iter().any(|it| it.starts_with("local mode"))).await;
     let data = mesh.nodes()[0].data();
     for command in [&["invite"][..], &["leave"], &["forget", "node-2"], &["model", "precision", "q8"]] {
         coel_at(&data, command).await.refused(1, &["node-2", "node-3", "cannot be reached", "need 1 of them"]);

@@ -301,7 +301,8 @@ async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_memb
     let restored = [1, 2].map(|index| (index, mesh.nodes()[index].data(), mesh.nodes()[index].folder().join("backup")));
     for (index, data, backup) in &restored {
         until(&mut mesh, *index, "three voters", all_vote).await;
-        mesh.node(*index).stop().await;
+        // A clean shutdown could hand the votes over, and the backups would be no majority's.
+        mesh.node(*index).kill();
         copy_folder(&data.join("log"), backup).unwrap();
         mesh.node(*index).start(&Start::Again).await.unwrap();
     }

@@ -51,7 +51,7 @@ pub async fn has_namespaces(test: &str, flags: &[&str]) -> bool {
         }
     }
     let mut command = unshare();
-    command.arg(std::env::current_exe().unwrap()).args(["--exact", test, "--nocapture"]);
+    command.arg(std::env::current_exe().unwrap()).args(["--exact", test, "--include-ignored", "--nocapture"]);
     let ended = run(command).await;
     assert!(ended.printed().contains("1 passed"), "{ended:#?}");
     false
