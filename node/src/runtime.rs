@@ -442,7 +442,7 @@ async fn serve(
     let store = parts.commands.parts.clone();
     let borrow = move |blob: coel_store::BlobId| {
         let store = store.clone();
-        futures::FutureExt::boxed(async move { store.borrow(&blob).await })
+        async move { store.borrow(&blob).await }.boxed()
     };
     task("preparation", Box::pin(Background::new(parts.commands.importer.clone(), Arc::new(borrow)).run()));
     let trained = training.clone();
