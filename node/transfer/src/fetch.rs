@@ -198,7 +198,8 @@ impl Fetcher {
     /// Whether the blob lies here, as far as is known of it. What lies in a checkpoint and was found changed is read again, to see
     /// whether it is what it was by now. Reads files: not from async threads.
     pub fn has(&self, entry: &BlobEntry) -> bool {
-        match self.blobs.lies_in(entry) {
+        let is_there = self.blobs.bytes(&entry.id).is_ok_and(|bytes| bytes == entry.bytes) && self.blobs.has(&entry.id);
+        match if is_there { Ok(()) } else { self.blobs.lies_in(entry).map(drop) } {
             Ok(_) if !self.damaged().contains_key(&entry.id) => true,
             Ok(_) => {
                 let is_whole = self.blobs.verify(entry).is_ok();

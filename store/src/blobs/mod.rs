@@ -25,6 +25,7 @@
 pub(crate) mod background;
 mod draft;
 mod error;
+mod outline;
 mod partial;
 mod pin;
 mod purge;

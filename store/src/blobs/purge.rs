@@ -99,7 +99,7 @@ impl Blobs {
     }
 
     fn write_removals(&self, batch: WriteBatch) -> Result<(), BlobError> {
-        match self.0.index.write_blocking(batch) {
+        match self.write_index(batch) {
             // A record without its file is not held, and later batches free more space.
             Ok(()) | Err(DiskError::Full(_)) => Ok(()),
             Err(error) => Err(error.into()),

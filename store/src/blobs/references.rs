@@ -76,7 +76,7 @@ impl Blobs {
         };
         let mut batch = WriteBatch::default();
         self.refer(&mut batch, entry, segments)?;
-        Ok(self.0.index.write_blocking(batch)?)
+        Ok(self.write_index(batch)?)
     }
 
     /// Checks every chunk without keeping the content.

@@ -1,6 +1,7 @@
 //! The store itself: the index, the files, and reading what is held.
 
 use super::error::{BlobError, io};
+use super::outline::{Outline, Outlines};
 use super::purge::Marks;
 use super::quota::{self, Quota, Usage};
 use super::segment::{self, Keep, Record, Segment};
@@ -35,6 +36,7 @@ pub struct Blobs(pub(super) Arc<Inner>);
 
 pub(super) struct Inner {
     pub index: Disk,
+    pub outlines: Mutex<Outlines>,
     files: PathBuf,
     pub partial: PathBuf,
     /// The blobs that have a receiver.
@@ -158,9 +160,22 @@ impl Blobs {
         sweep(&partial)?;
         let receiving = Mutex::default();
         let room = Room::of(dir, WEIGHTS_RESERVE_BYTES);
-        let (promised, pinned, marks, read, deletions, changes, quota) = Default::default();
-        let mut blobs =
-            Inner { index, files, partial, receiving, promised, pinned, marks, read, deletions, changes, quota, room };
+        let (promised, pinned, marks, outlines, read, deletions, changes, quota) = Default::default();
+        let mut blobs = Inner {
+            index,
+            files,
+            partial,
+            receiving,
+            promised,
+            pinned,
+            marks,
+            outlines,
+            read,
+            deletions,
+            changes,
+            quota,
+            room,
+        };
         let used_bytes = blobs.all_files()?.iter().map(|(_, bytes)| bytes).sum();
         blobs.quota = Quota::new(Usage { used_bytes, budget_bytes });
         let blobs = Self(Arc::new(blobs));
@@ -188,7 +203,7 @@ impl Blobs {
                 put_record(&mut batch, &index_key(&id), &Record { bytes, keep: Keep::File }, RECORD_BYTES_MAX)?;
             }
         }
-        Ok(self.0.index.write_blocking(batch)?)
+        Ok(self.write_index(batch)?)
     }
 
     /// Whether the disk is too full for more weights.
@@ -240,6 +255,13 @@ impl Blobs {
     }
 
     pub(super) fn stored_record(&self, id: &BlobId) -> Result<Record, BlobError> {
+        match self.outline(id)? {
+            Outline { bytes, reference: None } => Ok(Record { bytes, keep: Keep::File }),
+            _ => self.read_record(id),
+        }
+    }
+
+    pub(super) fn read_record(&self, id: &BlobId) -> Result<Record, BlobError> {
         let bytes = self.0.index.get(&index_key(id))?.ok_or(BlobError::Missing { id: *id })?;
         Ok(cbor::from_slice(&bytes, RECORD_BYTES_MAX)?)
     }
@@ -281,7 +303,7 @@ impl Blobs {
 
     /// Writes a batch that adds blobs to the index, and announces them.
     pub(super) fn add_records(&self, batch: WriteBatch) -> Result<(), BlobError> {
-        self.0.index.write_blocking(batch)?;
+        self.write_index(batch)?;
         self.0.changes.send_replace(());
         Ok(())
     }
@@ -293,12 +315,15 @@ impl Blobs {
 
     /// Whether the blob is held, by a look at the files: indexed, and as long as it should be. Reading it checks the content.
     pub fn has(&self, id: &BlobId) -> bool {
-        self.record(id).is_ok_and(|record| segment::check(id, record.bytes, &self.segments(id, &record)).is_ok())
+        let Ok(Outline { reference, .. }) = self.outline(id) else { return false };
+        let is_long_enough = |(path, end): &(PathBuf, u64)| fs::metadata(path).is_ok_and(|file| file.len() >= *end);
+        reference.is_some_and(|files| files.iter().all(is_long_enough))
+            || self.record(id).is_ok_and(|record| segment::check(id, record.bytes, &self.segments(id, &record)).is_ok())
     }
 
     /// The length of a held blob in bytes.
     pub fn bytes(&self, id: &BlobId) -> Result<u64, BlobError> {
-        Ok(self.stored_record(id)?.bytes)
+        Ok(self.outline(id)?.bytes)
     }
 
     /// Every blob in the index with its length in bytes, in the order of their ids.
@@ -307,7 +332,7 @@ impl Blobs {
         for key in self.0.index.keys(b"B", b"C") {
             let key = key?;
             if let Some(id) = key.strip_prefix(b"B").and_then(|id| id.try_into().ok()).map(BlobId) {
-                held.push((id, self.bytes(&id)?));
+                held.push((id, self.read_record(&id)?.bytes));
             }
         }
         Ok(held)
@@ -319,7 +344,7 @@ impl Blobs {
         if held {
             let mut batch = WriteBatch::default();
             Self::forget(&mut batch, id);
-            match self.0.index.write_blocking(batch) {
+            match self.write_index(batch) {
                 // The record goes with a later write: without its file the blob is not held.
                 Err(DiskError::Full(_)) if self.delete(&self.path(id))? => return Ok(true),
                 written => written?,

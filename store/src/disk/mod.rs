@@ -117,6 +117,11 @@ impl WriteBatch {
         self.0.push(Write::RemoveRange { from: from.into(), until: until.into() });
     }
 
+    /// The keys that it stores, and the first of each range that it removes.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().map(|(Write::Put { key, .. } | Write::RemoveRange { from: key, .. })| key.as_slice())
+    }
+
     /// Bytes of what it stores.
     fn bytes(&self) -> u64 {
         let bytes = |write: &Write| match write {

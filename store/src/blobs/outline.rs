@@ -1,0 +1,66 @@
+//! What the index says of each blob, in short and in memory. An inventory asks about every blob, and a load several times.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::error::BlobError;
+use super::segment::{Keep, Record, Segment};
+use super::store::Blobs;
+use crate::disk::{DiskError, WriteBatch};
+use crate::ids::BlobId;
+use crate::sync::lock;
+
+/// Peers can ask about any id, so the cache starts over at this size.
+const OUTLINES_MAX: usize = 1 << 18;
+
+/// `None` for a blob that is not in the index.
+pub(super) type Outlines = BTreeMap<BlobId, Option<Outline>>;
+
+#[derive(Clone)]
+pub(super) struct Outline {
+    pub bytes: u64,
+    /// The files that a reference lies in, and how long each must be.
+    pub reference: Option<Arc<[(PathBuf, u64)]>>,
+}
+
+impl From<Record> for Outline {
+    fn from(Record { bytes, keep }: Record) -> Self {
+        let Keep::Reference(segments) = keep else { return Self { bytes, reference: None } };
+        let mut files: Vec<(PathBuf, u64)> = Vec::new();
+        for segment in segments {
+            let Segment::File { path, offset, bytes } = segment else { continue };
+            let before = files.pop_if(|(last, _)| *last == path).map_or(0, |(_, end)| end);
+            files.push((path, offset.saturating_add(bytes).max(before)));
+        }
+        Self { bytes, reference: Some(files.into()) }
+    }
+}
+
+impl Blobs {
+    pub(super) fn outline(&self, id: &BlobId) -> Result<Outline, BlobError> {
+        // The lock is held while the index is read, so that a write cannot leave a stale entry.
+        let mut outlines = lock(&self.0.outlines);
+        if let Some(known) = outlines.get(id) {
+            return known.clone().ok_or(BlobError::Missing { id: *id });
+        }
+        if outlines.len() >= OUTLINES_MAX {
+            outlines.clear();
+        }
+        let found = self.read_record(id).map(Outline::from);
+        if let Ok(_) | Err(BlobError::Missing { .. }) = found {
+            outlines.insert(*id, found.as_ref().ok().cloned());
+        }
+        found
+    }
+
+    /// Every write that changes the record of a blob goes through here.
+    pub(super) fn write_index(&self, batch: WriteBatch) -> Result<(), DiskError> {
+        let changed: Vec<_> =
+            batch.keys().filter_map(|key| key.strip_prefix(b"B")?.try_into().ok()).map(BlobId).collect();
+        let written = self.0.index.write_blocking(batch);
+        let mut outlines = lock(&self.0.outlines);
+        changed.iter().for_each(|id| _ = outlines.remove(id));
+        written
+    }
+}
