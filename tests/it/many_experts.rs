@@ -10,7 +10,7 @@ use crate::support::{Copy, QUESTION, coel_at, launcher, spec, turn, until};
 async fn two_nodes_load_over_a_thousand_experts_in_a_few_log_entries() {
     let _turn = turn().await;
     let (like, folder) = (Copy::new(), tempfile::tempdir().unwrap());
-    like.edit_config(|config| {
+    like.edit("config.json", |config| {
         (config["hidden_size"], config["moe_intermediate_size"], config["num_experts"]) =
             (json!(64), json!(32), json!(176));
         (config["num_attention_heads"], config["num_key_value_heads"]) = (json!(2), json!(2));

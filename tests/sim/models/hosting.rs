@@ -334,7 +334,10 @@ fn an_idle_node_repeats_its_pass_only_after_a_change_or_a_failure() {
         Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: true, devices: 1 };
     let setup = Setup { request, devices: vec![(device, limits)], split: None, is_store_only: true };
     let around = |disk_changes| Surroundings {
-        facts: coel_placement::internal::PlanFacts { model: Some(catalog::facts(id).clone()), ..Default::default() },
+        facts: coel_node::placement::internal::PlanFacts {
+            model: Some(catalog::facts(id).clone()),
+            ..Default::default()
+        },
         log_changes: 0,
         disk_changes,
         leased_bytes: 0,
