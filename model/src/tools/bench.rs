@@ -203,12 +203,14 @@ pub fn read_gb_s(threads: usize, bytes: usize, rounds: usize) -> f64 {
     (memory.len() * 8) as f64 / best / 1e9
 }
 
-/// Many lanes, so that the loop waits for memory and not for itself.
+/// Reads four streams at once, as decode does. Several lanes, so that the loop waits for memory and not for itself.
 fn xor(words: &[u64]) -> u64 {
-    let mut lanes = [0u64; 64];
-    for block in words.as_chunks::<64>().0 {
-        for (lane, word) in lanes.iter_mut().zip(block) {
-            *lane ^= word;
+    let (mut lanes, lines) = ([0u64; 4], words.as_chunks::<8>().0);
+    let band = lines.len() / 4;
+    for at in 0..band {
+        for stream in 0..4 {
+            let [a, b, c, d, e, f, g, h] = lines[stream * band + at];
+            lanes = [lanes[0] ^ a ^ e, lanes[1] ^ b ^ f, lanes[2] ^ c ^ g, lanes[3] ^ d ^ h];
         }
     }
     lanes.iter().fold(0, |all, lane| all ^ lane)

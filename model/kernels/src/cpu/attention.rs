@@ -6,7 +6,7 @@
 //! sequence of operations on its own query and the positions it sees (scores in 16 lanes, exponentials added in lanes by
 //! position, values added by position), so neither unit nor page size, batch or instruction set changes a bit. Stored keys
 //! and values become f32 in registers. A session's pages are scattered, which defeats hardware prefetch, so each page is
-//! prefetched while the one before it is computed.
+//! prefetched while the ones before it are computed.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -14,10 +14,11 @@
 use std::ops::Range;
 
 use super::{
-    isa::{Isa, fetch, per_isa},
+    isa::{Isa, fetch_far, per_isa},
     kv_cache::{CpuCache, F16, F32, Half, Q8, Stored},
-    lanes::{LANES, Lanes},
+    lanes::{LANES, Lanes, totals},
     primitives::load_at,
+    stripe::STREAMS,
     threads::{Pool, Shares},
 };
 use crate::{
@@ -41,15 +42,37 @@ const LINE: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     /// `[rows, head_dim]`, each row padded with zeros to whole lanes.
-    q: Vec<f32>,
+    q: Aligned,
     /// `[rows, positions]`, the positions that any row of the unit sees.
     scores: Vec<f32>,
     /// Sums of the exponentials, by row.
     sums: Vec<f32>,
     /// Weighted sums of values, `[rows, value_dim]` padded like `q`.
-    mixed: Vec<f32>,
+    mixed: Aligned,
     /// `[rows, value_dim]`
     out: Vec<f32>,
+}
+
+/// Floats that start on a cache line, so that no load of whole lanes spans two lines.
+#[derive(Debug, Default)]
+struct Aligned {
+    values: Vec<f32>,
+    start: usize,
+}
+
+impl Aligned {
+    /// Replaces the contents by `len` zeros.
+    fn zeros(&mut self, len: usize) -> &mut [f32] {
+        self.values.clear();
+        self.values.reserve(LANES + len);
+        self.start = self.values.as_ptr().align_offset(LINE).min(LANES);
+        self.values.resize(self.start + len, 0.0);
+        &mut self.values[self.start..]
+    }
+
+    fn as_slice(&self) -> &[f32] {
+        &self.values[self.start..]
+    }
 }
 
 /// A few consecutive rows of one session against one head of keys and values.
@@ -184,12 +207,10 @@ pub(super) fn attention_with(
         let unit = &units[index];
         // SAFETY: each worker has its own scratch and is in one unit at a time.
         let scratch = unsafe { &mut scratch.part(worker, 1)[0] };
-        scratch.q.clear();
-        for row in unit.first..unit.first + unit.rows {
-            for head in q[(row * heads + unit.head) * head_dim..][..together * head_dim].chunks_exact(head_dim) {
-                scratch.q.extend_from_slice(head);
-                scratch.q.resize(scratch.q.len().next_multiple_of(LANES), 0.0);
-            }
+        let padded = head_dim.next_multiple_of(LANES);
+        for (at, to) in scratch.q.zeros(unit.rows * together * padded).chunks_exact_mut(padded).enumerate() {
+            let (row, head) = (unit.first + at / together, unit.head + at % together);
+            to[..head_dim].copy_from_slice(&q[(row * heads + head) * head_dim..][..head_dim]);
         }
         scratch.out.resize(unit.rows * piece, 0.0);
         scratch.scores.resize(unit.rows * together * unit.positions(), 0.0);
@@ -239,16 +260,20 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
         let first = index * page_tokens;
         let positions = first.max(start)..(first + page_tokens).min(start + stride);
         let stored = &head(index, half)[(positions.start - first) * row_bytes..][..positions.len() * row_bytes];
-        // Values follow the last page of keys.
-        let next = if index + 1 < pages.end { head(index + 1, half) } else { head(pages.start, Half::Values) };
-        Page { positions, stored, row_bytes, next: next.as_ptr() }
+        Page { positions, stored, row_bytes }
     };
+    // Values follow the last page of keys.
+    let order = [Half::Keys, Half::Values].into_iter().flat_map(|half| pages.clone().map(move |index| (index, half)));
+    let mut upcoming = order.map(|(index, half)| head(index, half).as_ptr()).skip(1);
+    let mut ahead = Prefetch::new(head(pages.start, Half::Keys), rows, &mut upcoming);
+    let (q, mixed) = (q.as_slice(), mixed.zeros(rows * padded));
     let seen = |row: usize| unit.seen(row / group);
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         for index in pages.clone() {
             let keys = page(index, Half::Keys);
-            score::<V, S, R, C>(q, &keys, dim, &mut scores[keys.positions.start - start..], stride);
+            score::<V, S, R, C>(q, &keys, dim, &mut scores[keys.positions.start - start..], stride, &mut ahead);
+            ahead.turn(upcoming.next());
         }
         sums.clear();
         for row in 0..rows {
@@ -256,8 +281,6 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
             let sink = sinks.map_or(f32::NEG_INFINITY, |sinks| sinks[unit.head + row % group]);
             sums.push(exponentials::<V>(&mut scores[row * stride + from - start..][..count], scale, sink));
         }
-        mixed.clear();
-        mixed.resize(rows * padded, 0.0);
         for index in pages.clone() {
             let values = page(index, Half::Values);
             let mut row = 0;
@@ -272,13 +295,15 @@ unsafe fn attend_stored<V: Lanes, S: Stored, const R: usize, const C: usize>(
                         &values,
                         value_dim,
                         mixed,
+                        &mut ahead,
                     );
                     row += R;
                 } else {
-                    mix::<V, S, 1, C>(weights, stride, [seen(row)], &values, value_dim, mixed);
+                    mix::<V, S, 1, C>(weights, stride, [seen(row)], &values, value_dim, mixed, &mut ahead);
                     row += 1;
                 }
             }
+            ahead.turn(upcoming.next());
         }
     }
     for ((out, mixed), sum) in out.chunks_exact_mut(value_dim).zip(mixed.chunks_exact(padded)).zip(sums) {
@@ -293,16 +318,42 @@ struct Page<'a> {
     /// One stored row for each position.
     stored: &'a [u8],
     row_bytes: usize,
-    /// What is read after it; only prefetched.
-    next: *const u8,
 }
 
-impl Page<'_> {
-    /// Prefetches this range of the next page.
+/// Prefetches a quarter of each of the next four pages while one page is computed, at the pace of the arithmetic.
+struct Prefetch {
+    /// The parts to prefetch: the last of the next page, and the first of the farthest.
+    parts: [*const u8; STREAMS],
+    part_bytes: usize,
+    /// Bytes of each part that were requested.
+    done: usize,
+    /// Stored bytes times query rows: what was multiplied since the last request, and what earns the next.
+    work: usize,
+    work_per_request: usize,
+}
+
+impl Prefetch {
+    fn new(first: &[u8], rows: usize, upcoming: &mut impl Iterator<Item = *const u8>) -> Self {
+        let (parts, part_bytes) = ([first.as_ptr(); STREAMS], first.len() / STREAMS);
+        let mut ahead = Self { parts, part_bytes, done: 0, work: 0, work_per_request: STREAMS * LINE * rows };
+        (0..STREAMS).for_each(|_| ahead.turn(upcoming.next()));
+        ahead
+    }
+
+    /// Moves on by one page.
     #[inline(always)]
-    fn prefetch(&self, offset: usize, bytes: usize) {
-        for line in 0..bytes.div_ceil(LINE) {
-            fetch(self.next.wrapping_add(offset + line * LINE));
+    fn turn(&mut self, farthest: Option<*const u8>) {
+        let [_, b, c, d] = self.parts.map(|part| part.wrapping_add(self.part_bytes));
+        (self.parts, self.done) = ([b, c, d, farthest.unwrap_or(self.parts[STREAMS - 1])], 0);
+    }
+
+    #[inline(always)]
+    fn advance(&mut self, work: usize) {
+        self.work += work;
+        while self.work >= self.work_per_request {
+            self.parts.iter().for_each(|part| fetch_far(part.wrapping_add(self.done)));
+            self.done += LINE;
+            self.work -= self.work_per_request;
         }
     }
 }
@@ -315,34 +366,48 @@ unsafe fn score<V: Lanes, S: Stored, const R: usize, const C: usize>(
     dim: usize,
     scores: &mut [f32],
     stride: usize,
+    ahead: &mut Prefetch,
 ) {
     const WIDE: usize = 4;
-    let (padded, row_bytes) = (dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
-    let (rows, positions) = (q.len() / padded, keys.positions.len());
+    let padded = dim.next_multiple_of(LANES);
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         let mut row = 0;
-        while row < rows {
-            let whole = row + R <= rows;
-            let q = &q[row * padded..];
-            let mut at = 0;
-            while at < positions {
-                let width = if whole { C } else { WIDE };
-                let wide = at + width <= positions;
-                if row == 0 {
-                    keys.prefetch(at * row_bytes, if wide { width } else { 1 } * row_bytes);
-                }
-                let keys = &keys.stored[at * row_bytes..];
-                let to = &mut scores[row * stride + at..];
-                match (whole, wide) {
-                    (true, true) => spread(tile::<V, S, R, C>(q, keys, dim), to, stride),
-                    (true, false) => spread(tile::<V, S, R, 1>(q, keys, dim), to, stride),
-                    (false, true) => spread(tile::<V, S, 1, WIDE>(q, keys, dim), to, stride),
-                    (false, false) => spread(tile::<V, S, 1, 1>(q, keys, dim), to, stride),
-                }
-                at += if wide { width } else { 1 };
+        while row * padded < q.len() {
+            let (q, scores) = (&q[row * padded..], &mut scores[row * stride..]);
+            if q.len() >= R * padded {
+                score_rows::<V, S, R, C>(q, keys, dim, scores, stride, ahead);
+                row += R;
+            } else {
+                score_rows::<V, S, 1, WIDE>(q, keys, dim, scores, stride, ahead);
+                row += 1;
             }
-            row += if whole { R } else { 1 };
+        }
+    }
+}
+
+/// [`score`] for the first `R` rows.
+#[inline(always)]
+unsafe fn score_rows<V: Lanes, S: Stored, const R: usize, const C: usize>(
+    q: &[f32],
+    keys: &Page<'_>,
+    dim: usize,
+    scores: &mut [f32],
+    stride: usize,
+    ahead: &mut Prefetch,
+) {
+    let (count, row_bytes) = (keys.positions.len(), S::PRECISION.row_bytes(dim));
+    assert!(q.len() >= R * dim.next_multiple_of(LANES) && keys.stored.len() >= count * row_bytes);
+    assert!(scores.len() >= (R - 1) * stride + count);
+    let (q, keys, scores) = (q.as_ptr(), keys.stored.as_ptr(), scores.as_mut_ptr());
+    // SAFETY: the caller enables the instruction set of `V`, and all rows and positions are inside by the assertions.
+    unsafe {
+        for at in (0..count / C).map(|index| index * C) {
+            ahead.advance(R * C * row_bytes);
+            spread(tile::<V, S, R, C>(q, keys.add(at * row_bytes), dim), scores.add(at), stride);
+        }
+        for at in count / C * C..count {
+            spread(tile::<V, S, R, 1>(q, keys.add(at * row_bytes), dim), scores.add(at), stride);
         }
     }
 }
@@ -350,41 +415,35 @@ unsafe fn score<V: Lanes, S: Stored, const R: usize, const C: usize>(
 /// Dot products of the first `R` padded rows of `q` with the first `C` stored ones of `keys`.
 #[inline(always)]
 unsafe fn tile<V: Lanes, S: Stored, const R: usize, const C: usize>(
-    q: &[f32],
-    keys: &[u8],
+    q: *const f32,
+    keys: *const u8,
     dim: usize,
 ) -> [[f32; C]; R] {
     let (padded, row_bytes) = (dim.next_multiple_of(LANES), S::PRECISION.row_bytes(dim));
-    assert!(q.len() >= R * padded && keys.len() >= C * row_bytes);
-    // SAFETY: the caller enables the instruction set of `V`. All rows are padded to whole lanes and inside, by the assertion.
+    // SAFETY: the caller enables the instruction set of `V` and vouches for the rows, which are padded to whole lanes.
     unsafe {
         let mut sums = [[V::zero(); C]; R];
         for at in (0..padded).step_by(LANES) {
             let mut columns = [V::zero(); C];
             for c in 0..C {
-                columns[c] = S::load::<V>(keys.as_ptr().add(c * row_bytes), at);
+                columns[c] = S::load::<V>(keys.add(c * row_bytes), at);
             }
             for r in 0..R {
-                let row = V::load(q.as_ptr().add(r * padded + at));
+                let row = V::load(q.add(r * padded + at));
                 for c in 0..C {
                     sums[r][c] = sums[r][c].add_product(row, columns[c]);
                 }
             }
         }
-        let mut out = [[0.0; C]; R];
-        for r in 0..R {
-            for c in 0..C {
-                out[r][c] = sums[r][c].sum();
-            }
-        }
-        out
+        totals(sums)
     }
 }
 
 #[inline(always)]
-fn spread<const R: usize, const C: usize>(tile: [[f32; C]; R], to: &mut [f32], stride: usize) {
+unsafe fn spread<const R: usize, const C: usize>(tile: [[f32; C]; R], to: *mut f32, stride: usize) {
     for r in 0..R {
-        to[r * stride..][..C].copy_from_slice(&tile[r]);
+        // SAFETY: the caller vouches for `C` scores in each of `R` rows.
+        unsafe { to.add(r * stride).cast::<[f32; C]>().write(tile[r]) };
     }
 }
 
@@ -392,15 +451,16 @@ fn spread<const R: usize, const C: usize>(tile: [[f32; C]; R], to: &mut [f32], s
 #[inline(always)]
 unsafe fn exponentials<V: Lanes>(scores: &mut [f32], scale: f32, sink: f32) -> f32 {
     let mut highest = [f32::NEG_INFINITY; LANES];
-    for scores in scores.chunks_mut(LANES) {
-        for (score, highest) in scores.iter_mut().zip(&mut highest) {
-            *score *= scale;
-            *highest = if *score > *highest { *score } else { *highest };
+    let (whole, rest) = scores.as_chunks::<LANES>();
+    let larger = |a: f32, b: f32| if b > a { b } else { a };
+    for scores in whole {
+        for lane in 0..LANES {
+            highest[lane] = larger(highest[lane], scores[lane] * scale);
         }
     }
-    let max = highest.into_iter().fold(sink, |a, b| if b > a { b } else { a });
+    let max = highest.into_iter().chain(rest.iter().map(|score| score * scale)).fold(sink, larger);
     for score in scores.iter_mut() {
-        *score = math::exp(*score - max);
+        *score = math::exp(*score * scale - max);
     }
     // SAFETY: the caller enables the instruction set of `V`; `load_at` stays inside the slice, and what is stored is an
     // array of sixteen floats.
@@ -423,6 +483,7 @@ unsafe fn mix<V: Lanes, S: Stored, const R: usize, const C: usize>(
     values: &Page<'_>,
     dim: usize,
     mixed: &mut [f32],
+    ahead: &mut Prefetch,
 ) {
     let weights: [&[f32]; R] = std::array::from_fn(|r| &weights[r * stride..][..values.positions.len()]);
     let sees_all = seen.iter().all(|seen| seen.has(values.positions.start) && seen.has(values.positions.end - 1));
@@ -432,9 +493,9 @@ unsafe fn mix<V: Lanes, S: Stored, const R: usize, const C: usize>(
         while first < dim {
             let wide = first + C * LANES <= dim;
             match (wide, sees_all) {
-                (true, true) => columns::<V, S, R, C, true>(weights, seen, values, dim, mixed, first),
-                (true, false) => columns::<V, S, R, C, false>(weights, seen, values, dim, mixed, first),
-                (false, _) => columns::<V, S, R, 1, false>(weights, seen, values, dim, mixed, first),
+                (true, true) => columns::<V, S, R, C, true>(weights, seen, values, dim, mixed, first, ahead),
+                (true, false) => columns::<V, S, R, C, false>(weights, seen, values, dim, mixed, first, ahead),
+                (false, _) => columns::<V, S, R, 1, false>(weights, seen, values, dim, mixed, first, ahead),
             }
             first += if wide { C * LANES } else { LANES };
         }
@@ -450,6 +511,7 @@ unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL
     dim: usize,
     mixed: &mut [f32],
     first: usize,
+    ahead: &mut Prefetch,
 ) {
     let (padded, row_bytes, count) = (dim.next_multiple_of(LANES), values.row_bytes, values.positions.len());
     assert!(S::PRECISION.row_bytes(dim) <= row_bytes);
@@ -465,7 +527,7 @@ unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL
             }
         }
         for index in 0..count {
-            values.prefetch(index * row_bytes + first * S::BYTES, C * LANES * S::BYTES);
+            ahead.advance(R * C * LANES * S::BYTES);
             let row = values.stored.as_ptr().add(index * row_bytes);
             let mut columns = [V::zero(); C];
             for c in 0..C {

@@ -10,7 +10,7 @@
 use coel_weights::memory::Buffer;
 
 use super::{
-    isa::{Isa, fetch, per_isa},
+    isa::{Isa, fetch, fetch_far, per_isa},
     lanes::{LANES, Lanes},
     primitives::tile,
     threads::{Pool, Shares},
@@ -264,7 +264,7 @@ unsafe fn advance<V: Lanes>(
 ) {
     assert!(strip.len() == k.len() * STRIP && from.is_none_or(|from| from.len() == strip.len()));
     assert!(q.len() == k.len() && v.len() == STRIP && out.len() == STRIP);
-    let to = strip.as_mut_ptr();
+    let (to, is_cold) = (strip.as_mut_ptr(), from.is_some());
     let from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
     // SAFETY: the caller enables the instruction set of `V`, and all offsets are inside by the assertions.
     unsafe {
@@ -272,6 +272,9 @@ unsafe fn advance<V: Lanes>(
         for index in 0..k.len() {
             let (q, k) = (V::splat(q[index]), V::splat(k[index]));
             for c in 0..VECTORS {
+                if is_cold {
+                    fetch_far(to.add(index * STRIP + c * LANES).cast());
+                }
                 let state = V::load(from.add(index * STRIP + c * LANES));
                 recalled[c] = recalled[c].add_product(k, state);
                 read[c] = read[c].add_product(q, state);

@@ -15,8 +15,9 @@ use std::cell::RefCell;
 
 use super::{
     isa::{Isa, fetch, per_isa},
-    lanes::{LANES, Lanes},
+    lanes::{LANES, Lanes, totals},
     sliced::{Sums, tile_rows},
+    stripe::{Rows, STREAMS, Stripe},
 };
 use coel_weights::{
     matrix::{DType, Matrix},
@@ -57,6 +58,11 @@ per_isa! {
 per_isa! {
     /// Whole rows of `len` weights times `rows` of `x [n, len]`, into lanes `lane..` of `sums`.
     fn floats(weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], lane: usize, sums: &mut [Sums]) = floats_body
+}
+
+per_isa! {
+    /// The outputs of a stripe of a float matrix for the row `x`.
+    pub(super) fn stripe(stripe: Stripe<'_>, x: &[f32], sums: &mut Sums) = stripe_body
 }
 
 /// How far ahead of its use memory is asked for where weight rows are read one after the other: a row is one chain of
@@ -143,6 +149,23 @@ unsafe fn decode_fp8<V: Lanes>(bytes: &[[u8; LANES]], scale: f32, out: &mut [[f3
 }
 
 #[inline(always)]
+unsafe fn stripe_body<V: Lanes, const R: usize, const C: usize>(stripe: Stripe<'_>, x: &[f32], sums: &mut Sums) {
+    let (matrix, mut weights) = (stripe.matrix(), stripe.rows());
+    assert!(matrix.encoding().is_none() && x.len() == matrix.cols());
+    for sums in sums.as_chunks_mut().0 {
+        // SAFETY: the stripe's rows have this type and the length of `x`; the caller enables the instruction set of `V`.
+        [*sums] = unsafe {
+            match matrix.dtype() {
+                DType::BF16 => tile::<V, BF16, 1, STREAMS>([x.as_ptr()], weights, x.len()),
+                DType::F16 => tile::<V, F16, 1, STREAMS>([x.as_ptr()], weights, x.len()),
+                DType::F32 => tile::<V, F32, 1, STREAMS>([x.as_ptr()], weights, x.len()),
+            }
+        };
+        weights = weights.skip(STREAMS);
+    }
+}
+
+#[inline(always)]
 unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
     (dtype, weights): (DType, &[u8]),
     len: usize,
@@ -173,7 +196,7 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
     sums: &mut [Sums],
 ) {
     let row_bytes = len * E::BYTES;
-    // With one or two rows the loop waits for memory, which is fastest read one weight row after the other.
+    // With one or two rows the loop waits for memory, and neighbouring weight rows are fastest read one after the other.
     let one_by_one = rows.len() <= 2;
     let mut first = 0;
     while first < rows.len() {
@@ -207,6 +230,7 @@ unsafe fn sized<V: Lanes, E: Element, const R: usize, const C: usize>(
     column: usize,
     sums: &mut [Sums],
 ) {
+    let weights = Rows::consecutive(weights.as_ptr(), len * E::BYTES);
     macro_rules! by_len {
         ($($len:literal)*) => {
             match rows.len() {
@@ -216,7 +240,7 @@ unsafe fn sized<V: Lanes, E: Element, const R: usize, const C: usize>(
                         from[r] = from[r].wrapping_add(rows[r] as usize * len);
                     }
                     // SAFETY: `from` points at rows of `x` and `weights` has `C` rows, as the caller promises.
-                    let tile = unsafe { tile::<V, E, $len, C>(from, weights.as_ptr(), len) };
+                    let tile = unsafe { tile::<V, E, $len, C>(from, weights, len) };
                     for (sums, tile) in sums.iter_mut().zip(tile) {
                         sums[column..column + C].copy_from_slice(&tile);
                     }
@@ -228,14 +252,13 @@ unsafe fn sized<V: Lanes, E: Element, const R: usize, const C: usize>(
     by_len!(1 2 3 4 5 6)
 }
 
-/// Dot products of the rows at `x` with `C` weight rows that lie one behind the other, all of length `len`.
+/// Dot products of the rows at `x` with the first `C` rows of `w`, all of length `len`.
 #[inline(always)]
 unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
     x: [*const f32; R],
-    w: *const u8,
+    w: Rows,
     len: usize,
 ) -> [[f32; C]; R] {
-    let row_bytes = len * E::BYTES;
     // SAFETY: the caller enables the instruction set of `V`. Whole lanes are loaded only where sixteen elements are left of
     // a row of `len`; the rest is copied into an array of sixteen first.
     unsafe {
@@ -244,9 +267,9 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
         while at + LANES <= len {
             let mut weights = [V::zero(); C];
             for c in 0..C {
-                let from = w.add(c * row_bytes + at * E::BYTES);
+                let from = w.row(c).add(at * E::BYTES);
                 weights[c] = E::load(from);
-                if C == 1 {
+                if C == 1 || R == 1 {
                     fetch(from.wrapping_add(BYTES_AHEAD));
                 }
             }
@@ -262,7 +285,7 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
             let mut weights = [V::zero(); C];
             for c in 0..C {
                 let mut padded = [0u8; 4 * LANES];
-                let from = w.add(c * row_bytes + at * E::BYTES);
+                let from = w.row(c).add(at * E::BYTES);
                 from.copy_to_nonoverlapping(padded.as_mut_ptr(), (len - at) * E::BYTES);
                 weights[c] = E::load(padded.as_ptr());
             }
@@ -275,12 +298,6 @@ unsafe fn tile<V: Lanes, E: Element, const R: usize, const C: usize>(
                 }
             }
         }
-        let mut out = [[0.0; C]; R];
-        for r in 0..R {
-            for c in 0..C {
-                out[r][c] = sums[r][c].sum();
-            }
-        }
-        out
+        totals(sums)
     }
 }

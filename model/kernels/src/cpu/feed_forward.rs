@@ -5,6 +5,8 @@
 //! also the group of a `down` that reads int8, so each piece quantizes its own output. The second computes `down`. A
 //! matrix's bias is added before its low-rank term. An output depends on its own row and expert alone.
 //!
+//! Stripes do not line up with groups, so the gate and up matmuls that read stripes run in an earlier region.
+//!
 //! The terms of an adapted gate and up are computed by the first piece that needs them, or for larger batches in a region of their
 //! own. The terms of `down` are further pieces of the last region.
 
@@ -16,7 +18,7 @@ use super::{
     lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
     primitives,
-    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, block, blocks, columns, reads_int8},
+    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, block, blocks, columns, reads_int8, striped},
     threads::{Pool, Shares},
 };
 use coel_weights::{
@@ -63,6 +65,8 @@ struct Item<'a> {
     slots: Slots<'a>,
     /// The low-rank terms of gate and up, each `[rows, width]` or empty.
     terms: [&'a [f32]; 2],
+    /// The outputs of gate and up from [`striped_outputs`].
+    outputs: &'a [Vec<f32>; 2],
 }
 
 /// Every expert of `work` over its rows of `x [n, d]`: `[sum of rows, d]`, in order of work, then rows. `pairs` has an entry
@@ -102,6 +106,7 @@ pub(super) fn experts(
     by_need.iter().zip(0..).for_each(|(index, place)| places[*index] = place);
     let mut free: Vec<_> = hidden.iter_mut().map(Some).collect();
 
+    let outputs = striped_outputs(pool, isa, batch, work);
     let mut items = Vec::with_capacity(work.len());
     let mut pieces = Vec::new();
     for (index, work) in work.iter().enumerate() {
@@ -114,7 +119,13 @@ pub(super) fn experts(
             false => (hidden.quantized.reset(0, 0), hidden.values.resize(rows * width, 0.0)),
         };
         let Hidden { values, quantized } = hidden;
-        items.push(Item { work: *work, values: Shares::of(values), slots: quantized.slots(), terms: [&[]; 2] });
+        items.push(Item {
+            work: *work,
+            values: Shares::of(values),
+            slots: quantized.slots(),
+            terms: [&[]; 2],
+            outputs: &outputs[index],
+        });
         if rows > 0 {
             pieces.extend((0..width.div_ceil(GROUP)).map(|piece| (index, piece)));
         }
@@ -178,14 +189,9 @@ pub(super) fn experts(
         let (index, block) = pieces[piece];
         let down = &work[index].expert.down;
         let (down, rows) = ((down, down.bias()), &rows[..work[index].rows.len()]);
-        let batch = hidden_of(index);
-        // SAFETY: no two pieces are the same block of the same expert, so nobody else touches these columns.
-        unsafe {
-            match rows.len() {
-                ..=ROWS_HELD_FEW => columns::<ROWS_HELD_FEW>(isa, down, block, batch, rows, parts[index]),
-                _ => columns::<ROWS_HELD>(isa, down, block, batch, rows, parts[index]),
-            }
-        }
+        let next = work.get(index + 1).map(|work| &work.expert.down);
+        // SAFETY: no two pieces are the same block of the same expert.
+        unsafe { columns(isa, down, next, block, hidden_of(index), rows, parts[index]) }
     });
     let mut first = 0;
     for (work, terms) in work.iter().zip(&down_terms) {
@@ -193,6 +199,29 @@ pub(super) fn experts(
         first += work.rows.len() * d;
     }
     output
+}
+
+/// For each of `work`, the outputs of gate and up without their biases, padded to whole blocks. They are empty unless
+/// the matrix is read in stripes.
+fn striped_outputs(pool: &mut Pool, isa: Isa, batch: Batch<'_>, work: &[ExpertWork<'_, Weight>]) -> Vec<[Vec<f32>; 2]> {
+    let mut outputs = vec![[Vec::new(), Vec::new()]; work.len()];
+    let (mut matmuls, mut pieces) = (Vec::new(), Vec::new());
+    for (work, outputs) in work.iter().zip(&mut outputs).filter(|(work, _)| work.rows.len() == 1) {
+        for (weight, output) in work.expert.each().into_iter().zip(outputs) {
+            if striped(weight).is_some() {
+                output.resize(blocks(weight) * BLOCK_ROWS, 0.0);
+                pieces.extend((0..blocks(weight)).map(|block| (matmuls.len(), block)));
+                matmuls.push((weight, work.rows, Shares::of(output)));
+            }
+        }
+    }
+    pool.each(pieces.len(), 1, |_, piece| {
+        let (index, block) = pieces[piece];
+        let ((weight, rows, output), next) = (matmuls[index], matmuls.get(index + 1).map(|(weight, ..)| *weight));
+        // SAFETY: no two pieces are the same block of the same matrix.
+        unsafe { columns(isa, (weight, None), next, block, batch, rows, output) }
+    });
+    outputs
 }
 
 /// The term of `pair` beside `weight`. It reads the form of the rows that `weight` reads.
@@ -245,9 +274,12 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
             let index = group * HALVES + half;
             let [gates, ups] = &mut sums;
             let (gates, ups) = (&mut gates[..rows.len()], &mut ups[..rows.len()]);
-            block(isa, &expert.gate, index, batch, rows, gates);
-            block(isa, &expert.up, index, batch, rows, ups);
-            for ((sums, terms), weight) in [&mut *gates, &mut *ups].into_iter().zip(item.terms).zip(expert.each()) {
+            for (side, sums) in [&mut *gates, &mut *ups].into_iter().enumerate() {
+                let (weight, terms) = (expert.each()[side], item.terms[side]);
+                match item.outputs[side].as_chunks().0.get(index) {
+                    Some(outputs) => sums[0] = *outputs,
+                    None => block(isa, weight, index, batch, rows, sums),
+                }
                 if let Some(bias) = weight.bias() {
                     sums.iter_mut().for_each(|sums| low_rank::add(sums, &bias[index * BLOCK_ROWS..]));
                 }

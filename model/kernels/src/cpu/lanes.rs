@@ -46,6 +46,34 @@ pub(super) trait Lanes: Copy {
     unsafe fn add_product(self, x: Self, w: Self) -> Self;
     /// The fixed tree.
     unsafe fn sum(self) -> f32;
+    /// The [`sum`](Self::sum) of each.
+    #[inline(always)]
+    unsafe fn sums([a, b, c, d]: [Self; 4]) -> [f32; 4] {
+        // SAFETY: the instruction set is enabled, by the trait's contract.
+        unsafe { [a.sum(), b.sum(), c.sum(), d.sum()] }
+    }
+}
+
+/// The [`sum`](Lanes::sum) of each accumulator of a tile.
+///
+/// # Safety
+/// As [`Lanes`].
+#[inline(always)]
+pub(super) unsafe fn totals<V: Lanes, const R: usize, const C: usize>(tile: [[V; C]; R]) -> [[f32; C]; R] {
+    let mut out = [[0.0; C]; R];
+    // SAFETY: the caller enables the instruction set of `V`.
+    unsafe {
+        if let Ok(four) = tile.as_flattened().try_into() {
+            out.as_flattened_mut().copy_from_slice(&V::sums(four));
+            return out;
+        }
+        for r in 0..R {
+            for c in 0..C {
+                out[r][c] = tile[r][c].sum();
+            }
+        }
+    }
+    out
 }
 
 /// Number of lanes.
@@ -297,6 +325,21 @@ mod x86 {
         unsafe fn sum(self) -> f32 {
             // SAFETY: AVX2 is enabled, by the trait's contract.
             unsafe { sum_8(_mm256_add_ps(self.0, self.1)) }
+        }
+
+        /// Each level of the tree is added for several sums at once.
+        #[inline(always)]
+        unsafe fn sums([a, b, c, d]: [Self; 4]) -> [f32; 4] {
+            // SAFETY: AVX2 is enabled, by the trait's contract.
+            unsafe {
+                let (a, b) = (_mm256_add_ps(a.0, a.1), _mm256_add_ps(b.0, b.1));
+                let (c, d) = (_mm256_add_ps(c.0, c.1), _mm256_add_ps(d.0, d.1));
+                let ac = _mm256_add_ps(_mm256_blend_ps::<0xF0>(a, c), _mm256_permute2f128_ps::<0x21>(a, c));
+                let bd = _mm256_add_ps(_mm256_blend_ps::<0xF0>(b, d), _mm256_permute2f128_ps::<0x21>(b, d));
+                let pairs = _mm256_add_ps(_mm256_shuffle_ps::<0x44>(ac, bd), _mm256_shuffle_ps::<0xEE>(ac, bd));
+                let sums = _mm_hadd_ps(_mm256_castps256_ps128(pairs), _mm256_extractf128_ps::<1>(pairs));
+                std::mem::transmute::<__m128, [f32; 4]>(sums)
+            }
         }
     }
 

@@ -45,6 +45,7 @@ mod packed;
 pub mod primitives;
 mod product;
 pub mod sliced;
+mod stripe;
 pub mod threads;
 
 /// The CPU kernels at one instruction set, on some threads.

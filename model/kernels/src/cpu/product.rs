@@ -11,9 +11,11 @@ use super::{
     low_rank::{self, Input, Job},
     packed,
     sliced::{self, Sums},
+    stripe::{DEPTH, STREAMS, Stripe},
     threads::{Pool, Shares},
 };
 use coel_weights::{
+    matrix::Matrix,
     packed::Encoding,
     slices::{BLOCK_ROWS, Weight},
 };
@@ -51,6 +53,14 @@ pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, r
         Weight::Exact(matrix) if reads_int8(weight) => packed::block(isa, matrix, block, batch.quantized, rows, sums),
         Weight::Exact(matrix) => exact::block(isa, matrix, block, batch.x, rows, sums),
         Weight::Sliced(sliced) => sliced::block(isa, sliced, block, batch.quantized, rows, sums),
+    }
+}
+
+/// The matrix of `weight`, if a single row reads it in [stripes](Stripe).
+pub(super) fn striped(weight: &Weight) -> Option<&Matrix> {
+    match weight {
+        Weight::Exact(matrix) if matrix.encoding().is_none_or(Encoding::has_integer_kernel) => Some(matrix),
+        _ => None,
     }
 }
 
@@ -96,13 +106,9 @@ pub(super) fn linears(
             block -= blocks(matrices[index].0);
             index += 1;
         }
-        // SAFETY: no two pieces are the same block of the same matrix, so nobody else touches these columns.
-        unsafe {
-            match n {
-                ..=ROWS_HELD_FEW => columns::<ROWS_HELD_FEW>(isa, matrices[index], block, batch, &rows, shares[index]),
-                _ => columns::<ROWS_HELD>(isa, matrices[index], block, batch, &rows, shares[index]),
-            }
-        }
+        let next = matrices.get(index + 1).map(|(weight, _)| *weight);
+        // SAFETY: no two pieces are the same block of the same matrix.
+        unsafe { columns(isa, matrices[index], next, block, batch, &rows, shares[index]) }
     });
     for (term, added) in terms.iter().zip(&added) {
         low_rank::add(&mut outputs[term.matrix][term.rows.start * term.pair.outputs()..], added);
@@ -110,11 +116,49 @@ pub(super) fn linears(
     outputs
 }
 
+/// Computes stripe or block `index` of `output [rows.len(), weight.rows()]`. `next` is the matrix that is read afterwards.
+///
+/// # Safety
+/// Meanwhile `output` is used only by calls for other indices of the same matrix and rows.
+pub(super) unsafe fn columns(
+    isa: Isa,
+    linear @ (weight, bias): Linear<'_>,
+    next: Option<&Weight>,
+    index: usize,
+    batch: Batch<'_>,
+    rows: &[u32],
+    output: Shares<'_, f32>,
+) {
+    let (&[row], Some(stripe)) = (rows, striped(weight).and_then(|matrix| Stripe::new(matrix, index))) else {
+        // SAFETY: blocks are disjoint, and no stripe has a row of a partial block.
+        return unsafe {
+            match rows.len() {
+                ..=ROWS_HELD_FEW => block_columns::<ROWS_HELD_FEW>(isa, linear, index, batch, rows, output),
+                _ => block_columns::<ROWS_HELD>(isa, linear, index, batch, rows, output),
+            }
+        };
+    };
+    let (cols, mut sums) = (weight.cols(), [0.0; BLOCK_ROWS]);
+    match reads_int8(weight) {
+        true => sums = packed::stripe(isa, stripe, next.and_then(striped), batch.quantized, row),
+        false => exact::stripe(isa, stripe, &batch.x[row as usize * cols..][..cols], &mut sums),
+    }
+    for stream in 0..STREAMS {
+        let first = stripe.row(stream);
+        // SAFETY: stripes are disjoint.
+        let to = unsafe { output.part(first, DEPTH) };
+        to.copy_from_slice(&std::array::from_fn::<_, DEPTH, _>(|at| sums[at * STREAMS + stream]));
+        if let Some(bias) = bias {
+            low_rank::add(to, &bias[first..]);
+        }
+    }
+}
+
 /// Computes the columns of one block in all rows of `output [rows.len(), weight.rows()]`.
 ///
 /// # Safety
 /// Nobody else reads or writes these columns meanwhile.
-pub(super) unsafe fn columns<const HELD: usize>(
+unsafe fn block_columns<const HELD: usize>(
     isa: Isa,
     (weight, bias): Linear<'_>,
     index: usize,

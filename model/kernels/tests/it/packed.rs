@@ -45,6 +45,27 @@ fn a_packed_product_is_that_of_its_f32_copy() {
     }
 }
 
+/// A single row reads the matrices in another order than a batch does.
+#[test]
+fn experts_of_one_row_have_the_bits_of_a_batch() {
+    let (rng, d) = (&mut rng(4), 256);
+    let x = rows(3, d, rng);
+    for (&encoding, width) in Encoding::ALL.iter().zip([83, 64, 7].into_iter().cycle()) {
+        let all = [1, 2, 3].map(|seed| Gated {
+            gate: Weight::from(Matrix::random(encoding, width, d, seed).unwrap()),
+            up: weight(Precision::Exact, width, d, rng),
+            down: weight(Precision::Exact, d, width, rng),
+        });
+        let batch = experts(&mut CpuKernels::default(), &x, &all, &[0, 1, 2].map(|expert| (expert, vec![0, 1, 2])));
+        let batch = batch.concat();
+        let expected = Vec::from_iter([2, 3, 4, 7].into_iter().flat_map(|slot| bits(&batch[slot * d..][..d])));
+        for mut kernels in every_kernel() {
+            let found = experts(&mut kernels, &x, &all, &[(0, vec![2]), (1, vec![0, 1]), (2, vec![1])]);
+            assert_eq!(bits(&found.concat()), expected, "{encoding}");
+        }
+    }
+}
+
 #[test]
 fn every_fp8_byte_has_its_value_in_blocks_of_any_width() {
     // Row `byte` has that byte in its last column, and the input selects that column.

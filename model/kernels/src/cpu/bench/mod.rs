@@ -22,6 +22,7 @@ use super::{
     feed_forward::{self, experts},
     isa::{Isa, fetch},
     kv_cache::{CpuCache, Half},
+    stripe::STREAMS,
     threads::Pool,
 };
 use crate::{
@@ -196,23 +197,24 @@ fn rate(time: Duration, mut work: impl FnMut(usize) -> usize) -> f64 {
     done as f64 / began.elapsed().as_secs_f64()
 }
 
-/// Reads a byte of every cache line, in two streams a thread as Q8 does; returns the bytes of those lines.
+/// Reads a byte of every cache line, in as many streams per thread as a stripe has; returns the bytes of those lines.
 fn read(pool: &mut Pool, memory: &[u8]) -> usize {
     const PIECE: usize = 1 << 16;
-    const AHEAD: usize = 2048;
+    const AHEAD: usize = 1024;
     let pieces = memory.as_chunks::<PIECE>().0;
-    let half = pieces.len() / 2;
-    pool.each(half, 1, |_, piece| {
+    let band = pieces.len() / STREAMS;
+    pool.each(band, 1, |_, piece| {
+        let streams: [_; STREAMS] = std::array::from_fn(|stream| &pieces[stream * band + piece]);
         let mut all = 0;
         for at in (0..PIECE).step_by(64) {
-            for stream in [&pieces[piece], &pieces[half + piece]] {
+            for stream in streams {
                 fetch(stream.as_ptr().wrapping_add(at + AHEAD));
                 all ^= stream[at];
             }
         }
         black_box(all);
     });
-    2 * half * PIECE
+    STREAMS * band * PIECE
 }
 
 /// [`ports::saturate`] on all threads.

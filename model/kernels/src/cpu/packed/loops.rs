@@ -16,7 +16,7 @@ use super::{
     formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, QUADS, SIX_BITS, Sink, field},
     vector::{Dot, Rows, Vector},
 };
-use crate::cpu::{activations::Group, isa::fetch_far};
+use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
 
 /// Groups that are unpacked at a time: one block of the largest types.
 pub(super) const CHUNK: usize = 8;
@@ -41,7 +41,7 @@ macro_rules! kernel {
             type V = <$dot as Dot>::Vector;
             const P: usize = BLOCK_ROWS / V::LANES;
 
-            pub(in crate::cpu::packed) unsafe fn block(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+            pub(in crate::cpu::packed) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
                 let typed = match block.encoding {
                     Encoding::Q4_0 => typed::<formats::Q40>,
                     Encoding::Q5_0 => typed::<formats::Q50>,
@@ -60,7 +60,7 @@ macro_rules! kernel {
             }
 
             #[target_feature(enable = $features)]
-            unsafe fn typed<F: Format>(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+            unsafe fn typed<F: Format>(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
                 use $unpack as unpack;
                 // SAFETY: the caller's promises. `unpack` initializes the groups that `multiply` reads.
                 unsafe {
@@ -108,7 +108,7 @@ macro_rules! unpacker {
         #[target_feature(enable = $features)]
         #[inline(never)]
         pub(super) unsafe fn $name<F: $crate::cpu::packed::formats::Format>(
-            block: $crate::cpu::packed::Block<'_>,
+            block: $crate::cpu::packed::Block,
             groups: std::ops::Range<usize>,
             chunk: &mut $crate::cpu::packed::loops::Chunk<$vector, $parts>,
         ) {
@@ -132,9 +132,8 @@ pub(super) struct Prefetch {
 impl Prefetch {
     /// Starts at the share of that block that `done` groups of one row have, and advances by that of `step` groups.
     #[inline(always)]
-    pub(super) fn new<F: Format>(block: Block<'_>, done: usize, step: usize) -> Self {
-        let bytes = |groups: usize| (groups * GROUP * F::ENCODING.block_bytes()).div_ceil(F::ENCODING.block_cols());
-        Self { next: block.bytes.as_ptr().wrapping_add(block.ahead + bytes(done)), step: bytes(step) }
+    pub(super) fn new<F: Format>(block: Block, done: usize, step: usize) -> Self {
+        Self { next: block.ahead.at(bytes::<F>(done)).row(0), step: bytes::<F>(step) }
     }
 
     #[inline(always)]
@@ -146,32 +145,44 @@ impl Prefetch {
     }
 }
 
+/// The stored size of `groups` of one row.
+#[inline(always)]
+fn bytes<F: Format>(groups: usize) -> usize {
+    (groups * GROUP * F::ENCODING.block_bytes()).div_ceil(F::ENCODING.block_cols())
+}
+
 /// Reads `groups` of the `part`th `V::LANES` rows of `block`.
 #[inline(always)]
-unsafe fn read<V: Vector, F: Format>(block: Block<'_>, part: usize, groups: Range<usize>, sink: &mut impl Sink<V>) {
-    let (stride, each) = (block.bytes.len() / BLOCK_ROWS, F::ENCODING.block_cols() / GROUP);
-    let rows = Rows { first: block.bytes.as_ptr().wrapping_add(part * V::LANES * stride), stride };
+unsafe fn read<V: Vector, F: Format>(block: Block, part: usize, groups: Range<usize>, sink: &mut impl Sink<V>) {
+    let (rows, each) = (block.rows.skip(part * V::LANES), F::ENCODING.block_cols() / GROUP);
     for index in groups.start / each..groups.end / each {
         // SAFETY: the caller enables the instruction set, and the rows have these groups.
         unsafe { F::read(rows.at(index * F::ENCODING.block_bytes()), sink) };
     }
 }
 
-/// A [`Kernel`](super::Kernel) for one row.
+/// A [`Kernel`](super::Kernel) for one row. Its prefetches assume that the block is a stripe.
 #[inline(always)]
-pub(super) unsafe fn single<D: Dot, F: Format>(block: Block<'_>, x: View<'_>, row: u32, sums: &mut Sums) {
+pub(super) unsafe fn single<D: Dot, F: Format>(block: Block, x: View<'_>, row: u32, sums: &mut Sums) {
     struct Multiply<'a, D: Dot> {
         x: View<'a>,
         /// The index of the next group of the row.
         at: usize,
         sums: [[D::Vector; 1]; 1],
-        prefetch: Prefetch,
+        /// What is prefetched next in each stream, and how many bytes of it for each cell.
+        ahead: Rows,
+        step: usize,
     }
 
     impl<D: Dot> Sink<D::Vector> for Multiply<'_, D> {
         #[inline(always)]
         unsafe fn put<const BITS: u8>(&mut self, cell: Cell<D::Vector>) {
-            self.prefetch.advance();
+            for line in 0..self.step.div_ceil(64) {
+                for stream in 0..STREAMS {
+                    fetch_far(self.ahead.at(64 * line).row(stream));
+                }
+            }
+            self.ahead = self.ahead.at(self.step);
             // SAFETY: the caller enables the instruction set; `x` has the row, and a group for each cell.
             unsafe { Operand::<D, BITS, 1>::new(&[cell]).add_to([self.x.at(self.at)], &mut self.sums) };
             self.at += self.x.rows();
@@ -181,8 +192,8 @@ pub(super) unsafe fn single<D: Dot, F: Format>(block: Block<'_>, x: View<'_>, ro
     for (part, sums) in sums.chunks_exact_mut(D::Vector::LANES).enumerate() {
         // SAFETY: the caller's promises; `sums` has the size of a vector.
         unsafe {
-            let prefetch = Prefetch::new::<F>(block, part * D::Vector::LANES * x.groups(), D::Vector::LANES);
-            let mut sink = Multiply::<D> { x, at: row as usize, sums: [[D::Vector::splat(0)]], prefetch };
+            let (ahead, step) = (block.ahead.skip(part * D::Vector::LANES), bytes::<F>(D::Vector::LANES / STREAMS));
+            let mut sink = Multiply::<D> { x, at: row as usize, sums: [[D::Vector::splat(0)]], ahead, step };
             read::<D::Vector, F>(block, part, 0..x.groups(), &mut sink);
             sums.as_mut_ptr().cast::<D::Vector>().write_unaligned(sink.sums[0][0]);
         }
@@ -192,7 +203,7 @@ pub(super) unsafe fn single<D: Dot, F: Format>(block: Block<'_>, x: View<'_>, ro
 /// Unpacks `groups`, at most [`CHUNK`] of them and whole blocks, into the start of `chunk`.
 #[inline(always)]
 pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
-    block: Block<'_>,
+    block: Block,
     groups: Range<usize>,
     chunk: &mut Chunk<V, P>,
 ) {

@@ -26,6 +26,7 @@ use super::{
     activations::View,
     isa::{Isa, Level, fetch_far},
     sliced::Sums,
+    stripe::{Rows, Stripe},
 };
 
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
@@ -47,24 +48,45 @@ const AHEAD_BYTES_MIN: usize = 8192;
 
 /// [`BLOCK_ROWS`] rows of a matrix whose encoding has an integer kernel.
 #[derive(Clone, Copy)]
-struct Block<'a> {
+struct Block {
     encoding: Encoding,
-    bytes: &'a [u8],
-    /// The distance in bytes to the memory that is prefetched: a later block, or zero in the last ones.
-    ahead: usize,
+    rows: Rows,
+    /// The rows that are prefetched: later ones, or the same at the end of a matrix.
+    ahead: Rows,
 }
 
 /// A kernel for one instruction set.
 ///
 /// # Safety
-/// The machine has the set. `x` has the block's columns and all of `rows`, and there is one entry of `sums` for each row.
-type Kernel = unsafe fn(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]);
+/// The machine has the set. The block's rows are readable, `x` has their columns and all of `rows`, and there is one
+/// entry of `sums` for each row.
+type Kernel = unsafe fn(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]);
 
 /// Output rows `16 * block..` of `matrix` for `rows` of `x`, into `sums`. Outputs past the matrix's last row are zero
 /// (or NaN, where `x` is).
 pub(super) fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     // SAFETY: an `Isa` exists only for a set this machine has.
     unsafe { block_with(kernel(isa, rows.len()), matrix, block, x, rows, sums) }
+}
+
+/// The outputs of `stripe` for one row of `x`. `next` is the matrix that is read after the stripe's.
+pub(super) fn stripe(isa: Isa, stripe: Stripe<'_>, next: Option<&Matrix>, x: View<'_>, row: u32) -> Sums {
+    let (matrix, mut sums) = (stripe.matrix(), [[0.0; BLOCK_ROWS]]);
+    let ahead = stripe.later(blocks_ahead(matrix), next).unwrap_or(stripe).rows();
+    let block = Block { encoding: checked_encoding(matrix, x, &[row]), rows: stripe.rows(), ahead };
+    // SAFETY: an `Isa` exists only for a set this machine has, a stripe's rows are in its matrix, and shapes are checked.
+    unsafe { kernel(isa, 1)(block, x, &[row], &mut sums) };
+    sums[0]
+}
+
+fn blocks_ahead(matrix: &Matrix) -> usize {
+    AHEAD_BYTES_MIN.div_ceil((BLOCK_ROWS * matrix.row_bytes()).max(1))
+}
+
+/// Panics unless a kernel can multiply `matrix` with `rows` of `x`.
+fn checked_encoding(matrix: &Matrix, x: View<'_>, rows: &[u32]) -> Encoding {
+    assert!(x.groups() * 32 == matrix.cols() && rows.iter().all(|row| (*row as usize) < x.rows()));
+    matrix.encoding().filter(|encoding| encoding.has_integer_kernel()).expect("an integer encoding")
 }
 
 #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
@@ -88,9 +110,8 @@ fn kernel(isa: Isa, rows: usize) -> Kernel {
 /// # Safety
 /// The machine has the kernel's instruction set.
 unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    let encoding = matrix.encoding().filter(|encoding| encoding.has_integer_kernel()).expect("an integer encoding");
-    assert!(x.groups() * 32 == matrix.cols() && sums.len() == rows.len());
-    assert!(rows.iter().all(|row| (*row as usize) < x.rows()));
+    let encoding = checked_encoding(matrix, x, rows);
+    assert!(sums.len() == rows.len());
     let (first, len) = (block * BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes());
     let mut bytes = matrix.rows_bytes(first..matrix.rows().min(first + BLOCK_ROWS));
     let mut padded = Vec::new();
@@ -99,12 +120,13 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
         padded[..bytes.len()].copy_from_slice(bytes);
         bytes = &padded;
     }
-    let blocks_ahead = AHEAD_BYTES_MIN.div_ceil(len.max(1));
+    let blocks_ahead = blocks_ahead(matrix);
     if block == 0 {
         // No earlier block has prefetched these.
         (0..blocks_ahead * len).step_by(64).for_each(|at| fetch_far(bytes.as_ptr().wrapping_add(at)));
     }
     let ahead = if first + blocks_ahead * BLOCK_ROWS < matrix.rows() { blocks_ahead * len } else { 0 };
+    let own = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
     // SAFETY: shapes and rows agree by the assertions, and the caller vouches for the instruction set.
-    unsafe { kernel(Block { encoding, bytes, ahead }, x, rows, sums) }
+    unsafe { kernel(Block { encoding, rows: own, ahead: own.at(ahead) }, x, rows, sums) }
 }

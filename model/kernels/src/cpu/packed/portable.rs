@@ -7,7 +7,8 @@ use coel_weights::{
 
 use super::{Block, Sums, View};
 
-pub(super) fn block(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+/// A [`Kernel`](super::Kernel) for any machine.
+pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     let zero: i16 = match block.encoding {
         Encoding::Q4_0 => 8,
         Encoding::MXFP4 => 12,
@@ -16,11 +17,12 @@ pub(super) fn block(block: Block<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sum
         _ => 0,
     };
     sums.fill([0.0; BLOCK_ROWS]);
-    let row_bytes = block.bytes.len() / BLOCK_ROWS;
+    let row_bytes = block.encoding.row_bytes(32 * x.groups()).expect("whole blocks");
     for lane in 0..BLOCK_ROWS {
+        // SAFETY: the caller vouches for the rows.
+        let bytes = unsafe { std::slice::from_raw_parts(block.rows.row(lane), row_bytes) };
         for group in 0..x.groups() {
-            let Levels { levels, scales, minimums, .. } =
-                block.encoding.levels(&block.bytes[lane * row_bytes..], group);
+            let Levels { levels, scales, minimums, .. } = block.encoding.levels(bytes, group);
             let levels = levels.map(|level| i16::from(level) + zero);
             let offset = if zero == 0 { -minimums[0] } else { -f32::from(zero) * scales[0] };
             for (row, sums) in rows.iter().zip(sums.iter_mut()) {

@@ -1,26 +1,7 @@
 //! The vector operations that packed kernels are written in. Each 32-bit lane belongs to one row of the matrix.
 
 use crate::cpu::activations::Values;
-
-/// The same position in consecutive rows of a matrix.
-#[derive(Clone, Copy)]
-pub(super) struct Rows {
-    pub(super) first: *const u8,
-    pub(super) stride: usize,
-}
-
-impl Rows {
-    /// The position `bytes` further along each row.
-    #[inline(always)]
-    pub(super) fn at(self, bytes: usize) -> Self {
-        Self { first: self.first.wrapping_add(bytes), ..self }
-    }
-
-    #[inline(always)]
-    pub(super) fn row(self, row: usize) -> *const u8 {
-        self.first.wrapping_add(row * self.stride)
-    }
-}
+pub(super) use crate::cpu::stripe::Rows;
 
 /// A vector of 32-bit lanes, which an operation reads as integers, bytes or floats.
 ///
