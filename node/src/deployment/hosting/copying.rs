@@ -51,7 +51,7 @@ impl HostingHandles {
             let copied = self.copy_share(&meta, loads).await;
             self.take_inventory(&meta).await;
             // Nothing is left to fetch once the sources are switched off.
-            let copied = if share(&self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
+            let copied = if share(&*self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
             match &copied {
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
                 Err(why) => debug!(%model, why, "cannot copy a model to this disk"),
