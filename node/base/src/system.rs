@@ -2,7 +2,6 @@
 //!
 //! Every `unsafe` block of a node is here. It decides nothing and knows nothing of models or meshes.
 
-use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::OnceLock;
 use std::time::Duration;
