@@ -6,6 +6,7 @@
 
 mod adapters;
 mod agents;
+mod ahead;
 mod bad_input;
 mod browser;
 mod chats;

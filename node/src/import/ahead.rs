@@ -149,6 +149,7 @@ async fn download<F: Future<Output = bool>>(
             running.extend(fetch(blob).inspect(|_| begun.push(id)));
         }
         let list = tokio::select! {
+            biased;
             Some(is_fetched) = running.next() => if is_fetched { continue } else { None },
             list = lists.next() => list.filter(|list| !list.is_empty()),
         };
