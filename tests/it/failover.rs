@@ -133,7 +133,10 @@ async fn an_answer_outlives_the_silence_of_the_only_holder_of_an_expert() {
     let silence = async {
         begun.notified().await;
         mesh.node(holder).suspend();
-        let waits = |status: &Status| status.own.answers_waiting == 1 && crate::support::is_down(status, name);
+        let waits = |status: &Status| {
+            let lacks_experts = !status.readiness.ready && status.readiness.coverage < 1.0;
+            status.own.answers_waiting == 1 && crate::support::is_down(status, name) && lacks_experts
+        };
         until(&mut mesh, 0, "an answer that waits for a node that is down", waits).await;
         mesh.node(holder).resume();
     };
