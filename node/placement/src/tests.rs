@@ -539,7 +539,7 @@ fn thousands_of_replicas_make_room_for_others() {
     let (experts, loss) = (experts(60, 512), ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()));
     let plan = |budgets: &[u64], current: &Current| {
         let nodes = Vec::from_iter(budgets.iter().map(|count| (count * EXACT, Bounds::only(Precision::Exact))));
-        planner::plan(&experts, &mesh_of(&nodes), current, &loss)
+        plan(&experts, &mesh_of(&nodes), current, &loss)
     };
     let twice = plan(&[30_720, 15_360, 15_360], &Current::new()).unwrap();
     assert!(twice.replicas.values().all(|nodes| nodes.len() == 2));
