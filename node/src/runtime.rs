@@ -444,7 +444,8 @@ async fn serve(
         let store = store.clone();
         async move { store.borrow(&blob).await }.boxed()
     };
-    task("preparation", Box::pin(Background::new(parts.commands.importer.clone(), Arc::new(borrow)).run()));
+    let background = Background::new(parts.commands.importer.clone(), Arc::new(borrow), config.memory_is_default());
+    task("preparation", Box::pin(background.run()));
     let trained = training.clone();
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));
     let deriver = Deriver::start(blobs.clone());

@@ -124,7 +124,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
         once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
     }
     // The others may need lower precisions to take over, and making them can take longer than a handover may.
-    for model in view.mesh().residency().into_keys() {
+    for model in view.mesh().residency().into_keys().filter(|_| handles.importer.limits.memory_bytes > 0) {
         if let Err(why) = view.until_sliced(model).await {
             warn!(why, "leaving before the model is sliced");
         }

@@ -57,7 +57,8 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
     let tokens = meta.text.tokenizer.encode(CALIBRATION_TEXT, true).map_err(|error| error.to_string())?;
     let (mut experts, mut trunk) = (Experts { workspace, manifest: &meta.manifest, present: None }, Vec::new());
     // A dense model is not run.
-    for part in meta.manifest.trunk.iter().filter(|_| !meta.sizes.is_dense()) {
+    let parts = meta.manifest.trunk.iter().filter(|_| !meta.sizes.is_dense());
+    for part in parts.clone() {
         experts.go_on(0, meta.config.num_hidden_layers);
         let (kind, exact) = (PartKind::Trunk { name: part.name.clone() }, &part.slices.exact);
         experts.workspace.pause()?;
@@ -69,6 +70,10 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
     let trunk = Tensors::merge(trunk).map_err(|error| error.to_string())?;
     let measured = Calibration::measure(meta.sizes.spec().clone(), &trunk, &tokens, 0, &mut experts);
     experts.workspace.pause()?;
+    // The files may have changed during a pause.
+    for part in parts {
+        experts.workspace.blobs().verify(&part.slices.exact).map_err(|error| format!("{}: {error}", part.name))?;
+    }
     measured.map_err(|error| error.to_string())
 }
 

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use coel_store::{Attachment, ModelId, Update};
+use coel_transfer::fetch::FetchError;
 use tokio::time::sleep;
 use tracing::debug;
 
 use super::MeshView;
+use crate::catalog::registry::RegistryError;
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -33,10 +35,11 @@ impl MeshView {
             let record = state.record(model);
             if record.details.attached.is_some() {
                 let sources = self.blob_peers(&state, model, None);
-                self.registry()
-                    .obtain(model, &record.registration, &sources)
-                    .await
-                    .map_err(|error| error.to_string())?;
+                let can_be_remade = record.details.preparation.as_ref().is_some_and(|it| it.has_slices());
+                match self.registry().obtain_with(model, &record.registration, &record.details, &sources).await {
+                    Err(RegistryError::Fetch(FetchError::NoSource { .. })) if can_be_remade => {}
+                    obtained => return obtained.map(drop).map_err(|error| error.to_string()),
+                }
             }
             let Some(preparation) = record.details.preparation.as_ref().filter(|_| self.lacks_slices(model)) else {
                 break;

@@ -150,7 +150,9 @@ fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifes
 
 /// The model that `asked` means: by the log's names, or by the beginning of its id. The default is the first of `models`.
 fn named(log: &MeshState, models: &[ModelId], asked: &str) -> Result<ModelId, String> {
-    let by_id: Vec<_> = models.iter().filter(|id| !asked.is_empty() && id.to_string().starts_with(asked)).collect();
+    let begins = |id: ModelId| !asked.is_empty() && id.to_string().starts_with(asked);
+    let is_meant = |id: &&ModelId| begins(**id) || log.record(**id).details.attached.is_some_and(|it| begins(it.id));
+    let by_id: Vec<_> = models.iter().filter(is_meant).collect();
     match (log.find(asked), &by_id[..]) {
         (Some(model), _) | (None, &[&model]) => Ok(model),
         _ if asked == "default" => Ok(models[0]),

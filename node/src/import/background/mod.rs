@@ -52,11 +52,15 @@ pub(crate) struct Background {
     /// Of each job that has failed: when, and the pause until its next attempt.
     failures: BTreeMap<Job, (Instant, Duration)>,
     pace: watch::Sender<Pace>,
+    /// The node's memory, if the user has set it. The default leaves room beside it.
+    memory_bytes: Option<u64>,
 }
 
 impl Background {
-    pub fn new(importer: Importer, borrow: Arc<Borrow>) -> Self {
-        Self { importer, borrow, failures: BTreeMap::new(), pace: watch::Sender::default() }
+    pub fn new(importer: Importer, borrow: Arc<Borrow>, memory_is_default: bool) -> Self {
+        // A node that computes nothing has no budget.
+        let memory_bytes = Some(importer.limits.memory_bytes).filter(|bytes| *bytes > 0 && !memory_is_default);
+        Self { importer, borrow, memory_bytes, failures: BTreeMap::new(), pace: watch::Sender::default() }
     }
 
     /// Runs until the node stops.
@@ -144,17 +148,27 @@ impl Background {
         self.observe();
         let (importer, _stop) = self.importer.guarded();
         let ((sender, mut outcome), (advanced, mut advances)) = (oneshot::channel(), watch::channel(()));
-        let (borrow, pace, mut has_problem) =
-            (self.borrow.clone(), self.pace.subscribe(), preparation.problem.is_some());
-        let work = Work { importer, runtime: Handle::current(), borrow, pace, advanced, kind, meta, preparation };
+        let (borrow, pace, memory_bytes) = (self.borrow.clone(), self.pace.subscribe(), self.memory_bytes);
+        let has_problem = || self.open().get(&job).is_some_and(|it| it.problem.is_some());
+        let work = Work {
+            importer,
+            runtime: Handle::current(),
+            borrow,
+            pace,
+            advanced,
+            kind,
+            meta,
+            preparation,
+            memory_bytes,
+        };
         let thread = std::thread::Builder::new().name("coel-prepare".into());
         thread.spawn(move || drop(sender.send(work.run()))).map_err(|error| error.to_string())?;
         let attachment = loop {
             tokio::select! {
                 ended = &mut outcome => break ended.map_err(|_| "its thread has panicked")??,
-                Ok(()) = advances.changed(), if has_problem && kind != Kind::Calibration => {
+                Ok(()) = advances.changed(), if has_problem() => {
                     // Commands that need the slices wait again instead of failing.
-                    has_problem = self.attach(model, Attachment::Problem(None)).await.is_err();
+                    let _ = self.attach(model, Attachment::Problem(None)).await;
                 }
                 Ok(()) = log.changed() => {}
                 () = beat::sleep(PERIOD) => {}
@@ -219,6 +233,7 @@ struct Work {
     kind: Kind,
     meta: Arc<ModelMeta>,
     preparation: Preparation,
+    memory_bytes: Option<u64>,
 }
 
 impl Work {
@@ -260,9 +275,25 @@ impl Work {
         let workspace = &mut OnNode { importer, runtime, model, borrow, is_urgent, rest, progress };
 
         workspace.pause()?;
+        self.check_reachable(workspace)?;
         let made = if self.kind == Kind::Calibration { self.calibrate(workspace) } else { self.slice(workspace) };
         trim_heap();
         made
+    }
+
+    /// Fails before any work is done if some exact weights cannot be had.
+    fn check_reachable(&self, workspace: &mut dyn Workspace) -> Result<(), String> {
+        let manifest = &self.meta.manifest;
+        let parts = slices::kinds(manifest).into_iter().zip(manifest.slices().map(|slices| &slices.exact));
+        let missing: Vec<_> = parts.filter(|(_, exact)| !self.importer.fetcher.has(exact)).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let ids: Vec<_> = missing.iter().map(|(_, exact)| exact.id).collect();
+        let held = self.runtime.block_on(self.importer.disk().held_by_peers(&ids));
+        let lost = missing.iter().find(|(_, exact)| !held.values().any(|blobs| blobs.contains(&exact.id)));
+        // The cloud may have it. Otherwise the attempt says what is wrong.
+        lost.map_or(Ok(()), |(part, exact)| workspace.obtain(part, exact).map(drop))
     }
 
     fn slice(&self, workspace: &mut dyn Workspace) -> Result<Attachment, String> {
@@ -277,9 +308,8 @@ impl Work {
     }
 
     fn calibrate(&self, workspace: &mut dyn Workspace) -> Result<Attachment, String> {
-        let (budget, needed) = (self.importer.limits.memory_bytes, calibration::memory_bytes(&self.meta));
-        // A node that computes nothing has no budget.
-        if budget > 0 && resident_bytes() + needed > budget.saturating_add(OVERHEAD_BYTES) {
+        let needed = calibration::memory_bytes(&self.meta);
+        if self.memory_bytes.is_some_and(|budget| resident_bytes() + needed > budget.saturating_add(OVERHEAD_BYTES)) {
             return Err(format!(
                 "it needs {} that --memory does not leave. Until then all experts count as equally sensitive. Unload the \
                  model for a while, or import it again with --wait",
