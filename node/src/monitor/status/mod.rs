@@ -332,7 +332,7 @@ pub struct WireStatus {
     pub mode: WireMode,
     /// Its KL divergence on this model where every expert is remote; `None` if the model was not calibrated.
     pub kl_nats: Option<f32>,
-    /// The same for every precision, by name.
+    /// The same for every precision, by name. While a calibration is pending, these are the assumed costs.
     pub costs: BTreeMap<String, f32>,
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_gossip::{Liveness, Path, PeerView};
+use coel_model::nn::wire_costs::WireCosts;
 use coel_store::internal::{MeshState, state_hash};
 use coel_store::{Blobs, Member, NodeId, Placement};
 
@@ -63,6 +64,7 @@ impl StatusView {
     pub(crate) fn full(&self) -> FullStatus {
         let (deployment, devices) = (self.deployment(), devices(&self.loaded));
         let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
+        let assumed = self.view.mesh().default_record().details.awaits_calibration().then(WireCosts::assumed);
         let own = OwnDetails {
             pressure_paged_experts: self.loaded.released().paged_experts,
             kv_tokens: devices.iter().map(|device| device.kv_tokens).min(),
@@ -71,7 +73,7 @@ impl StatusView {
             wire: WireStatus {
                 mode,
                 kl_nats: costs.map(|costs| costs.nats(mode)),
-                costs: costs.map(|costs| costs.to_map()).unwrap_or_default(),
+                costs: costs.or(assumed).map(|costs| costs.to_map()).unwrap_or_default(),
             },
         };
         let base = self.released(&deployment);

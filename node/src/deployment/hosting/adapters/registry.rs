@@ -130,8 +130,10 @@ impl Registry {
 
     /// Splits `[MODEL:]NAME[@VERSION]` into the name and the version.
     fn parse<'a>(&self, reference: &'a str) -> (&'a str, Option<&'a str>) {
-        let is_served =
-            |base| ModelInfo::find(&self.models(), Some(base)).is_some_and(|one| one.id == self.meta.id.to_string());
+        let is_served = |base| {
+            self.node.view.mesh().find(base) == Some(self.meta.id)
+                || ModelInfo::find(&self.models(), Some(base)).is_some_and(|one| one.id == self.meta.id.to_string())
+        };
         let reference =
             reference.rsplit_once(':').filter(|(base, _)| is_served(base)).map_or(reference, |(_, rest)| rest);
         reference.split_once('@').map_or((reference, None), |(name, version)| (name, Some(version)))
