@@ -440,3 +440,13 @@ fn a_minority_that_goes_on_is_caught() {
         }
     });
 }
+
+#[test]
+fn a_leader_that_wakes_up_behind_a_snapshot_can_write() {
+    let steps = [(ShutDown, 1), (Return, 1), (Sleep, 0), (ShutDown, 2), (Return, 2), (Return, 0)];
+    check(&[steps; 8], 1, async |world, steps| {
+        let mut house = House::new(world, 3).await;
+        house.in_turn(steps).await;
+        house.reunite().await;
+    });
+}

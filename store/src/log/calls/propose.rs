@@ -204,6 +204,13 @@ fn any(others: BTreeMap<NodeId, Peer>) -> Option<(NodeId, Peer)> {
     others.into_iter().choose(&mut runtime::rng())
 }
 
+/// Returns once an election could have ended, and a node other than `leader` is known to lead.
+async fn replaced(local: &LocalMember, leader: NodeId) {
+    runtime::sleep_until(runtime::now() + local.timing.election_max() * 2).await;
+    // An error means that the log has stopped.
+    let _ = local.leader.clone().wait_for(|known| known.is_some_and(|known| known != leader)).await;
+}
+
 async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, started: Instant) -> Attempt {
     let _departure = departure(local, operation).await;
     if let Some(refused) = needed(local, operation) {
@@ -214,6 +221,8 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
         biased;
         written = timeout_at(until, local.raft.client_write(proposal)) => written,
         full = local.fills() => return Attempt::Failed(ProposeError::Full(full)),
+        // A former leader gets no answer for an entry that its successor's snapshot replaces.
+        () = replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
     match written {
         Ok(Ok(written)) => Attempt::Done(written.data),
@@ -229,11 +238,6 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
     let election = local.timing.election_max() * 2;
     let transfer = transfer_time(cbor::to_vec(operation).map_or(0, |bytes| bytes.len()));
     let patience = until.saturating_duration_since(runtime::now()).min(election + transfer);
-    let replaced = async {
-        runtime::sleep_until(runtime::now() + election).await;
-        // An error means that the log has stopped.
-        let _ = local.leader.clone().wait_for(|known| known.is_some_and(|known| known != leader)).await;
-    };
     let wait_ms = patience.as_millis() as u64;
     let request = match operation.clone() {
         Operation::Command(command) => RpcRequest::Propose { command, wait_ms },
@@ -243,7 +247,7 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
     let reply = tokio::select! {
         biased;
         reply = timeout(patience, call(&*local.transport, local.identity.mesh, leader, peer, request)) => reply,
-        () = replaced => return unreachable("another node leads now".into()),
+        () = replaced(local, leader) => return unreachable("another node leads now".into()),
     };
     match reply {
         Ok(Ok(RpcReply::Outcome(outcome))) => Attempt::Done(Ok(outcome)),
