@@ -76,14 +76,14 @@ impl MeshView {
         let Some(news) = news else { return latest };
         let census = Arc::new(Census { plan: plan(&news.facts, self.node()), ..news });
         // Readers must not wait for the plan, so it is made outside the lock.
-        self.heard().census().send_if_modified(|known| {
+        let is_published = self.heard().census().send_if_modified(|known| {
             let is_next = Arc::ptr_eq(known, &latest);
             if is_next {
                 known.clone_from(&census);
             }
             is_next
         });
-        census
+        if is_published { census } else { self.census() }
     }
 
     /// The same for the mesh's thread.

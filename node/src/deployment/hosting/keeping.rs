@@ -72,7 +72,9 @@ impl HostingHandles {
 
     /// Advertises which of the model's blobs are on the disk, and the room for further copies.
     pub(super) async fn take_inventory(&self, meta: &Arc<ModelMeta>) -> Arc<Found> {
-        let (Self { loaded, blobs, fetcher, .. }, seen) = (self.clone(), meta.clone());
+        // Slices may have been attached since the caller read the model.
+        let seen = self.registry.get(meta.id).unwrap_or_else(|| meta.clone());
+        let Self { loaded, blobs, fetcher, .. } = self.clone();
         let (found, room_bytes) =
             run_blocking(move || (loaded.inventory().take(&seen, &blobs, &fetcher), spare_room_bytes(&blobs))).await;
         // A client lends its disk only if it was given a quota.
@@ -87,21 +89,28 @@ impl HostingHandles {
 
     /// Hosting takes the inventory after each pass. Downloads, handovers and evictions change it in between.
     async fn keep_inventory(&self, model: ModelId) {
-        let mut changes = blob_changes(&self.blobs);
+        let (mut changes, mut models) = (blob_changes(&self.blobs), self.registry.subscribe());
         let is_loading = || {
             let progress = self.loaded.progress();
             progress.bytes_held < progress.bytes_assigned && progress.problem.is_none()
         };
         while let Some(meta) = self.known(model).await {
             changes.mark_unchanged();
+            models.mark_unchanged();
             let (deletions, taken) = (self.blobs.deletions(), Instant::now());
             self.take_inventory(&meta).await;
-            let _ = beat::timeout(RECHECK, changes.changed()).await;
-            if let Some(left) = scale::period(PERIOD, meta.manifest.experts.len()).checked_sub(taken.elapsed()) {
-                sleep(left).await;
-            }
-            while is_loading() && self.blobs.deletions() == deletions && taken.elapsed() < RECHECK {
-                sleep(PERIOD).await;
+            let due = async {
+                let _ = beat::timeout(RECHECK, changes.changed()).await;
+                if let Some(left) = scale::period(PERIOD, meta.manifest.experts.len()).checked_sub(taken.elapsed()) {
+                    sleep(left).await;
+                }
+                while is_loading() && self.blobs.deletions() == deletions && taken.elapsed() < RECHECK {
+                    sleep(PERIOD).await;
+                }
+            };
+            tokio::select! {
+                () = due => {}
+                Ok(()) = models.changed() => {}
             }
         }
     }
