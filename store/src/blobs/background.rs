@@ -53,6 +53,8 @@ mod tests {
         let mut changes = blob_changes(&blobs);
         blobs.put(b"weights").unwrap();
         assert!(changes.borrow_and_update().has_changed());
+        // Even if only its record is left.
+        std::fs::remove_file(blobs.path(&crate::BlobId::of(b"weights"))).unwrap();
         blobs.discard(&crate::BlobId::of(b"weights")).unwrap();
         assert!(changes.borrow_and_update().has_changed());
     }

@@ -280,7 +280,7 @@ impl Blobs {
             kept.push(slices);
         }
         self.sync(renames)?;
-        self.add_records(batch)?;
+        self.write_index(batch)?;
         for id in replaced {
             // A damaged file, or an incomplete one: neither is read any more, and both take room.
             self.delete(&self.path(&id))?;
@@ -327,7 +327,7 @@ impl Blobs {
         let (mut batch, mut renames) = (WriteBatch::default(), Renames::default());
         self.name(draft, entry, &mut batch, &mut renames)?;
         self.sync(renames)?;
-        self.add_records(batch)?;
+        self.write_index(batch)?;
         self.delete_partial(&entry.id)
     }
 

@@ -54,13 +54,14 @@ impl Blobs {
         found
     }
 
-    /// Every write that changes the record of a blob goes through here.
+    /// Every write that changes the record of a blob goes through here, and is announced.
     pub(super) fn write_index(&self, batch: WriteBatch) -> Result<(), DiskError> {
         let changed: Vec<_> =
             batch.keys().filter_map(|key| key.strip_prefix(b"B")?.try_into().ok()).map(BlobId).collect();
         let written = self.0.index.write_blocking(batch);
         let mut outlines = lock(&self.0.outlines);
         changed.iter().for_each(|id| _ = outlines.remove(id));
+        self.0.changes.send_if_modified(|()| written.is_ok() && !changed.is_empty());
         written
     }
 }

@@ -298,14 +298,7 @@ impl Blobs {
             put_record(&mut batch, &index_key(&id), &record, RECORD_BYTES_MAX)?;
             verified::note(&mut batch, &id);
         }
-        self.add_records(batch)
-    }
-
-    /// Writes a batch that adds blobs to the index, and announces them.
-    pub(super) fn add_records(&self, batch: WriteBatch) -> Result<(), BlobError> {
-        self.write_index(batch)?;
-        self.0.changes.send_replace(());
-        Ok(())
+        Ok(self.write_index(batch)?)
     }
 
     /// Whether the blob is held as a file of this store's own that is as long as it should be.
