@@ -58,6 +58,9 @@ pub(super) fn hash_parts<E: Send>(
         let (sender, hashed) = sync_channel::<Result<Vec<(usize, BlobEntry)>, PartError<E>>>(2 * threads);
         for sender in vec![sender; threads.min(runs.len())] {
             scope.spawn(move || {
+                // The peers finish last, so uploads to them go first. On Linux this affects only the calling thread.
+                #[cfg(target_os = "linux")]
+                let _ = rustix::process::nice(7);
                 while let Some(run) = runs.get(next.fetch_add(1, Ordering::Relaxed))
                     && sender.send(run.iter().map(hash).collect()).is_ok()
                 {}
