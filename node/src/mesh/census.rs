@@ -166,7 +166,7 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
             }
             sleep(scale::period(PAUSE, view.expert_count())).await;
         }
-        if !changes.changed().await {
+        if !changes.changed_ignoring_measurements().await {
             return std::future::pending().await;
         }
     }

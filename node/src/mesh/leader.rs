@@ -96,7 +96,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
             () = beat::sleep(PERIOD) => {}
             Ok(()) = news, if leads && duties == Duties::Placement => sleep_until((looked + LOAD_PAUSE).into()).await,
         }
-        if !leads && !changes.changed().await {
+        if !leads && !changes.changed_ignoring_measurements().await {
             return;
         }
     }

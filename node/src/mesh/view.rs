@@ -537,6 +537,8 @@ impl MeshView {
             offer: self.offer.subscribe(),
             direct: self.heard.offer_changes(),
             models: self.registry.subscribe(),
+            releases: self.releases.clone(),
+            seen: Vec::new(),
         }
     }
 }
@@ -549,15 +551,43 @@ pub struct Changes {
     offer: watch::Receiver<Arc<Offer>>,
     direct: watch::Receiver<()>,
     models: watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
+    releases: Releases,
+    /// Each peer's liveness, run and advert, and whether it has been heard, as last reported.
+    seen: Vec<(PeerId, Liveness, u64, u64, bool)>,
 }
 
 impl Changes {
     /// Waits until something has changed since the last call. `false` once the log or the network has stopped.
     pub async fn changed(&mut self) -> bool {
+        self.next(true).await
+    }
+
+    /// The same without round trips and outside load, which also change in an idle mesh.
+    pub(crate) async fn changed_ignoring_measurements(&mut self) -> bool {
+        self.next(false).await
+    }
+
+    async fn next(&mut self, with_measurements: bool) -> bool {
+        let peers = async {
+            loop {
+                let changed = self.peers.changed().await;
+                if with_measurements || changed.is_err() {
+                    break changed;
+                }
+                let peers = self.peers.borrow().clone();
+                let peers = self.releases.split(peers).usable;
+                let now = peers
+                    .iter()
+                    .map(|(id, it)| (*id, liveness(it), it.started_ms, it.facts_version, it.last_heard.is_some()));
+                if std::mem::replace(&mut self.seen, now.collect()) != self.seen {
+                    break changed;
+                }
+            }
+        };
         let changed = tokio::select! {
             changed = self.state.changed() => changed,
             changed = self.leader.changed() => changed,
-            changed = self.peers.changed() => changed,
+            changed = peers => changed,
             changed = self.offer.changed() => changed,
             changed = self.direct.changed() => changed,
             changed = self.models.changed() => changed,

@@ -152,7 +152,8 @@ async fn report_drains(deployment: &Deployment, model: ModelId) -> Infallible {
 async fn follow_readiness(deployment: &Deployment) -> Infallible {
     let Deployment { admitter, view, loaded, .. } = deployment;
     let (mut state, mut mesh) = (admitter.changes(), view.changes());
-    let (mut engines, mut experts) = (loaded.model_changes(), loaded.batches());
+    let (mut engines, mut experts, mut progress) =
+        (loaded.model_changes(), loaded.batches(), loaded.progress_changes());
     loop {
         // The admitter holds the sender.
         let _ = state.wait_for(|state| state.admission.is_hosting()).await;
@@ -164,10 +165,11 @@ async fn follow_readiness(deployment: &Deployment) -> Infallible {
                 sleep(CHECK_LOADING).await
             }
             tokio::select! {
-                true = mesh.changed() => {}
+                true = mesh.changed_ignoring_measurements() => {}
+                _ = progress.changed() => {}
                 _ = engines.changed() => {}
                 _ = experts.changed() => {}
-                () = beat::sleep(CHECK_MAX) => {}
+                () = beat::sleep(CHECK_MAX), if !is_ready => {}
             }
         };
         tokio::select! {

@@ -143,7 +143,9 @@ impl Registry {
     /// Unloads idle adapters, and returns their memory to hosting. A removed version goes as soon as no request uses it.
     pub(super) fn unload_idle(&self) {
         let Ok(_no_load) = self.adapters.0.loading.try_lock() else { return };
-        let (listed, most, mut cache) = (self.listed(), self.available().most, self.adapters.cache());
+        // Finding the room looks at every expert.
+        let most = if self.adapters.loaded_bytes() > 0 { self.available().most } else { u64::MAX };
+        let (listed, mut cache) = (self.listed(), self.adapters.cache());
         let before = cache.bytes();
         cache.evict(0, |id| if listed.contains_key(&id) { IDLE_MAX } else { IN_USE_FOR }, Instant::now());
         // A change of layers may have left less room.
