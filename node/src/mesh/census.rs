@@ -17,7 +17,7 @@ use tracing::debug;
 use super::advert::ModelAdvert;
 use super::{MeshView, now_ms};
 use crate::base::scale;
-use crate::base::system::run_blocking;
+use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, Plan, Stored, Worth, plan};
 use crate::placement::Liveness;
 
@@ -163,6 +163,10 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
                     Ok(()) => saved = others,
                     Err(error) => debug!(%error, "cannot save what the other members have on disk"),
                 }
+            }
+            drop(before);
+            if view.expert_count() > scale::FEW_EXPERTS {
+                run_blocking(trim_heap).await;
             }
             sleep(scale::period(PAUSE, view.expert_count())).await;
         }

@@ -19,7 +19,7 @@ use self::rest::Rest;
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
 use crate::base::beat;
 use crate::base::scale::FEW_EXPERTS;
-use crate::base::system::run_blocking;
+use crate::base::system::{run_blocking, trim_heap};
 pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
 #[doc(hidden)]
@@ -83,6 +83,9 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         }
         for effect in decisions.effects {
             carry_out(view, effect, &decisions.moves, report).await;
+        }
+        if !decisions.moves.is_empty() && view.expert_count() > FEW_EXPERTS {
+            run_blocking(trim_heap).await;
         }
         let looked = Instant::now();
         let news = async {

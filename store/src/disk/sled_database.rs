@@ -33,8 +33,8 @@ const PART_BYTES: usize = 4096;
 const SHARED_SYNC_MAX: usize = 64;
 /// Writes that may queue up. Every caller but one waits for its own write, so the bound is never reached in practice.
 const QUEUE_MAX: usize = 1024;
-/// sled's page cache in bytes. Everything stored here is small.
-const CACHE_BYTES: u64 = 16 << 20;
+/// sled's page cache, in encoded bytes. Decoded pages take more, and the index of a large model fills any cache.
+const CACHE_BYTES: u64 = 4 << 20;
 /// Under this key is the number of the last write. No caller's key begins like it.
 const NUMBER: &[u8] = b"#";
 /// sled releases its lock a moment after the last handle is dropped and has no event for that, so a fresh opener tries a

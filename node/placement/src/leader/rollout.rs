@@ -79,6 +79,9 @@ impl Rollout {
             plan.stages == deployment.stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
         }) {
             None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
+            Some(placed) if plan.stages == deployment.stages && withdrawal.is_none() && self.is_done(plan, placed) => {
+                Action::default()
+            }
             Some(placed) if interrupts(facts, deployment, placed, &plan.stages) => {
                 match self.prepare(facts, model, deployment, plan, now) {
                     Some(step) => return step,
@@ -107,6 +110,13 @@ impl Rollout {
         };
         action.problem = facts.frozen_problem(model.id, &plan.experts);
         action.into()
+    }
+
+    /// Whether the experts of `plan` are placed and recorded. Unlike a step, this copies no table.
+    fn is_done(&self, plan: &StagedPlan, placed: &Placement) -> bool {
+        self.recorded.as_ref().is_some_and(|(recorded, _)| *recorded == plan.experts)
+            && placed.replicas.len() == plan.experts.replicas.len()
+            && is_assigned(placed, &plan.experts.replicas)
     }
 
     /// Why the latest layout was withdrawn, until it is tried again.
