@@ -27,8 +27,9 @@ async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interr
 
     let blobs = mesh.nodes()[1].data().join("blobs");
     let has_blobs = || blobs.read_dir().unwrap().any(|folder| folder.unwrap().path().read_dir().unwrap().count() > 0);
+    let has_partial = || blobs.with_file_name("partial").read_dir().unwrap().count() > 0;
     let until_blobs = async |wanted: bool| {
-        while has_blobs() != wanted {
+        while (!wanted && has_partial()) || has_blobs() != wanted {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -32,7 +32,7 @@ pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/ahead/1", LIST_BYTES_
 const CHECKPOINT_BYTES_MIN: u64 = 256 << 20;
 /// The most blobs that a node accepts for one import.
 const BLOBS_MAX: usize = 1 << 16;
-/// The pause until abandoned downloads have closed their files.
+/// The pause until a peer accepts streams, or abandoned downloads have closed their files.
 const RETRY: Duration = Duration::from_millis(500);
 const TRIES: usize = 20;
 
@@ -57,7 +57,14 @@ impl Ahead {
             info!(%node, ?layers, "sending a node its expected layers while hashing");
             let (sender, mut lists) = unbounded_channel::<Vec<BlobEntry>>();
             tokio::spawn(async move {
-                let mut stream = gossip.open(peer, PROTOCOL).await.ok()?;
+                // A node that has just started serves no protocol yet.
+                let mut stream = loop {
+                    match gossip.open(peer, PROTOCOL).await {
+                        _ if lists.is_closed() => return None,
+                        Ok(stream) => break stream,
+                        Err(_) => tokio::time::sleep(RETRY).await,
+                    }
+                };
                 while let Some(list) = lists.recv().await {
                     stream.send(&Frame::new(Bytes::new(), cbor::to_vec(&list).ok()?)).await.ok()?;
                 }
