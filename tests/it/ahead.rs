@@ -6,7 +6,7 @@ use coel_model::tools::synth::SynthSpec;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 
-use crate::support::{Copy, guarded, interrupt, launcher, spec, start, turn, until};
+use crate::support::{CALIBRATIONS, Copy, guarded, interrupt, launcher, spec, start, turn, until};
 
 #[tokio::test]
 async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interrupted_import() {
@@ -15,7 +15,8 @@ async fn a_peer_downloads_before_the_registration_and_keeps_nothing_of_an_interr
     like.edit("config.json", |config| config["moe_intermediate_size"] = 1280.into());
     let model = folder.path().join("wide");
     SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
-    let node = |name| NodeSpec { memory_bytes: 300 << 20, ..spec(name) };
+    // The calibration keeps the import running for long after its downloads.
+    let node = |name| NodeSpec { memory_bytes: 300 << 20, env: vec![(CALIBRATIONS.into(), "".into())], ..spec(name) };
     let mut mesh = Mesh::new(launcher()).unwrap();
     let importer = mesh.create(node("desk")).await.unwrap().data();
     let invite = mesh.invite(1).await.unwrap();
