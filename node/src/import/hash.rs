@@ -1,14 +1,20 @@
 //! Hashes the parts of a checkpoint on several threads.
 
+use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
-use std::thread;
+use std::time::Instant;
+use std::{io, thread};
 
 use coel_model::weights::internal::digest_part;
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::source::SourceFiles;
 use coel_model::weights::slicing::writer::PartError;
 use coel_model::weights::slicing::{Digest, ReadAt};
+#[cfg(target_os = "linux")]
+use coel_store::internal::read_uncached;
 use coel_store::{BlobEntry, BlobHasher};
 
 /// Four threads keep up with an NVMe disk.
@@ -16,6 +22,43 @@ const THREADS_MAX: usize = 4;
 /// A thread takes consecutive parts up to these bounds, so that its reads are sequential.
 const RUN_BYTES: u64 = 64 << 20;
 const RUN_PARTS: usize = 256;
+
+/// Bytes per second above which reading twice costs less than filling the page cache. SATA cannot reach it.
+const FAST_DISK: f64 = 8e8;
+/// Slow reads after which a thread reads through the page cache, from where the weights are then loaded.
+const SLOW_READS_MAX: u32 = 256;
+
+#[cfg(not(target_os = "linux"))]
+fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
+    Ok(false)
+}
+
+/// One thread's reads, which bypass the page cache on a fast disk.
+struct Reader<'a> {
+    source: &'a SourceFiles,
+    paths: &'a [PathBuf],
+    open: RefCell<Option<(usize, File)>>,
+    /// `None` once a read was fast. Later ones may only seem slow, because the thread waits for a core.
+    slow_reads: Cell<Option<u32>>,
+}
+
+impl ReadAt for Reader<'_> {
+    fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        let mut open = self.open.borrow_mut();
+        if open.as_ref().is_none_or(|(index, _)| *index != file) {
+            *open = File::open(&self.paths[file]).ok().map(|opened| (file, opened));
+        }
+        let (began, slow_reads) = (Instant::now(), self.slow_reads.get());
+        match &*open {
+            Some((_, opened)) if slow_reads < Some(SLOW_READS_MAX) && read_uncached(opened, offset, into)? => {
+                let is_slow = began.elapsed().as_secs_f64() * FAST_DISK > into.len() as f64;
+                self.slow_reads.set(slow_reads.filter(|_| is_slow).map(|count| count + 1));
+                Ok(())
+            }
+            _ => self.source.read_at(file, offset, into),
+        }
+    }
+}
 
 struct ExactHash(BlobHasher);
 
@@ -35,12 +78,13 @@ impl Digest for ExactHash {
 pub(super) fn hash_parts<E: Send>(
     parts: &[Part],
     source: &SourceFiles,
+    paths: &[PathBuf],
     order: &[usize],
     mut each: impl FnMut(usize, BlobEntry) -> Result<(), E>,
 ) -> Result<(), PartError<E>> {
-    let hash = |&index: &usize| {
+    let hash = |reader: &Reader<'_>, index: usize| {
         let part = &parts[index];
-        let exact = digest_part(source, part, ExactHash(BlobHasher::new()));
+        let exact = digest_part(reader, part, ExactHash(BlobHasher::new()));
         let mut files = part.tensors.chunk_by(|a, b| a.file == b.file);
         files.try_for_each(|tensors| source.check_unchanged(tensors[0].file))?;
         Ok::<_, PartError<E>>((index, exact.map_err(|source| PartError::Slice { part: part.kind.clone(), source })?))
@@ -61,8 +105,9 @@ pub(super) fn hash_parts<E: Send>(
                 // The peers finish last, so uploads to them go first. On Linux this affects only the calling thread.
                 #[cfg(target_os = "linux")]
                 let _ = rustix::process::nice(7);
+                let reader = Reader { source, paths, open: RefCell::new(None), slow_reads: Cell::new(Some(0)) };
                 while let Some(run) = runs.get(next.fetch_add(1, Ordering::Relaxed))
-                    && sender.send(run.iter().map(hash).collect()).is_ok()
+                    && sender.send(run.iter().map(|index| hash(&reader, *index)).collect()).is_ok()
                 {}
             });
         }

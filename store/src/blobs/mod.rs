@@ -34,7 +34,7 @@ mod references;
 mod segment;
 mod store;
 #[cfg(target_os = "linux")]
-mod uncached;
+pub(crate) mod uncached;
 mod verified;
 
 pub use draft::{Draft, NewPart, NewSlices, PartKey};

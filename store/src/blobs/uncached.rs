@@ -7,8 +7,11 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
+use std::sync::Mutex;
 
 use rustix::fs::{OFlags, fcntl_setfl};
+
+use crate::sync::lock;
 
 /// Shorter reads gain more from readahead.
 const BYTES_MIN: usize = 128 << 10;
@@ -17,8 +20,26 @@ const ALIGN: usize = 4096;
 /// `cachestat`, since Linux 6.5.
 const SYS_CACHESTAT: libc::c_long = 451;
 
+const HUGE_PAGE: usize = 2 << 20;
+
+/// Buffers for unaligned reads, mapped on first use. A virtual disk fills a huge page five times as fast as scattered ones.
+static BUFFERS: [Mutex<Option<&mut [u8]>>; 4] = [const { Mutex::new(None) }; 4];
+
+fn huge_page() -> Option<&'static mut [u8]> {
+    let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANON);
+    // SAFETY: the mapping is new, zeroed and never unmapped, and it is long enough to contain an aligned huge page.
+    unsafe {
+        let start = libc::mmap(std::ptr::null_mut(), 2 * HUGE_PAGE, access, flags, -1, 0);
+        let start = (start != libc::MAP_FAILED).then_some(start.cast::<u8>())?;
+        let page = start.add(start.align_offset(HUGE_PAGE));
+        libc::madvise(page.cast(), HUGE_PAGE, libc::MADV_HUGEPAGE);
+        Some(std::slice::from_raw_parts_mut(page, HUGE_PAGE))
+    }
+}
+
 /// Fills `target` straight from the disk if most of it is not cached. Returns whether it did; if not, an ordinary read is next.
-pub(super) fn read(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
+/// No other thread may use `file` meanwhile.
+pub fn read(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
     let is_cold = target.len() >= BYTES_MIN
         && cached_bytes(file, offset, target.len()).is_some_and(|bytes| bytes < target.len() / 2);
     if !is_cold || fcntl_setfl(file, OFlags::DIRECT).is_err() {
@@ -46,9 +67,10 @@ fn read_aligned(file: &File, offset: u64, target: &mut [u8]) -> bool {
     if len == target.len() && target.as_ptr().addr().is_multiple_of(ALIGN) {
         return fill(target);
     }
-    let mut memory = vec![0u8; len + ALIGN];
-    let start = memory.as_ptr().align_offset(ALIGN);
-    let blocks = &mut memory[start..start + len];
+    let free = BUFFERS.iter().find_map(|buffer| buffer.try_lock().ok());
+    let mut buffer = free.unwrap_or_else(|| lock(&BUFFERS[file.as_raw_fd() as usize % BUFFERS.len()]));
+    *buffer = buffer.take().or_else(huge_page);
+    let Some(blocks) = buffer.as_mut().and_then(|page| page.get_mut(..len)) else { return false };
     let is_read = fill(blocks);
     target.copy_from_slice(&blocks[skip..end]);
     is_read
