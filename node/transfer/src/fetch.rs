@@ -272,13 +272,7 @@ impl Fetcher {
         }
     }
 
-    /// The blobs that were found damaged and are not repaired yet.
-    #[doc(hidden)]
-    pub fn damaged_ids(&self) -> Vec<BlobId> {
-        self.damaged().keys().copied().collect()
-    }
-
-    fn damaged(&self) -> MutexGuard<'_, BTreeMap<BlobId, String>> {
+    pub(crate) fn damaged(&self) -> MutexGuard<'_, BTreeMap<BlobId, String>> {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

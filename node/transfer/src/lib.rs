@@ -28,3 +28,12 @@ pub mod wire;
 
 #[cfg(test)]
 mod tests;
+
+/// Items that other crates of this workspace need. They are unsupported and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    /// The blobs that were found damaged and are not repaired yet.
+    pub fn damaged_ids(fetcher: &crate::fetch::Fetcher) -> Vec<coel_store::BlobId> {
+        fetcher.damaged().keys().copied().collect()
+    }
+}

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use coel_store::internal::blob_changes;
 use coel_store::{BlobId, Blobs, Holdings, Manifest};
 use coel_transfer::fetch::Fetcher;
+use coel_transfer::internal::damaged_ids;
 use tokio::sync::watch;
 
 use crate::base::memo::Version;
@@ -32,7 +33,7 @@ pub(super) struct Found {
 
 impl Found {
     fn scan(meta: &ModelMeta, blobs: &Blobs, fetcher: &Fetcher) -> Self {
-        let (changes, damaged, manifest) = (blob_changes(blobs), fetcher.damaged_ids(), &meta.manifest);
+        let (changes, damaged, manifest) = (blob_changes(blobs), damaged_ids(fetcher), &meta.manifest);
         let (is_complete, holds) = fetcher.inventory(meta.id, manifest);
         let expected: Vec<_> =
             manifest.blobs().map(|blob| blob.id).filter(|id| is_complete || fetcher.is_expected(id)).collect();
@@ -62,7 +63,7 @@ impl Inventory {
         let current = latest.take().filter(|found| {
             found.manifest == Version::of(&meta.manifest)
                 && matches!(found.changes.has_changed(), Ok(false))
-                && found.damaged == fetcher.damaged_ids()
+                && found.damaged == damaged_ids(fetcher)
                 && sample(&found.expected, *turn).all(|id| blobs.has(id) != found.gone.contains(id))
         });
         let usage = blobs.usage();
