@@ -192,7 +192,7 @@ const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
 }
 
 /// The 6-bit scales and minimums of Q4_K and Q5_K.
-struct KScales<V> {
+pub(super) struct KScales<V> {
     /// What the codes are multiplied by to give a scale and an offset.
     units: [V; 2],
     /// The codes of up to four groups, the next in the low byte.
@@ -203,7 +203,7 @@ struct KScales<V> {
 
 impl<V: Vector> KScales<V> {
     #[inline(always)]
-    unsafe fn read(block: Rows) -> Self {
+    pub(super) unsafe fn read(block: Rows) -> Self {
         // SAFETY: the caller's promises.
         unsafe {
             let [units, scales, minimums, rest] = V::words(block);
@@ -219,7 +219,7 @@ impl<V: Vector> KScales<V> {
     }
 
     #[inline(always)]
-    unsafe fn next(&mut self) -> [V; 2] {
+    pub(super) unsafe fn next(&mut self) -> [V; 2] {
         let mut constants = self.units;
         for (constant, codes) in constants.iter_mut().zip(&mut self.codes) {
             // SAFETY: the caller enables the instruction set.
@@ -229,7 +229,7 @@ impl<V: Vector> KScales<V> {
     }
 
     #[inline(always)]
-    fn end_pair(&mut self, pair: usize) {
+    pub(super) fn end_pair(&mut self, pair: usize) {
         if pair == 1 {
             self.codes = self.later;
         }

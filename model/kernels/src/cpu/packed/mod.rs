@@ -18,7 +18,7 @@
 //!
 //! The dot products are below 2^24, so they convert exactly. No result depends on the batch or the instruction set.
 //! [`portable`] is the reference. The other sets transpose rows into vector lanes ([`formats`]) and share their loops
-//! ([`loops`]).
+//! ([`loops`]). On AVX2, `row_major` replaces them for single rows of the commonest types.
 
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::BLOCK_ROWS};
 
@@ -36,6 +36,8 @@ mod loops;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;
+#[cfg(target_arch = "x86_64")]
+mod row_major;
 #[cfg(test)]
 mod tests;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
@@ -66,7 +68,7 @@ type Kernel = unsafe fn(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sum
 /// (or NaN, where `x` is).
 pub(super) fn block(isa: Isa, matrix: &Matrix, block: usize, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
     // SAFETY: an `Isa` exists only for a set this machine has.
-    unsafe { block_with(kernel(isa, rows.len()), matrix, block, x, rows, sums) }
+    unsafe { block_with(kernel(isa, matrix.encoding(), rows.len()), matrix, block, x, rows, sums) }
 }
 
 /// The outputs of `stripe` for one row of `x`. `next` is the matrix that is read after the stripe's.
@@ -75,7 +77,7 @@ pub(super) fn stripe(isa: Isa, stripe: Stripe<'_>, next: Option<&Matrix>, x: Vie
     let ahead = stripe.later(blocks_ahead(matrix), next).unwrap_or(stripe).rows();
     let block = Block { encoding: checked_encoding(matrix, x, &[row]), rows: stripe.rows(), ahead };
     // SAFETY: an `Isa` exists only for a set this machine has, a stripe's rows are in its matrix, and shapes are checked.
-    unsafe { kernel(isa, 1)(block, x, &[row], &mut sums) };
+    unsafe { kernel(isa, Some(block.encoding), 1)(block, x, &[row], &mut sums) };
     sums[0]
 }
 
@@ -90,14 +92,18 @@ fn checked_encoding(matrix: &Matrix, x: View<'_>, rows: &[u32]) -> Encoding {
 }
 
 #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
-fn kernel(isa: Isa, rows: usize) -> Kernel {
+fn kernel(isa: Isa, encoding: Option<Encoding>, rows: usize) -> Kernel {
     match isa.level() {
         Level::Portable => portable::block,
         // These processors lower their clock for 512-bit vectors, which pays only where arithmetic is the bound.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => x86::avx512::block,
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 => x86::avx2::block,
+        Level::Avx2 => match (encoding, rows) {
+            (Some(Encoding::Q4_K), 1) => row_major::q4_k,
+            (Some(Encoding::Q6_K), 1) => row_major::q6_k,
+            _ => x86::avx2::block,
+        },
         #[cfg(target_arch = "x86_64")]
         Level::AvxVnni => x86::avx_vnni::block,
         #[cfg(target_arch = "x86_64")]

@@ -7,12 +7,14 @@ use crate::cpu::{activations::Quantized, threads::Pool};
 const ROWS: usize = 37;
 const BATCH: usize = 11;
 
-/// The kernels that this machine can run.
-fn kernels() -> Vec<(&'static str, Kernel)> {
+/// The kernels that this machine can run for `rows` rows of `matrix`.
+fn kernels(matrix: &Matrix, rows: usize) -> Vec<(&'static str, Kernel)> {
     #[cfg_attr(not(target_arch = "x86_64"), expect(unused_mut))]
-    let mut kernels = Vec::from_iter(Isa::available().into_iter().map(|isa| (isa.name(), kernel(isa, 1))));
+    let mut kernels =
+        Vec::from_iter(Isa::available().into_iter().map(|isa| (isa.name(), kernel(isa, matrix.encoding(), rows))));
     #[cfg(target_arch = "x86_64")]
     if Isa::best().level() >= Level::Avx2 {
+        kernels.push(("256 bits", x86::avx2::block));
         kernels.push(("emulated VNNI", x86::emulated::vnni::block));
         if is_x86_feature_detected!("avx512bw") {
             kernels.push(("512 bits", x86::avx512::block));
@@ -60,8 +62,9 @@ fn check_same_bits(matrix: &Matrix) {
     let bits = |row: &[f32]| Vec::from_iter(row.iter().map(|sum| if sum.is_nan() { 1 } else { sum.to_bits() }));
     let (x, all) = (batch(matrix.cols()), Vec::from_iter(0..BATCH as u32));
     let expected = product(portable::block, matrix, &x, &all);
-    for (name, kernel) in kernels() {
-        for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &all] {
+
+    for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &all] {
+        for (name, kernel) in kernels(matrix, rows.len()) {
             for (row, found) in rows.iter().zip(product(kernel, matrix, &x, rows)) {
                 let encoding = matrix.encoding().unwrap();
                 assert_eq!(bits(&found), bits(&expected[*row as usize]), "{encoding}, {name}, row {row} of {rows:?}");

@@ -20,7 +20,7 @@ kernel!(avx512, "avx512f,avx512bw,avx2,fma,f16c", Avx512, tile: 4, unpack: unpac
 kernel!(avx512_vnni, "avx512f,avx512bw,avx512vnni,avx2,fma,f16c", Avx512Vnni, tile: 4, unpack: unpack_512);
 
 #[inline(always)]
-unsafe fn load<T>(rows: Rows, row: usize) -> T {
+pub(super) unsafe fn load<T>(rows: Rows, row: usize) -> T {
     // SAFETY: the caller vouches for the memory.
     unsafe { rows.row(row).cast::<T>().read_unaligned() }
 }

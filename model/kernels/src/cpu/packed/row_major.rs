@@ -1,0 +1,192 @@
+//! AVX2 kernels for one input row and the two types of a Q4_K_M file.
+//!
+//! With sixteen registers and no VNNI, the shared loops are bound by instructions rather than by memory. These kernels multiply
+//! the levels as they are stored and transpose the partial sums, which takes fewer. The float arithmetic is the same.
+
+use std::arch::x86_64::*;
+
+use coel_weights::packed::Encoding;
+
+use super::{
+    AHEAD_BYTES_MIN, Block, Sums, View,
+    formats::{KScales, field},
+    vector::{Rows, Vector},
+    x86::load,
+};
+use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
+
+type V = __m256i;
+
+/// Evaluates `$body` for each index. The compiler would not unroll loops of this size.
+macro_rules! each {
+    ($name:ident in $($index:literal)* => $body:expr) => {
+        [$({ let $name: usize = $index; $body }),*]
+    };
+}
+
+/// Defines a [`Kernel`](super::Kernel) for one row from a function that adds one block of eight matrix rows to their sums.
+macro_rules! kernel {
+    ($name:ident, $encoding:ident, $add:ident) => {
+        #[target_feature(enable = "avx2,fma,f16c")]
+        pub(super) unsafe fn $name(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
+            // Aligns the stack frame, so that no spilled vector crosses a cache line.
+            std::hint::black_box(_mm256_setzero_si256());
+            let bytes = Encoding::$encoding.block_bytes();
+            // Half a stripe of a wide matrix is far enough to prefetch.
+            let ahead = match V::LANES * bytes * x.groups() / 8 >= AHEAD_BYTES_MIN {
+                true => [block.rows.skip(V::LANES), block.ahead],
+                false => [block.ahead, block.ahead.skip(V::LANES)],
+            };
+            for (part, sums) in sums[0].chunks_exact_mut(V::LANES).enumerate() {
+                let (mut weights, mut ahead) = (block.rows.skip(part * V::LANES), ahead[part]);
+                let (mut sum, mut input) = (_mm256_setzero_si256(), Input { x, at: rows[0] as usize });
+                for _ in 0..x.groups() / 8 {
+                    // SAFETY: the caller's promises.
+                    sum = unsafe { $add(weights, ahead, &mut input, sum) };
+                    (weights, ahead) = (weights.at(bytes), ahead.at(bytes * V::LANES / STREAMS));
+                }
+                // SAFETY: `sums` has the size of a vector.
+                unsafe { sums.as_mut_ptr().cast::<V>().write_unaligned(sum) };
+            }
+        }
+    };
+}
+
+kernel!(q4_k, Q4_K, add_q4_k);
+kernel!(q6_k, Q6_K, add_q6_k);
+
+/// The remaining groups of the input row.
+#[derive(Clone, Copy)]
+struct Input<'a> {
+    x: View<'a>,
+    at: usize,
+}
+
+impl<'a> Input<'a> {
+    #[inline(always)]
+    unsafe fn next(&mut self) -> (V, Group<'a>) {
+        // SAFETY: the caller enables the instruction set, and the row has another group.
+        unsafe {
+            let group = self.x.at(self.at);
+            self.at += self.x.rows();
+            (_mm256_loadu_si256(group.values.0.as_ptr().cast()), group)
+        }
+    }
+}
+
+/// Keeps the compiler from moving the computation of `value` past later loads, which would spill registers.
+#[target_feature(enable = "avx2")]
+#[inline]
+fn pin(mut value: V) -> V {
+    // SAFETY: no instruction.
+    unsafe { std::arch::asm!("/* {} */", inout(ymm_reg) value, options(nostack, preserves_flags)) };
+    value
+}
+
+#[inline(always)]
+fn prefetch(ahead: Rows, line: usize) {
+    for stream in 0..STREAMS {
+        fetch_far(ahead.at(64 * line).row(stream));
+    }
+}
+
+/// In each half, adds the last two words to the first two as 16-bit sums, and interleaves those of `a` and `b`.
+#[inline(always)]
+unsafe fn fold([a, b]: [V; 2]) -> V {
+    // SAFETY: the caller enables the instruction set.
+    unsafe { _mm256_add_epi16(_mm256_unpacklo_epi32(a, b), _mm256_unpackhi_epi32(a, b)) }
+}
+
+#[inline(always)]
+unsafe fn widen(sums: V) -> V {
+    // SAFETY: the caller enables the instruction set.
+    unsafe { _mm256_madd_epi16(sums, _mm256_set1_epi16(1)) }
+}
+
+#[inline(always)]
+unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) -> V {
+    // SAFETY: the caller enables the instruction set, and every read ends within the block.
+    unsafe {
+        prefetch(ahead, 0);
+        let mut scales = KScales::<V>::read(block);
+        // All integer sums come first, so that the chain of float additions does not hold them up.
+        let mut late = *input;
+        let sums = each!(pair in 0 1 2 3 => {
+            prefetch(ahead, 1 + pair);
+            let (levels, x) = (block.at(16 + 32 * pair), [input.next(), input.next()]);
+            let swapped = each!(group in 0 1 => _mm256_permute2x128_si256::<1>(x[group].0, x[group].0));
+            let folded = each!(first in 0 2 => {
+                // The low half of a vector belongs to one of the first four rows, and the high half to one of the others.
+                let products = each!(row in 0 1 => {
+                    let (a, b): (V, V) = (load(levels, first + row), load(levels, first + row + 4));
+                    let both = [_mm256_blend_epi32::<0xf0>(a, b), _mm256_permute2x128_si256::<0x21>(a, b)];
+                    each!(group in 0 1 => {
+                        let [a, b] = field(both, 4 * group as i32, 15);
+                        _mm256_add_epi16(_mm256_maddubs_epi16(a, x[group].0), _mm256_maddubs_epi16(b, swapped[group]))
+                    })
+                });
+                each!(group in 0 1 => pin(fold([products[0][group], products[1][group]])))
+            });
+            each!(group in 0 1 => {
+                // Sixteen products of a level below 16 fit in 16 bits.
+                let (a, b) = (folded[0][group], folded[1][group]);
+                pin(_mm256_add_epi16(_mm256_unpacklo_epi64(a, b), _mm256_unpackhi_epi64(a, b)))
+            })
+        });
+        each!(pair in 0 1 2 3 => {
+            for sums in sums[pair] {
+                let ([scale, offset], x) = (scales.next(), late.next().1.scale);
+                sum = sum.add_product(widen(sums).float(), scale.times(V::splat(x.step.to_bits())));
+                sum = pin(sum.add_product(offset, V::splat(x.sum.to_bits())));
+            }
+            scales.end_pair(pair);
+        });
+        sum
+    }
+}
+
+#[inline(always)]
+unsafe fn add_q6_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) -> V {
+    // SAFETY: the caller enables the instruction set, and every read ends within the block.
+    unsafe {
+        let (unit, codes) = (V::words(block.at(194))[3].shr(16).widen_f16(), V::words(block.at(192)));
+        each!(half in 0 1 => {
+            let x = [input.next(), input.next(), input.next(), input.next()];
+            let dots = each!(quad in 0 1 => {
+                let folded = each!(pair in 0 1 => {
+                    let line = 4 * half + 2 * quad + pair;
+                    if line < 7 {
+                        prefetch(ahead, line);
+                    }
+                    let products = each!(row in 0 1 => {
+                        let row = 4 * quad + 2 * pair + row;
+                        let low: [V; 2] = load(block.at(64 * half), row);
+                        let high: V = load(block.at(128 + 32 * half), row);
+                        each!(group in 0 1 2 3 => {
+                            let [low] = field([low[group % 2]], group as i32 / 2 * 4, 15);
+                            let [high] = field([high], 2 * group as i32 - 4, 0x30);
+                            _mm256_maddubs_epi16(low.or(high), x[group].0)
+                        })
+                    });
+                    // Four products of a level below 64 fit in 16 bits.
+                    each!(group in 0 1 2 3 => widen(pin(fold([products[0][group], products[1][group]]))))
+                });
+                each!(group in 0 1 2 3 => {
+                    let (a, b) = (folded[0][group], folded[1][group]);
+                    _mm256_unpacklo_epi64(a, b).add(_mm256_unpackhi_epi64(a, b))
+                })
+            });
+            each!(group in 0 1 2 3 => {
+                let (a, b, x) = (dots[0][group], dots[1][group], x[group].1);
+                let dots = [_mm256_permute2x128_si256::<0x20>(a, b), _mm256_permute2x128_si256::<0x31>(a, b)];
+                let [first, second] = each!(side in 0 1 => {
+                    let code = codes[2 * half + group / 2].shl(24 - 8 * (group % 2 * 2 + side) as u32).shr_signed(24);
+                    (dots[side].add(V::splat(x.offsets[side] as u32)).float(), unit.times(code.float()))
+                });
+                let both = first.0.times(first.1).add_product(second.0, second.1);
+                sum = pin(sum.add_product(both, V::splat(x.scale.step.to_bits())));
+            });
+        });
+        sum
+    }
+}
