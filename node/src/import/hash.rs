@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Instant;
@@ -16,6 +16,7 @@ use coel_model::weights::slicing::{Digest, ReadAt};
 #[cfg(target_os = "linux")]
 use coel_store::internal::read_uncached;
 use coel_store::{BlobEntry, BlobHasher};
+use serde_json::Value;
 
 /// Four threads keep up with an NVMe disk.
 const THREADS_MAX: usize = 4;
@@ -33,10 +34,17 @@ fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
     Ok(false)
 }
 
+/// Opens `path` again, unless the file that `origin` identifies has been replaced.
+fn reopen(path: &Path, origin: &Value) -> Option<File> {
+    let opened = File::open(path).ok()?;
+    (SourceFiles::open(&[path.to_owned()]).ok()?.origin()[0] == *origin).then_some(opened)
+}
+
 /// One thread's reads, which bypass the page cache on a fast disk.
 struct Reader<'a> {
     source: &'a SourceFiles,
     paths: &'a [PathBuf],
+    origin: Value,
     open: RefCell<Option<(usize, File)>>,
     /// `None` once a read was fast. Later ones may only seem slow, because the thread waits for a core.
     slow_reads: Cell<Option<u32>>,
@@ -46,7 +54,7 @@ impl ReadAt for Reader<'_> {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let mut open = self.open.borrow_mut();
         if open.as_ref().is_none_or(|(index, _)| *index != file) {
-            *open = File::open(&self.paths[file]).ok().map(|opened| (file, opened));
+            *open = reopen(&self.paths[file], &self.origin[file]).map(|opened| (file, opened));
         }
         let (began, slow_reads) = (Instant::now(), self.slow_reads.get());
         match &*open {
@@ -105,7 +113,13 @@ pub(super) fn hash_parts<E: Send>(
                 // The peers finish last, so uploads to them go first. On Linux this affects only the calling thread.
                 #[cfg(target_os = "linux")]
                 let _ = rustix::process::nice(7);
-                let reader = Reader { source, paths, open: RefCell::new(None), slow_reads: Cell::new(Some(0)) };
+                let reader = Reader {
+                    source,
+                    paths,
+                    origin: source.origin(),
+                    open: RefCell::new(None),
+                    slow_reads: Cell::new(Some(0)),
+                };
                 while let Some(run) = runs.get(next.fetch_add(1, Ordering::Relaxed))
                     && sender.send(run.iter().map(|index| hash(&reader, *index)).collect()).is_ok()
                 {}
@@ -116,4 +130,21 @@ pub(super) fn hash_parts<E: Send>(
         }
         Ok(())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_file_is_not_reopened() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["weights", "download"].map(|name| dir.path().join(name));
+        std::fs::write(&paths[0], "old").unwrap();
+        std::fs::write(&paths[1], "newer").unwrap();
+        let origin = SourceFiles::open(&paths).unwrap().origin();
+        assert!(reopen(&paths[0], &origin[0]).is_some());
+        std::fs::rename(&paths[1], &paths[0]).unwrap();
+        assert!(reopen(&paths[0], &origin[0]).is_none());
+    }
 }
