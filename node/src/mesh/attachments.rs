@@ -11,6 +11,8 @@ use super::MeshView;
 use crate::catalog::registry::RegistryError;
 
 const RETRY: Duration = Duration::from_secs(1);
+/// A log on a full disk refuses every request, and the caller may be the command that frees space.
+const REFUSALS_MAX: u32 = 3;
 
 impl MeshView {
     /// Whether the model has or will have slices that this node's copy of its manifest does not list.
@@ -30,6 +32,7 @@ impl MeshView {
     /// if they cannot be made.
     pub(crate) async fn until_sliced(&self, model: ModelId) -> Result<(), String> {
         let (mut log, mut known) = (self.watch_mesh(), self.registry().subscribe());
+        let mut refusals = 0;
         while self.lacks_slices(model) {
             let state = self.mesh();
             let record = state.record(model);
@@ -47,6 +50,10 @@ impl MeshView {
             if !preparation.is_urgent
                 && let Err(why) = self.update_or_local(Update::Attach { model, attachment: Attachment::Urgency }).await
             {
+                refusals += 1;
+                if refusals == REFUSALS_MAX {
+                    return Err(format!("cannot ask for the model's slices: {why}"));
+                }
                 debug!(%model, why, "cannot ask for the model's slices; retrying");
             }
             if let Some(problem) = preparation.problem.as_ref().filter(|_| preparation.is_urgent) {
