@@ -109,7 +109,7 @@ def links(options: argparse.Namespace, stack: ExitStack) -> None:
         host.start("up", "--memory", "8GiB")
     else:
         host.start("up", "--new")
-        host.run("model", "import", options.model)
+        host.run("model", "import", "--wait", options.model)
     host.until_ready()
     how = ["join", host.run("invite"), "--memory", host.memory_without_experts()]
     for setting in options.settings or TIMED:

@@ -29,7 +29,7 @@ BUSY_S, IDLE_S = 10, 30
 def serving(stack: ExitStack, under: list[str], *flags: str) -> Node:
     node = Node(stack, COEL, *FLAGS, *flags)
     node.start("up", "--new", under=under)
-    node.run("model", "import", CHECKPOINT, "--name", "first")
+    node.run("model", "import", "--wait", CHECKPOINT, "--name", "first")
     node.until_ready()
     return node
 
@@ -109,7 +109,7 @@ def wakeups() -> None:
         for _ in range(2):
             nodes.append(Node(stack, COEL, *FLAGS))
             nodes[-1].start("join", nodes[0].run("invite"))
-        nodes[0].run("model", "import", variant(stack), "--name", "second")
+        nodes[0].run("model", "import", "--wait", variant(stack), "--name", "second")
         for node in nodes:
             ask(node)
             ask(node, "second")

@@ -85,7 +85,7 @@ def seconds_until_seen(peers: list[Node], condition: Callable[[Any], object]) ->
 def assemble(stack: ExitStack) -> tuple[Node, Node, Node]:
     home, idle, loaded = (Node(stack, COEL, *FLAGS, "--name", name) for name in ["home", "idle", "loaded"])
     idle.start("up", "--new")
-    idle.run("model", "import", CHECKPOINT)
+    idle.run("model", "import", "--wait", CHECKPOINT)
     idle.until_ready()
     memory = idle.memory_without_experts()
     # The import used every core. A node counts its threads when it starts.

@@ -27,7 +27,7 @@ def main():
     with cleanup() as stack:
         node = Node(stack, [COEL], *LOOPBACK, "--memory", "2GiB")
         node.start("up", "--new")
-        node.run("model", "import", MODEL)
+        node.run("model", "import", "--wait", MODEL)
         set_precision(node, "q4")
         node.until_ready()
         print(json.dumps(measure(node)))

@@ -28,7 +28,7 @@ def main():
         node = Node(stack, [COEL], *LOOPBACK, "--memory", MEMORY)
         node.start("up", "--new")
         before, start, timeline = resident_mb(node.process.pid), time.monotonic(), []
-        command = node.command("model", "import", MODEL)
+        command = node.command("model", "import", "--wait", MODEL)
         importing = spawn(stack, *command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         while importing.poll() is None:
             timeline.append((time.monotonic() - start, resident_mb(node.process.pid)))
