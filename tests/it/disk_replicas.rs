@@ -38,6 +38,11 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
             data[offsets[0].as_u64().unwrap() as usize] ^= 1;
         }
     });
+    // With a tokenizer of a published model's size, the request after the restart arrives before the node has read it.
+    let tokenizer = other.dir().join("tokenizer.json");
+    let padded = std::fs::read_to_string(&tokenizer).unwrap() + &" ".repeat(24 << 20);
+    std::fs::remove_file(&tokenizer).unwrap();
+    std::fs::write(tokenizer, padded).unwrap();
     let mut mesh = Mesh::new(launcher()).unwrap();
     let desk = mesh.create(spec("desk")).await.unwrap().data();
     coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "first"]).await.printed();

@@ -4,7 +4,7 @@
 //! Invariants: what the registry hands out was verified against the model id, except the [extra files](ExtraFiles), which come from
 //! the log; a model's entry is complete or absent. It does not know what a node loads or how much room it has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -148,6 +148,8 @@ pub struct ModelRegistry {
     state: Arc<OnceLock<watch::Receiver<Arc<MeshState>>>>,
     /// Held while a model's files are read, so that its tokenizer is built once.
     reading: Arc<Mutex<BTreeMap<ModelId, Arc<Mutex<()>>>>>,
+    /// The models that [`Self::obtain`] has failed for.
+    failed: Arc<watch::Sender<BTreeSet<ModelId>>>,
     data_dir: Option<PathBuf>,
 }
 
@@ -161,6 +163,7 @@ impl ModelRegistry {
             bases: Arc::default(),
             state: Arc::default(),
             reading: Arc::default(),
+            failed: Arc::default(),
             data_dir: None,
         }
     }
@@ -268,7 +271,7 @@ impl ModelRegistry {
         let details = &state.record(id).details;
         let was_sliced_later =
             details.attached.is_some() && details.preparation.as_ref().is_some_and(|it| it.has_slices());
-        match self.obtain_with(id, registered, details, sources).await {
+        let obtained = match self.obtain_with(id, registered, details, sources).await {
             // The exact weights keep serving while the attached manifest is out of reach.
             Err(RegistryError::Fetch(_)) if was_sliced_later => {
                 let mut earlier = ModelDetails::clone(details);
@@ -276,7 +279,15 @@ impl ModelRegistry {
                 self.obtain_with(id, registered, &earlier, sources).await
             }
             obtained => obtained,
-        }
+        };
+        self.failed.send_if_modified(|failed| if obtained.is_ok() { failed.remove(&id) } else { failed.insert(id) });
+        obtained
+    }
+
+    /// Whether the model is unknown only because its files on this disk have not been read yet, as after a restart.
+    pub(crate) fn is_unread(&self, id: ModelId) -> bool {
+        let has_failed = self.failed.borrow().contains(&id);
+        !has_failed && self.get(id).is_none() && self.blobs.has(&BlobId(id.0))
     }
 
     /// [`Self::obtain`] with these details instead of the log's.

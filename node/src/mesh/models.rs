@@ -181,6 +181,9 @@ impl MeshView {
 
     /// Why the members that are up cannot serve a model beside the pinned ones. `None` also while that is not known.
     pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
+        if self.registry().is_unread(id) {
+            return None;
+        }
         coel_placement::internal::obstacle(&self.inputs_for(id), id)
     }
 
