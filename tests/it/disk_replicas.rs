@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coel_store::Blobs;
+use coel_store::internal::spare_room_bytes;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, spec, turn, until};
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, skip, spec, turn, until};
 use crate::weights::ls;
 
 /// Waits until the `single_copies` of a node's status are as `wanted`.
@@ -32,6 +34,10 @@ async fn is_whole(data: &Path) -> bool {
 #[tokio::test]
 async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     let _turn = turn().await;
+    let probe = tempfile::tempdir().unwrap();
+    if spare_room_bytes(&Blobs::open(probe.path()).unwrap()) < 1 << 30 {
+        return skip("COEL_REQUIRE_DISK", "replicas need 20 % and 1 GiB free on the temporary folder's disk");
+    }
     let other = Copy::new();
     other.edit_weights(|header, data| {
         for offsets in header.values().filter_map(|tensor| tensor.get("data_offsets")) {
