@@ -30,6 +30,7 @@ class Package:
     dependencies: list[str]
     binaries: list[str]
     tests: list[Path]
+    default_features: tuple[str, ...] = ()
 
     @property
     def library(self) -> Path:
@@ -57,6 +58,7 @@ def packages(root: Path) -> list[Package]:
             dependencies=[crate_name(name) for table in tables for name in table.get("dependencies", {})],
             binaries=[binary["name"] for binary in manifest.get("bin", [])],
             tests=sorted(tests.union(folder.glob("tests/*.rs"), folder.glob("tests/*/main.rs"))),
+            default_features=tuple(manifest.get("features", {}).get("default", [])),
         )
         members[package.name] = package
 
@@ -160,6 +162,7 @@ class Compiler:
         is_library = root == package.library
         command = [tool, str(root), f"--edition={package.edition}", "--cap-lints=allow", *flags]
         command += [f"--crate-name={package.name}", "--crate-type=lib"] if is_library else ["--test"]
+        command += [f'--cfg=feature="{feature}"' for feature in package.default_features]
         # Only the crates that the code names are loaded.
         externs = {name: file for name, file in self.externs.items() if name != package.name or not is_library}
         command += [f"--extern={name}={file}" for name, file in externs.items()]
