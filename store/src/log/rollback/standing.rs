@@ -336,12 +336,14 @@ impl History {
 
 /// Entries that are remembered of what each member shares with this node. A member that lost power comes back with a few less than it had.
 const SHARED_MAX: usize = 64;
+/// Later entries that are remembered too. A member may apply them and crash before it reports that.
+const UNREPORTED_MAX: usize = 64;
 
 /// What this node knows of the others' progress.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Others {
     known: Known,
-    /// What members say that they have applied, until this node has too.
+    /// What members say that they have applied, until this node is [`UNREPORTED_MAX`] entries further.
     said: BTreeMap<NodeId, Applied>,
     parted: BTreeMap<NodeId, u64>,
 }
@@ -379,10 +381,11 @@ impl Others {
     pub fn share(&mut self, history: &History) {
         self.said.retain(|node, applied| {
             let is_shared = *applied != Applied::default() && history.compare(*applied) == Comparison::Same;
+            let last = applied.index.saturating_add(UNREPORTED_MAX as u64);
             if is_shared {
-                self.known.shared.insert(*node, history.until(applied.index, SHARED_MAX));
+                self.known.shared.insert(*node, history.until(last, SHARED_MAX + UNREPORTED_MAX));
             }
-            !is_shared
+            !is_shared || history.0.back().is_some_and(|own| own.index < last)
         });
     }
 
@@ -661,14 +664,18 @@ mod tests {
         others.heard(NodeId(2), said(60, 1), &history);
         (51..=60).for_each(|index| history.push(applied(index, 1), KEPT));
         others.share(&history);
-        (61..600).for_each(|index| history.push(applied(index, 1), KEPT));
+        (61..150).for_each(|index| history.push(applied(index, 1), KEPT));
+        others.share(&history);
+        (150..600).for_each(|index| history.push(applied(index, 1), KEPT));
         others.share(&history);
         assert_eq!(history.compare(applied(60, 1)), Comparison::Unknown);
         for (theirs, expected) in [
             (applied(60, 1), Comparison::Same),
             (applied(57, 1), Comparison::Same),
             (applied(60, 2), Comparison::Other),
-            (applied(61, 1), Comparison::Unknown),
+            (applied(61, 1), Comparison::Same),
+            (applied(61, 2), Comparison::Other),
+            (applied(125, 1), Comparison::Unknown),
         ] {
             assert_eq!(others.compare(NodeId(2), theirs), expected, "{theirs:?}");
             assert_eq!(others.compare(NodeId(3), theirs), Comparison::Unknown);
