@@ -289,6 +289,8 @@ fn rare_histories_break_no_rule() {
         (6289, "paged experts become resident under pressure"),
         (6163, "experts that are to be paged cannot be downloaded"),
         (6025, "the founder leaves before an absent member knows its successor"),
+        (1039, "a node with room for two pooled experts could reserve it for context"),
+        (1562, "a member crashes before reporting its last entry, and returns much later"),
     ] {
         assert_eq!(history(seed, None).0.violation, None, "{what}");
     }
