@@ -50,7 +50,7 @@ impl Planner<'_> {
             let home = planner.homes(Precision::Q4).find(|(home, _)| *home == device)?;
             Some(planner.pooled_copies([home].into_iter()))
         };
-        // Below one copy, even a room that counts for nothing may hold experts that fit nowhere else.
+        // Below one copy, experts may need even the memory within the safety margin.
         let copies = self.pooled_copies(self.homes(Precision::Q4));
         let needed = own(self).filter(|_| !input.experts.is_empty() && copies >= 1.0)? / copies;
         let most = input.sizes.context_in(budget.memory_bytes, budget.kv, input.context_floor);
