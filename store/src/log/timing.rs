@@ -2,7 +2,7 @@
 //! idle servers.
 
 use super::error::LogError;
-use super::rollback::standing::History;
+use super::rollback::history::History;
 use openraft::SnapshotPolicy;
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,7 @@ use crate::log::error::LogError;
 use crate::log::raft::sled_log::{Identity, SledLog, StoreError};
 use crate::log::raft::state_machine::{apply_entry, replace, snapshot, snapshot_bytes};
 use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote};
-use crate::log::rollback::standing::History;
+use crate::log::rollback::history::History;
 use crate::state::mesh::MeshState;
 use openraft::CommittedLeaderId;
 use std::collections::{BTreeMap, BTreeSet};

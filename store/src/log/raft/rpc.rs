@@ -9,7 +9,8 @@
 use super::types::TypeConfig;
 use crate::cbor::{self, CborError};
 use crate::ids::{MeshId, NodeId, Peer};
-use crate::log::rollback::standing::{Comparison, Memory};
+use crate::log::rollback::history::Comparison;
+use crate::log::rollback::standing::Memory;
 use crate::state::Applied;
 use crate::state::command::{Command, Outcome};
 use crate::state::extensions::{Update, UpdateRefusal};

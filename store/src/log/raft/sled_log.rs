@@ -10,7 +10,8 @@ use super::types::{Entry, LogId, StorageError, StorageIOError, TypeConfig, Vote}
 use crate::cbor;
 use crate::disk::{Disk, DiskError, WriteBatch};
 use crate::ids::{MeshId, NodeId, Peer};
-use crate::log::rollback::standing::{Durable, Known, Standing};
+use crate::log::rollback::others::Known;
+use crate::log::rollback::standing::{Durable, Standing};
 use crate::sync::lock;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, LogIdOptionExt, LogState, OptionalSend, RaftLogReader};

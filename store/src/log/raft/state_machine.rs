@@ -17,7 +17,7 @@ use super::sled_log::StoreError;
 use super::types::{Entry, EntryOutcome, LogId, Payload, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
 use crate::cbor::{self, CborError};
 use crate::disk::{Disk, WriteBatch};
-use crate::log::rollback::standing::History;
+use crate::log::rollback::history::History;
 use crate::state::Applied;
 use crate::state::command::Outcome;
 use crate::state::extensions::UpdateRefusal;
@@ -296,7 +296,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use super::*;
     use crate::ids::{ModelId, NodeId};
-    use crate::log::rollback::standing::Comparison;
+    use crate::log::rollback::history::Comparison;
     use crate::precision::{Bounds, Precision, Preference};
     use crate::state::command::Command;
     use crate::state::extensions::Update;

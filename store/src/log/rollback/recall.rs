@@ -2,9 +2,9 @@
 //!
 //! Owns [`Recollection`]. Decisions are in [`super::standing`].
 
-use super::standing::{
-    Comparison, Contradiction, Durable, History, Known, Others, Progress, Recall, Standing, standing_alone,
-};
+use super::history::{Comparison, History};
+use super::others::{Known, Others};
+use super::standing::{Contradiction, Durable, Progress, Recall, Standing, standing_alone};
 use crate::ids::{NodeId, Peer};
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;

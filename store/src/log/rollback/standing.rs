@@ -5,16 +5,14 @@
 //! what it has agreed on. Nobody but the other members can tell. So each member remembers how far the others had got
 //! ([`Progress`], as they gossip it), and a node that starts asks them before it votes.
 //!
-//! Owns [`Standing`] and its two sources: [`Recall`], what the others remember of this node, and [`History`], what this node has
-//! applied, by which two members that have parted find out. Invariants: a node votes only once a majority of the voters has told
-//! what it remembers of it, and none remembers more than is there; what a node has applied is never replaced; what is kept of
-//! others is bounded.
+//! Owns [`Standing`] and [`Recall`], what the others remember of this node. Invariants: a node votes only once a majority of the
+//! voters has told what it remembers of it, and none remembers more than is there; what a node has applied is never replaced.
 
 use crate::ids::{NodeId, Peer};
 use crate::log::voting::voters::majority;
 use crate::state::Applied;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How far a node says that it has got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -261,186 +259,15 @@ impl Contradiction {
     }
 }
 
-/// What a node finds when it looks for a part of the log in its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Comparison {
-    /// It has applied the same.
-    Same,
-    /// It has applied something else.
-    Other,
-    /// It has not got so far, or does not know any more.
-    Unknown,
-}
-
-/// The last entries that this node has applied, without a gap. They are a part of every snapshot, so whoever installs one knows them too.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Packed", into = "Packed")]
-pub(crate) struct History(VecDeque<Applied>);
-
-/// A history as it is written: the index of its first entry, and all digests in a row.
-#[derive(Serialize, Deserialize)]
-struct Packed {
-    first: u64,
-    #[serde(with = "serde_bytes")]
-    digests: Vec<u8>,
-}
-
-impl From<History> for Packed {
-    fn from(History(entries): History) -> Self {
-        let first = entries.front().map_or(0, |first| first.index);
-        Self { first, digests: entries.into_iter().flat_map(|applied| applied.digest).collect() }
-    }
-}
-
-impl TryFrom<Packed> for History {
-    type Error = &'static str;
-
-    fn try_from(Packed { first, digests }: Packed) -> Result<Self, Self::Error> {
-        let (digests, rest) = digests.as_chunks();
-        let is_sound = rest.is_empty() && digests.len() <= History::MAX && first <= u64::MAX - History::MAX as u64;
-        let entries = (first..).zip(digests).map(|(index, &digest)| Applied { index, digest });
-        is_sound.then(|| Self(entries.collect())).ok_or("no history of a log")
-    }
-}
-
-impl History {
-    /// Most entries, 16 bytes each.
-    pub const MAX: usize = 4096;
-
-    /// Adds the next entry, and forgets the first ones beyond so many.
-    pub fn push(&mut self, applied: Applied, kept: usize) {
-        self.0.push_back(applied);
-        self.0.drain(..self.0.len().saturating_sub(kept));
-    }
-
-    /// So many entries up to this one, which is among them.
-    pub fn until(&self, index: u64, count: usize) -> Self {
-        let known = self.0.iter().rev().skip_while(|entry| entry.index > index).take(count);
-        Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
-    }
-
-    /// Looks for what another node has applied.
-    pub fn compare(&self, other: Applied) -> Comparison {
-        let first = self.0.front().map_or(0, |first| first.index);
-        let own = other.index.checked_sub(first).and_then(|at| self.0.get(at as usize));
-        match own {
-            _ if other == Applied::default() => Comparison::Same,
-            Some(own) if *own == other => Comparison::Same,
-            Some(_) => Comparison::Other,
-            // It has only entries of format 1, which have no digest to compare.
-            None if other.index < first && other.digest == [0; 16] => Comparison::Same,
-            None => Comparison::Unknown,
-        }
-    }
-}
-
-/// Entries that are remembered of what each member shares with this node. A member that lost power comes back with a few less than it had.
-const SHARED_MAX: usize = 64;
-/// Later entries that are remembered too. A member may apply them and crash before it reports that.
-const UNREPORTED_MAX: usize = 64;
-
-/// What this node knows of the others' progress.
-#[derive(Debug, Default)]
-pub(in crate::log) struct Others {
-    known: Known,
-    /// What members say that they have applied, until this node is [`UNREPORTED_MAX`] entries further.
-    said: BTreeMap<NodeId, Applied>,
-    parted: BTreeMap<NodeId, u64>,
-}
-
-/// What is kept on the disk of that.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Known {
-    /// How far they have got for good.
-    pub durable: BTreeMap<NodeId, Durable>,
-    /// The last entries that they and this node have applied: by these a member is known again, however long it was away.
-    pub shared: BTreeMap<NodeId, History>,
-}
-
-impl Others {
-    /// What was remembered before.
-    pub fn new(known: Known) -> Self {
-        Self { known, ..Self::default() }
-    }
-
-    /// What is to be kept.
-    pub fn known(&self) -> &Known {
-        &self.known
-    }
-
-    /// Takes note of what a member says. Whether it has parted from this node is news, and returned, once.
-    pub fn heard(&mut self, node: NodeId, progress: Progress, history: &History) -> bool {
-        let known = self.known.durable.entry(node).or_default();
-        *known = known.max(progress.durable);
-        self.said.insert(node, progress.applied);
-        self.share(history);
-        history.compare(progress.applied) == Comparison::Other && self.has_parted(node, progress.applied.index)
-    }
-
-    /// Takes note of what the members have in common with this node, which has applied more meanwhile.
-    pub fn share(&mut self, history: &History) {
-        self.said.retain(|node, applied| {
-            let is_shared = *applied != Applied::default() && history.compare(*applied) == Comparison::Same;
-            let last = applied.index.saturating_add(UNREPORTED_MAX as u64);
-            if is_shared {
-                self.known.shared.insert(*node, history.until(last, SHARED_MAX + UNREPORTED_MAX));
-            }
-            !is_shared || history.0.back().is_some_and(|own| own.index < last)
-        });
-    }
-
-    /// Looks for what a member has applied in what it had in common with this node.
-    pub fn compare(&self, node: NodeId, theirs: Applied) -> Comparison {
-        self.known.shared.get(&node).map_or(Comparison::Unknown, |shared| shared.compare(theirs))
-    }
-
-    /// Takes note that a member has another entry. Whether that is news.
-    pub fn has_parted(&mut self, node: NodeId, index: u64) -> bool {
-        self.parted.insert(node, index).is_none()
-    }
-
-    /// What is remembered of a member.
-    pub fn of(&self, node: NodeId) -> Durable {
-        self.known.durable.get(&node).copied().unwrap_or_default()
-    }
-
-    /// What follows from that, where these vote (two sets while they are being changed): a majority is right. One that votes alone is
-    /// none: it has agreed on everything, so it is the one that has lost what another member has.
-    pub fn standing(&self, voters: &[BTreeSet<NodeId>]) -> Option<Standing> {
-        let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.parted.contains_key(node)).count();
-        let is_odd = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));
-        let index = self.parted.values().max().copied()?;
-        is_odd.then_some(Standing::Parted { index })
-    }
-
-    /// The members that have parted from this node, each with an entry up to which they differ.
-    pub fn parted(&self) -> &BTreeMap<NodeId, u64> {
-        &self.parted
-    }
-
-    /// Forgets all but these.
-    pub fn retain(&mut self, members: impl Fn(&NodeId) -> bool) {
-        self.known.durable.retain(|node, _| members(node));
-        self.known.shared.retain(|node, _| members(node));
-        self.said.retain(|node, _| members(node));
-        self.parted.retain(|node, _| members(node));
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use crate::cbor;
+    use crate::log::rollback::history::tests::applied;
 
-    fn set(ids: &[u64]) -> BTreeSet<NodeId> {
+    pub fn set(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    fn applied(index: u64, what: u8) -> Applied {
-        Applied { index, digest: [what; 16] }
-    }
-
-    const KEPT: usize = 200;
     const FOUND: Durable = Durable { term: 3, index: 40 };
 
     /// A node that knows that these vote.
@@ -589,10 +416,6 @@ mod tests {
         assert_eq!(standing_alone(FOUND, applied(40, 1), false), None);
         assert_eq!(standing_alone(FOUND, applied(41, 1), false), parted(41));
         assert_eq!(standing_alone(FOUND, applied(7, 1), true), parted(7));
-        let (mut others, history) = (Others::default(), History::default());
-        others.has_parted(NodeId(1), 7);
-        assert_eq!(others.standing(&[set(&[1])]), None, "no majority: it went back itself");
-        assert!(!others.heard(NodeId(1), Progress::default(), &history));
     }
 
     #[test]
@@ -616,88 +439,5 @@ mod tests {
         let mut empty = Recall::default();
         empty.asked();
         check(&empty, Standing::Unconfirmed);
-    }
-
-    #[test]
-    fn histories_are_compared_where_both_are_known() {
-        let mut history = History::default();
-        assert_eq!(history.compare(applied(3, 9)), Comparison::Unknown);
-        (3..6).for_each(|index| history.push(applied(index, 1), KEPT));
-        for (other, expected) in [
-            (applied(2, 9), Comparison::Unknown),
-            (applied(4, 1), Comparison::Same),
-            (applied(4, 9), Comparison::Other),
-            (applied(6, 9), Comparison::Unknown),
-            (Applied::default(), Comparison::Same),
-        ] {
-            assert_eq!(history.compare(other), expected, "{other:?}");
-        }
-        (6..6 + KEPT as u64).for_each(|index| history.push(applied(index, 1), KEPT));
-        assert_eq!(history.0.len(), KEPT);
-        assert_eq!(history.compare(applied(6, 2)), Comparison::Other);
-        assert_eq!(history.compare(applied(5, 2)), Comparison::Unknown);
-    }
-
-    #[test]
-    fn a_history_is_written_in_few_bytes_and_read_again() {
-        let mut history = History::default();
-        assert_eq!(read(&cbor::to_vec(&history).unwrap()), Ok(history.clone()));
-        (90..190).for_each(|index| history.push(applied(index, index as u8), KEPT));
-        let bytes = cbor::to_vec(&history).unwrap();
-        assert!(bytes.len() < 100 * 16 + 30, "{}", bytes.len());
-        assert_eq!(read(&bytes), Ok(history));
-        let forged = |first, bytes| cbor::to_vec(&Packed { first, digests: vec![0; bytes] }).unwrap();
-        for bytes in [forged(0, 17), forged(0, 16 * History::MAX + 16), forged(u64::MAX, 32)] {
-            assert!(read(&bytes).is_err());
-        }
-    }
-
-    fn read(bytes: &[u8]) -> Result<History, String> {
-        cbor::from_slice(bytes, 1 << 20).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn a_member_is_known_again_by_what_it_had_in_common_however_long_it_was_away() {
-        let (mut others, mut history) = (Others::default(), History::default());
-        let said = |index, what| Progress { applied: applied(index, what), ..Progress::default() };
-        (1..=50).for_each(|index| history.push(applied(index, 1), KEPT));
-        others.heard(NodeId(2), said(60, 1), &history);
-        (51..=60).for_each(|index| history.push(applied(index, 1), KEPT));
-        others.share(&history);
-        (61..150).for_each(|index| history.push(applied(index, 1), KEPT));
-        others.share(&history);
-        (150..600).for_each(|index| history.push(applied(index, 1), KEPT));
-        others.share(&history);
-        assert_eq!(history.compare(applied(60, 1)), Comparison::Unknown);
-        for (theirs, expected) in [
-            (applied(60, 1), Comparison::Same),
-            (applied(57, 1), Comparison::Same),
-            (applied(60, 2), Comparison::Other),
-            (applied(61, 1), Comparison::Same),
-            (applied(61, 2), Comparison::Other),
-            (applied(125, 1), Comparison::Unknown),
-        ] {
-            assert_eq!(others.compare(NodeId(2), theirs), expected, "{theirs:?}");
-            assert_eq!(others.compare(NodeId(3), theirs), Comparison::Unknown);
-        }
-    }
-
-    #[test]
-    fn what_a_member_said_once_is_remembered_when_it_says_less() {
-        let (mut others, mut history) = (Others::default(), History::default());
-        history.push(applied(40, 1), KEPT);
-        let said = |term, index, what| Progress { durable: Durable { term, index }, applied: applied(index, what) };
-        assert!(!others.heard(NodeId(2), said(3, 40, 1), &history));
-        assert!(!others.heard(NodeId(2), said(2, 17, 1), &history));
-        assert_eq!(others.of(NodeId(2)), Durable { term: 3, index: 40 });
-        assert!(
-            others.heard(NodeId(2), said(3, 40, 2), &history) && !others.heard(NodeId(2), said(3, 40, 2), &history)
-        );
-        assert_eq!(others.parted(), &BTreeMap::from([(NodeId(2), 40)]));
-        assert_eq!(others.standing(&[set(&[1, 2, 3])]), None, "the others may agree with this node");
-        others.heard(NodeId(3), said(3, 40, 2), &history);
-        assert_eq!(others.standing(&[set(&[1, 2, 3])]), Some(Standing::Parted { index: 40 }));
-        others.retain(|_| false);
-        assert_eq!((others.of(NodeId(2)), others.parted().len()), (Durable::default(), 0));
     }
 }

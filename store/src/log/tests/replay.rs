@@ -3,7 +3,7 @@
 use crate::internal::MeshState;
 use crate::log::raft::state_machine::{apply_entry, contents, snapshot_bytes};
 use crate::log::raft::types::{Entry, EntryOutcome, LogId, Payload};
-use crate::log::rollback::standing::History;
+use crate::log::rollback::history::History;
 use crate::*;
 use openraft::CommittedLeaderId;
 use std::sync::Arc;

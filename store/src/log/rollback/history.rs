@@ -1,0 +1,128 @@
+//! Digests of the entries that a node applied last, by which two logs are compared. Pure.
+
+use crate::state::Applied;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+/// What a node finds when it looks for a part of the log in its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Comparison {
+    /// It has applied the same.
+    Same,
+    /// It has applied something else.
+    Other,
+    /// It has not got so far, or does not know any more.
+    Unknown,
+}
+
+/// The last entries that this node has applied, without a gap. They are a part of every snapshot, so whoever installs one knows them too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Packed", into = "Packed")]
+pub(crate) struct History(pub(super) VecDeque<Applied>);
+
+/// A history as it is written: the index of its first entry, and all digests in a row.
+#[derive(Serialize, Deserialize)]
+struct Packed {
+    first: u64,
+    #[serde(with = "serde_bytes")]
+    digests: Vec<u8>,
+}
+
+impl From<History> for Packed {
+    fn from(History(entries): History) -> Self {
+        let first = entries.front().map_or(0, |first| first.index);
+        Self { first, digests: entries.into_iter().flat_map(|applied| applied.digest).collect() }
+    }
+}
+
+impl TryFrom<Packed> for History {
+    type Error = &'static str;
+
+    fn try_from(Packed { first, digests }: Packed) -> Result<Self, Self::Error> {
+        let (digests, rest) = digests.as_chunks();
+        let is_sound = rest.is_empty() && digests.len() <= History::MAX && first <= u64::MAX - History::MAX as u64;
+        let entries = (first..).zip(digests).map(|(index, &digest)| Applied { index, digest });
+        is_sound.then(|| Self(entries.collect())).ok_or("no history of a log")
+    }
+}
+
+impl History {
+    /// Most entries, 16 bytes each.
+    pub const MAX: usize = 4096;
+
+    /// Adds the next entry, and forgets the first ones beyond so many.
+    pub fn push(&mut self, applied: Applied, kept: usize) {
+        self.0.push_back(applied);
+        self.0.drain(..self.0.len().saturating_sub(kept));
+    }
+
+    /// So many entries up to this one, which is among them.
+    pub fn until(&self, index: u64, count: usize) -> Self {
+        let known = self.0.iter().rev().skip_while(|entry| entry.index > index).take(count);
+        Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
+    }
+
+    /// Looks for what another node has applied.
+    pub fn compare(&self, other: Applied) -> Comparison {
+        let first = self.0.front().map_or(0, |first| first.index);
+        let own = other.index.checked_sub(first).and_then(|at| self.0.get(at as usize));
+        match own {
+            _ if other == Applied::default() => Comparison::Same,
+            Some(own) if *own == other => Comparison::Same,
+            Some(_) => Comparison::Other,
+            // It has only entries of format 1, which have no digest to compare.
+            None if other.index < first && other.digest == [0; 16] => Comparison::Same,
+            None => Comparison::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::cbor;
+
+    pub fn applied(index: u64, what: u8) -> Applied {
+        Applied { index, digest: [what; 16] }
+    }
+
+    pub const KEPT: usize = 200;
+
+    #[test]
+    fn histories_are_compared_where_both_are_known() {
+        let mut history = History::default();
+        assert_eq!(history.compare(applied(3, 9)), Comparison::Unknown);
+        (3..6).for_each(|index| history.push(applied(index, 1), KEPT));
+        for (other, expected) in [
+            (applied(2, 9), Comparison::Unknown),
+            (applied(4, 1), Comparison::Same),
+            (applied(4, 9), Comparison::Other),
+            (applied(6, 9), Comparison::Unknown),
+            (Applied::default(), Comparison::Same),
+        ] {
+            assert_eq!(history.compare(other), expected, "{other:?}");
+        }
+        (6..6 + KEPT as u64).for_each(|index| history.push(applied(index, 1), KEPT));
+        assert_eq!(history.0.len(), KEPT);
+        assert_eq!(history.compare(applied(6, 2)), Comparison::Other);
+        assert_eq!(history.compare(applied(5, 2)), Comparison::Unknown);
+    }
+
+    #[test]
+    fn a_history_is_written_in_few_bytes_and_read_again() {
+        let mut history = History::default();
+        assert_eq!(read(&cbor::to_vec(&history).unwrap()), Ok(history.clone()));
+        (90..190).for_each(|index| history.push(applied(index, index as u8), KEPT));
+        let bytes = cbor::to_vec(&history).unwrap();
+        assert!(bytes.len() < 100 * 16 + 30, "{}", bytes.len());
+        assert_eq!(read(&bytes), Ok(history));
+        let forged = |first, bytes| cbor::to_vec(&Packed { first, digests: vec![0; bytes] }).unwrap();
+        for bytes in [forged(0, 17), forged(0, 16 * History::MAX + 16), forged(u64::MAX, 32)] {
+            assert!(read(&bytes).is_err());
+        }
+    }
+
+    fn read(bytes: &[u8]) -> Result<History, String> {
+        cbor::from_slice(bytes, 1 << 20).map_err(|error| error.to_string())
+    }
+}

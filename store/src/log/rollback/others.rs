@@ -1,0 +1,161 @@
+//! What this node remembers of the other members' logs. Pure, and bounded for each member.
+
+use super::history::{Comparison, History};
+use super::standing::{Durable, Progress, Standing};
+use crate::ids::NodeId;
+use crate::log::voting::voters::majority;
+use crate::state::Applied;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Entries that are remembered of what each member shares with this node. A member that lost power comes back with a few less than it had.
+const SHARED_MAX: usize = 64;
+/// Later entries that are remembered too. A member may apply them and crash before it reports that.
+const UNREPORTED_MAX: usize = 64;
+
+/// What this node knows of the others' progress.
+#[derive(Debug, Default)]
+pub(in crate::log) struct Others {
+    known: Known,
+    /// What members say that they have applied, until this node is [`UNREPORTED_MAX`] entries further.
+    said: BTreeMap<NodeId, Applied>,
+    parted: BTreeMap<NodeId, u64>,
+}
+
+/// What is kept on the disk of that.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Known {
+    /// How far they have got for good.
+    pub durable: BTreeMap<NodeId, Durable>,
+    /// The last entries that they and this node have applied: by these a member is known again, however long it was away.
+    pub shared: BTreeMap<NodeId, History>,
+}
+
+impl Others {
+    /// What was remembered before.
+    pub fn new(known: Known) -> Self {
+        Self { known, ..Self::default() }
+    }
+
+    /// What is to be kept.
+    pub fn known(&self) -> &Known {
+        &self.known
+    }
+
+    /// Takes note of what a member says. Whether it has parted from this node is news, and returned, once.
+    pub fn heard(&mut self, node: NodeId, progress: Progress, history: &History) -> bool {
+        let known = self.known.durable.entry(node).or_default();
+        *known = known.max(progress.durable);
+        self.said.insert(node, progress.applied);
+        self.share(history);
+        history.compare(progress.applied) == Comparison::Other && self.has_parted(node, progress.applied.index)
+    }
+
+    /// Takes note of what the members have in common with this node, which has applied more meanwhile.
+    pub fn share(&mut self, history: &History) {
+        self.said.retain(|node, applied| {
+            let is_shared = *applied != Applied::default() && history.compare(*applied) == Comparison::Same;
+            let last = applied.index.saturating_add(UNREPORTED_MAX as u64);
+            if is_shared {
+                self.known.shared.insert(*node, history.until(last, SHARED_MAX + UNREPORTED_MAX));
+            }
+            !is_shared || history.0.back().is_some_and(|own| own.index < last)
+        });
+    }
+
+    /// Looks for what a member has applied in what it had in common with this node.
+    pub fn compare(&self, node: NodeId, theirs: Applied) -> Comparison {
+        self.known.shared.get(&node).map_or(Comparison::Unknown, |shared| shared.compare(theirs))
+    }
+
+    /// Takes note that a member has another entry. Whether that is news.
+    pub fn has_parted(&mut self, node: NodeId, index: u64) -> bool {
+        self.parted.insert(node, index).is_none()
+    }
+
+    /// What is remembered of a member.
+    pub fn of(&self, node: NodeId) -> Durable {
+        self.known.durable.get(&node).copied().unwrap_or_default()
+    }
+
+    /// What follows from that, where these vote (two sets while they are being changed): a majority is right. One that votes alone is
+    /// none: it has agreed on everything, so it is the one that has lost what another member has.
+    pub fn standing(&self, voters: &[BTreeSet<NodeId>]) -> Option<Standing> {
+        let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.parted.contains_key(node)).count();
+        let is_odd = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));
+        let index = self.parted.values().max().copied()?;
+        is_odd.then_some(Standing::Parted { index })
+    }
+
+    /// The members that have parted from this node, each with an entry up to which they differ.
+    pub fn parted(&self) -> &BTreeMap<NodeId, u64> {
+        &self.parted
+    }
+
+    /// Forgets all but these.
+    pub fn retain(&mut self, members: impl Fn(&NodeId) -> bool) {
+        self.known.durable.retain(|node, _| members(node));
+        self.known.shared.retain(|node, _| members(node));
+        self.said.retain(|node, _| members(node));
+        self.parted.retain(|node, _| members(node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::rollback::history::tests::{KEPT, applied};
+    use crate::log::rollback::standing::tests::set;
+
+    #[test]
+    fn a_sole_voter_that_has_diverged_is_no_majority() {
+        let (mut others, history) = (Others::default(), History::default());
+        others.has_parted(NodeId(1), 7);
+        assert_eq!(others.standing(&[set(&[1])]), None, "no majority: it went back itself");
+        assert!(!others.heard(NodeId(1), Progress::default(), &history));
+    }
+
+    #[test]
+    fn a_member_is_known_again_by_what_it_had_in_common_however_long_it_was_away() {
+        let (mut others, mut history) = (Others::default(), History::default());
+        let said = |index, what| Progress { applied: applied(index, what), ..Progress::default() };
+        (1..=50).for_each(|index| history.push(applied(index, 1), KEPT));
+        others.heard(NodeId(2), said(60, 1), &history);
+        (51..=60).for_each(|index| history.push(applied(index, 1), KEPT));
+        others.share(&history);
+        (61..150).for_each(|index| history.push(applied(index, 1), KEPT));
+        others.share(&history);
+        (150..600).for_each(|index| history.push(applied(index, 1), KEPT));
+        others.share(&history);
+        assert_eq!(history.compare(applied(60, 1)), Comparison::Unknown);
+        for (theirs, expected) in [
+            (applied(60, 1), Comparison::Same),
+            (applied(57, 1), Comparison::Same),
+            (applied(60, 2), Comparison::Other),
+            (applied(61, 1), Comparison::Same),
+            (applied(61, 2), Comparison::Other),
+            (applied(125, 1), Comparison::Unknown),
+        ] {
+            assert_eq!(others.compare(NodeId(2), theirs), expected, "{theirs:?}");
+            assert_eq!(others.compare(NodeId(3), theirs), Comparison::Unknown);
+        }
+    }
+
+    #[test]
+    fn what_a_member_said_once_is_remembered_when_it_says_less() {
+        let (mut others, mut history) = (Others::default(), History::default());
+        history.push(applied(40, 1), KEPT);
+        let said = |term, index, what| Progress { durable: Durable { term, index }, applied: applied(index, what) };
+        assert!(!others.heard(NodeId(2), said(3, 40, 1), &history));
+        assert!(!others.heard(NodeId(2), said(2, 17, 1), &history));
+        assert_eq!(others.of(NodeId(2)), Durable { term: 3, index: 40 });
+        assert!(
+            others.heard(NodeId(2), said(3, 40, 2), &history) && !others.heard(NodeId(2), said(3, 40, 2), &history)
+        );
+        assert_eq!(others.parted(), &BTreeMap::from([(NodeId(2), 40)]));
+        assert_eq!(others.standing(&[set(&[1, 2, 3])]), None, "the others may agree with this node");
+        others.heard(NodeId(3), said(3, 40, 2), &history);
+        assert_eq!(others.standing(&[set(&[1, 2, 3])]), Some(Standing::Parted { index: 40 }));
+        others.retain(|_| false);
+        assert_eq!((others.of(NodeId(2)), others.parted().len()), (Durable::default(), 0));
+    }
+}
