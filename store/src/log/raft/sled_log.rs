@@ -41,8 +41,8 @@ const LOST_END: &[u8] = b"Mm";
 const WELCOMED_BY: &[u8] = b"Mw";
 /// For how long the other members were off.
 pub(in crate::log) const ABSENCES: &[u8] = b"Ma";
-/// As many members as there can be, less than a kilobyte each.
-const OTHERS_BYTES_MAX: usize = 2 << 20;
+/// As many members as there can be, a little over 2 KiB each.
+const OTHERS_BYTES_MAX: usize = 4 << 20;
 
 /// The member, and its mesh, that a folder belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ pub(crate) enum Comparison {
 /// The last entries that this node has applied, without a gap. They are a part of every snapshot, so whoever installs one knows them too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Packed", into = "Packed")]
-pub(crate) struct History(pub(super) VecDeque<Applied>);
+pub(crate) struct History(VecDeque<Applied>);
 
 /// A history as it is written: the index of its first entry, and all digests in a row.
 #[derive(Serialize, Deserialize)]
@@ -60,6 +60,17 @@ impl History {
     pub fn until(&self, index: u64, count: usize) -> Self {
         let known = self.0.iter().rev().skip_while(|entry| entry.index > index).take(count);
         Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
+    }
+
+    /// Appends the entries that follow in `later`, up to a length of `count`. Does nothing unless `later` has the last entry.
+    pub fn extend_from(&mut self, later: &Self, count: usize) {
+        let Some(last) = self.0.back().copied().filter(|_| self.0.len() < count) else { return };
+        if let Ok(at) = later.0.binary_search_by_key(&last.index, |entry| entry.index)
+            && later.0[at] == last
+        {
+            let missing = count - self.0.len();
+            self.0.extend(later.0.range(at + 1..).take(missing));
+        }
     }
 
     /// Looks for what another node has applied.

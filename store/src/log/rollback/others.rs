@@ -16,7 +16,7 @@ const UNREPORTED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(in crate::log) struct Others {
     known: Known,
-    /// What members say that they have applied, until this node is [`UNREPORTED_MAX`] entries further.
+    /// What members say that they have applied, until this node has too.
     said: BTreeMap<NodeId, Applied>,
     parted: BTreeMap<NodeId, u64>,
 }
@@ -54,12 +54,14 @@ impl Others {
     pub fn share(&mut self, history: &History) {
         self.said.retain(|node, applied| {
             let is_shared = *applied != Applied::default() && history.compare(*applied) == Comparison::Same;
-            let last = applied.index.saturating_add(UNREPORTED_MAX as u64);
             if is_shared {
-                self.known.shared.insert(*node, history.until(last, SHARED_MAX + UNREPORTED_MAX));
+                self.known.shared.insert(*node, history.until(applied.index, SHARED_MAX));
             }
-            !is_shared || history.0.back().is_some_and(|own| own.index < last)
+            !is_shared
         });
+        for shared in self.known.shared.values_mut() {
+            shared.extend_from(history, SHARED_MAX + UNREPORTED_MAX);
+        }
     }
 
     /// Looks for what a member has applied in what it had in common with this node.
@@ -103,8 +105,11 @@ impl Others {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::Disk;
+    use crate::log::raft::sled_log::SledLog;
     use crate::log::rollback::history::tests::{KEPT, applied};
     use crate::log::rollback::standing::tests::set;
+    use crate::state::apply::MEMBERS_MAX;
 
     #[test]
     fn a_sole_voter_that_has_diverged_is_no_majority() {
@@ -133,11 +138,38 @@ mod tests {
             (applied(60, 2), Comparison::Other),
             (applied(61, 1), Comparison::Same),
             (applied(61, 2), Comparison::Other),
-            (applied(125, 1), Comparison::Unknown),
+            (applied(129, 1), Comparison::Unknown),
         ] {
             assert_eq!(others.compare(NodeId(2), theirs), expected, "{theirs:?}");
             assert_eq!(others.compare(NodeId(3), theirs), Comparison::Unknown);
         }
+    }
+
+    #[test]
+    fn unreported_entries_are_remembered_across_restarts() {
+        let (mut others, mut history) = (Others::default(), History::default());
+        (1..=100).for_each(|index| history.push(applied(index, 1), 100));
+        others.heard(NodeId(2), Progress { applied: applied(100, 1), ..Progress::default() }, &history);
+        for index in 101..300 {
+            others = Others::new(others.known().clone());
+            history.push(applied(index, 1), 100);
+            others.share(&history);
+        }
+        let same = (1..300).filter(|index| others.compare(NodeId(2), applied(*index, 1)) == Comparison::Same);
+        assert_eq!(Vec::from_iter(same), Vec::from_iter(37..=164));
+    }
+
+    #[tokio::test]
+    async fn the_record_of_the_largest_mesh_can_be_read_back() {
+        let (mut others, mut history) = (Others::default(), History::default());
+        (1..=1000).for_each(|index| history.push(applied(index, 1), History::MAX));
+        for node in 0..MEMBERS_MAX as u64 {
+            others.heard(NodeId(node), Progress { applied: applied(500, 1), ..Progress::default() }, &history);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let log = SledLog::open(Disk::open(&dir.path().join("log"), None).unwrap()).await.unwrap();
+        log.save_known(others.known()).await.unwrap();
+        assert!(log.known().unwrap() == *others.known());
     }
 
     #[test]
