@@ -6,8 +6,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Once;
 
 use coel_node::control::Request;
+use coel_node::control::weights::{Report, Task};
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_testnet::disk;
@@ -233,4 +235,29 @@ async fn a_fetch_to_a_disk_that_fills_or_is_locked_goes_on_once_it_can() {
     let whole = fs::metadata(fixture().join("model.safetensors")).unwrap().len();
     assert!(came <= whole, "{came} bytes came for {whole}");
     mesh.shut_down().await;
+}
+
+#[tokio::test]
+async fn gc_does_not_wait_for_slices_on_a_full_disk() {
+    let _turn = turn().await;
+    if !may_mount("gc_does_not_wait_for_slices_on_a_full_disk").await {
+        return;
+    }
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    // The disk fills before the slices are requested, or while they are made.
+    for (index, name) in ["before", "during"].into_iter().enumerate() {
+        let data = mesh.add(spec(name)).unwrap().data();
+        disk::mount(&data, "size=160m").unwrap();
+        mesh.node(index).start(&Start::New).await.unwrap();
+        coel_at(&data, ["model", "import", fixture().to_str().unwrap()]).await.printed();
+        let filled = Once::new();
+        let fill = || filled.call_once(|| disk::fill(&data).unwrap());
+        if name == "before" {
+            fill();
+        }
+        let gc = Request::Weights { task: Task::Gc { keep_bytes: 0, dry_run: false } };
+        let report: Report = guarded(mesh.nodes()[index].ask(&gc, |_, _, _| fill())).await.unwrap();
+        assert_eq!(report.fault, None, "{name}");
+        mesh.node(index).kill();
+    }
 }

@@ -11,7 +11,7 @@ use super::MeshView;
 use crate::catalog::registry::RegistryError;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// A log on a full disk refuses every request, and the caller may be the command that frees space.
+/// A leader with a full disk refuses every request.
 const REFUSALS_MAX: u32 = 3;
 
 impl MeshView {
@@ -47,6 +47,10 @@ impl MeshView {
             let Some(preparation) = record.details.preparation.as_ref().filter(|_| self.lacks_slices(model)) else {
                 break;
             };
+            // Neither the slices nor their failure can be logged, and the caller may be the command that frees space.
+            if let Some(full) = self.log().full_disk() {
+                return Err(format!("cannot register the model's slices: {full}"));
+            }
             if !preparation.is_urgent
                 && let Err(why) = self.update_or_local(Update::Attach { model, attachment: Attachment::Urgency }).await
             {
