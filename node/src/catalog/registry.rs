@@ -193,7 +193,7 @@ impl ModelRegistry {
         self.models.borrow().values().find_map(look)
     }
 
-    /// Tells when a model becomes known.
+    /// Tells when a model becomes known, or its files on this disk turn out to be unusable.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>> {
         self.models.subscribe()
     }
@@ -210,6 +210,7 @@ impl ModelRegistry {
     /// Forgets a model that was removed.
     pub(crate) async fn forget(&self, id: ModelId) {
         self.reading.lock().await.remove(&id);
+        self.failed.send_if_modified(|failed| failed.remove(&id));
         self.models.send_if_modified(|models| {
             self.bases.send_modify(|bases| drop(bases.remove(&id)));
             models.remove(&id).is_some()
@@ -280,7 +281,10 @@ impl ModelRegistry {
             }
             obtained => obtained,
         };
+        let was_unread = obtained.is_err() && self.is_unread(id);
         self.failed.send_if_modified(|failed| if obtained.is_ok() { failed.remove(&id) } else { failed.insert(id) });
+        // Wakes the requests that wait for the files.
+        self.models.send_if_modified(|_| was_unread);
         obtained
     }
 
@@ -378,4 +382,32 @@ pub fn held_manifest(blobs: &Blobs, id: ModelId) -> Option<Vec<u8>> {
         encoded.extend(blobs.read_chunk(&blob, chunk as u32).ok()?);
     }
     (BlobId::of(&encoded) == blob).then_some(encoded)
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_transfer::link::NoCloud;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failure_to_read_a_model_wakes_its_waiters_once() {
+        let mut config = coel_gossip::Config::new(coel_gossip::Identity::generate());
+        config.listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
+        config.mdns = false;
+        let (gossip, dir) = (coel_gossip::start(config).await.unwrap(), tempfile::tempdir().unwrap());
+        let blobs = Arc::new(Blobs::open(dir.path()).unwrap());
+        blobs.put(b"not a manifest").unwrap();
+        let id = ModelId(BlobId::of(b"not a manifest").0);
+        let (fetcher, _downloads) = Fetcher::new(gossip, blobs.clone(), Arc::default(), Arc::new(NoCloud));
+        let registry = ModelRegistry::new(fetcher, blobs);
+        assert!(registry.is_unread(id));
+        for is_first in [true, false] {
+            let known = registry.subscribe();
+            assert!(registry.obtain(id, &Model::default(), &[]).await.is_err());
+            assert_eq!((registry.is_unread(id), known.has_changed().unwrap()), (false, is_first));
+        }
+        registry.forget(id).await;
+        assert!(registry.is_unread(id));
+    }
 }
