@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coel_model::nn::wire_costs::WireCosts;
 use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
 use coel_node::control::{Request, ask};
@@ -80,7 +81,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let is_exact = |status: &FullStatus| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
     let whole = serving(&large, exact, |status| status.own.experts == 144 && is_exact(status)).await;
     assert_eq!(whole.extra.own.kv_tokens, Some(4096), "the KV cache costs no precision and no replica");
-    let whole = serving(&large, exact, |status| status.extra.own.wire.kl_nats.is_some()).await;
+    let whole = serving(&large, exact, |status| status.extra.own.wire.costs != WireCosts::assumed().to_map()).await;
     let (text, usage) = complete(&serving(&small, exact, is_exact).await).await;
     let (expected, calibrated) = complete(&whole).await;
     assert_eq!((text, &usage["precisions"]), (expected, &json!(["exact"])));

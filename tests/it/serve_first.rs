@@ -29,6 +29,8 @@ async fn slices_follow_after_a_crash_and_their_manifest_selects_the_model() {
     mesh.node(0).start(&Start::Again).await.unwrap();
     let fetch = coel_at(&data, ["weights", "fetch", "--all", "--precision", "q4"]).await;
     fetch.refused(1, &["cannot slice 'tiny'", "model.safetensors"]);
+    let status: serde_json::Value = serde_json::from_str(coel_at(&data, ["status", "--json"]).await.printed()).unwrap();
+    assert_eq!(status["own"]["wire"]["kl_nats"], 0.0, "scripts read it before the calibration");
     std::fs::rename(&away, copy.weights()).unwrap();
 
     let (invite, flags) =

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use coel_model::nn::rounding::WireMode;
+use coel_model::nn::wire_costs::WireCosts;
 use coel_store::{Bounds, NodeId, Preference};
 
 use super::narrow::wrapped;
@@ -152,7 +153,8 @@ fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         writeln!(out, "adapter   {}, version {}{loaded}", line(&adapter.model), adapter.version)?;
     }
     if own.wire.mode != WireMode::EXACT && has_experts(status) {
-        let cost = own.wire.kl_nats.map(|kl| format!("KL {kl:.1e} nats on this model if every expert is remote"));
+        let measured = own.wire.kl_nats.filter(|_| own.wire.costs != WireCosts::assumed().to_map());
+        let cost = measured.map(|kl| format!("KL {kl:.1e} nats on this model if every expert is remote"));
         writeln!(out, "wire      {}: {}", own.wire.mode, cost.as_deref().unwrap_or("not calibrated for this model"))?;
     }
     if placement.precision_frozen || (status.precisions, status.preference) != (Bounds::AUTO, Preference::Exact) {

@@ -330,9 +330,10 @@ pub struct OwnStatus {
 pub struct WireStatus {
     /// The mode in use. A KL budget appears as the precision that it allows this model.
     pub mode: WireMode,
-    /// Its KL divergence on this model where every expert is remote; `None` if the model was not calibrated.
+    /// Its KL divergence on this model where every expert is remote. It is an assumed value while a calibration is pending,
+    /// and `None` if there will be none.
     pub kl_nats: Option<f32>,
-    /// The same for every precision, by name. While a calibration is pending, these are the assumed costs.
+    /// The same for every precision, by name.
     pub costs: BTreeMap<String, f32>,
 }
 

@@ -65,6 +65,7 @@ impl StatusView {
         let (deployment, devices) = (self.deployment(), devices(&self.loaded));
         let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
         let assumed = self.view.mesh().default_record().details.awaits_calibration().then(WireCosts::assumed);
+        let costs = costs.or(assumed);
         let own = OwnDetails {
             pressure_paged_experts: self.loaded.released().paged_experts,
             kv_tokens: devices.iter().map(|device| device.kv_tokens).min(),
@@ -73,7 +74,7 @@ impl StatusView {
             wire: WireStatus {
                 mode,
                 kl_nats: costs.map(|costs| costs.nats(mode)),
-                costs: costs.or(assumed).map(|costs| costs.to_map()).unwrap_or_default(),
+                costs: costs.map(|costs| costs.to_map()).unwrap_or_default(),
             },
         };
         let base = self.released(&deployment);
