@@ -86,7 +86,7 @@ async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
         back_in_service(&mut mesh, victim, wanted).await;
     }
 
-    a_minority_serves_from_its_disk_and_agrees_on_nothing(&mut mesh, &prompt).await;
+    a_minority_serves_from_its_disk_and_agrees_on_nothing(&mut mesh, &prompt, &whole.tokens).await;
 }
 
 async fn question(api: &str) -> String {
@@ -160,7 +160,7 @@ async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::s
 }
 
 /// With two of three nodes gone at once, some experts have no replica left, and the remaining node has no majority.
-async fn a_minority_serves_from_its_disk_and_agrees_on_nothing(mesh: &mut Mesh, prompt: &[u32]) {
+async fn a_minority_serves_from_its_disk_and_agrees_on_nothing(mesh: &mut Mesh, prompt: &[u32], exact: &[String]) {
     let api = mesh.nodes()[0].api().unwrap();
     let (begun, mut pieces) = (Notify::new(), 0);
     let answer = continue_tokens(&api, prompt, LONG_TOKENS, |_| {
@@ -175,7 +175,11 @@ async fn a_minority_serves_from_its_disk_and_agrees_on_nothing(mesh: &mut Mesh, 
         mesh.node(2).kill();
     };
     let (answer, ()) = tokio::join!(answer, deaths);
-    assert!(answer.unwrap().tokens.len() > PIECES);
+    let ask::Answer { tokens, finish_reason, usage, .. } = answer.unwrap();
+    // Alone, the node has to quantize experts. The tokens after the deaths depend on when it switches to them.
+    assert!(tokens.len() > PIECES && tokens[..PIECES] == exact[..PIECES], "{tokens:?} {exact:?}");
+    assert!(tokens == exact || usage["coel"]["precisions"] != serde_json::json!(["exact"]), "{tokens:?} {usage}");
+    assert!(tokens.len() == LONG_TOKENS || finish_reason.as_deref() == Some("stop"), "{finish_reason:?} {tokens:?}");
     assert_eq!(question(&api).await, ANSWER);
     until(mesh, 0, "local mode", |status| status.warnings.iter().any(|it| it.starts_with("local mode"))).await;
     let data = mesh.nodes()[0].data();
