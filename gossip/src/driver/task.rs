@@ -221,6 +221,7 @@ impl Driver {
                 }
                 Ok(()) = beats.changed(), if due.is_none() => {
                     self.state.advance_pulse(beat::PERIOD, Instant::now());
+                    self.detector.advance_dials(beat::PERIOD, Instant::now());
                     self.on_tick(true);
                 }
             }

@@ -2,7 +2,7 @@
 //!
 //! Owns: per watched member its [`Liveness`], when it was last heard, and when to dial it next.
 //! Invariants: anything heard from a connected member makes it up; nothing waits on a connection of a member that is down
-//! (`Close` comes with the verdict); two dials are never closer together than the backoff.
+//! (`Close` comes with the verdict); two dials are never closer together than the backoff, less one beat.
 //! Deliberately does not know: addresses, sockets, gossip. `now` and the generator are arguments.
 //!
 //! Two kinds of evidence weigh differently. A refused connection is decisive: no process listens on that machine, so a lost
@@ -197,6 +197,15 @@ impl Detector {
         let living = self.watched.values().filter(|watched| watched.liveness != Liveness::Down);
         let verdicts = living.flat_map(|it| [Some(it.heard + ask_after), it.excluded.map(|since| since + down_after)]);
         verdicts.chain(self.watched.values().map(|watched| watched.dial_at)).flatten().min()
+    }
+
+    /// Makes the next dial of each unreachable member due now if it would be due `within` this time.
+    pub(crate) fn advance_dials(&mut self, within: Duration, now: Instant) {
+        for watched in self.watched.values_mut().filter(|it| it.liveness == Liveness::Down && !it.connected) {
+            if watched.dial_at.is_some_and(|at| at <= now + within) {
+                watched.dial_at = Some(now);
+            }
+        }
     }
 
     /// Notes that a new process of `peer` was heard of. The next call of [`Self::handle`] returns what follows from that.

@@ -313,3 +313,14 @@ fn a_late_connection_does_not_undo_a_farewell() {
         assert_eq!(bench.feed(Input::Heard(peer)), [Output::Changed(peer, Up)]);
     }
 }
+
+#[test]
+fn a_member_that_is_off_is_dialled_at_the_last_beat_of_the_pause() {
+    let mut bench = Bench::connected();
+    bench.feed(Input::Left(bench.peer));
+    for beat in 1..=13 {
+        bench.now += 375 * MS;
+        bench.detector.advance_dials(375 * MS, bench.now);
+        assert_eq!(bench.feed(Input::Tick).len(), usize::from(beat == 13), "{beat}");
+    }
+}

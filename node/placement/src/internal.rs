@@ -25,6 +25,10 @@ pub fn plan_model(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Decis
     leader.decide(facts, now)
 }
 
+pub fn stays_idle(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> bool {
+    leader.stays_idle(facts, now)
+}
+
 pub fn plan_members(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
     leader.decide_membership(facts, now)
 }

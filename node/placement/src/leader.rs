@@ -127,11 +127,17 @@ struct Idle {
     gain_min: f64,
 }
 
+impl Idle {
+    fn is_for(&self, facts: &PlanFacts) -> bool {
+        Arc::ptr_eq(&self.facts.state, &facts.state)
+            && self.facts.has_same_offers(facts)
+            && self.facts.reports.keys().eq(facts.reports.keys())
+    }
+}
+
 impl PartialEq for Idle {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.facts.state, &other.facts.state)
-            && self.facts.has_same_offers(&other.facts)
-            && self.facts.reports.keys().eq(other.facts.reports.keys())
+        self.is_for(&other.facts)
             && (&self.absent, self.reports_taken, self.gain_min) == (&other.absent, other.reports_taken, other.gain_min)
     }
 }
@@ -144,24 +150,9 @@ impl Leader {
         let (mut effects, mut moves, mut update) = (Vec::new(), Vec::new(), None);
         let mut report = LeaderReport::default();
         if facts.leads() {
-            let mut unavailable = unavailable(facts, &self.down_since, now);
-            unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
-            self.restart.observe(facts, &unavailable.gone, now);
+            let (unavailable, inputs) = self.observe(facts, now);
+            let mut idle = Some(inputs);
             report = self.report.clone();
-            let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
-            self.moved.retain(|at| now < *at + HOUR);
-            let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORTS_TAKEN_EVERY);
-            let is_due = is_first || is_due && self.moved.len() < MOVES_PER_HOUR;
-            self.note_slowed(facts, now);
-            if is_due {
-                self.take_reports(facts, now);
-            }
-            let mut idle = Some(Idle {
-                facts: facts.clone(),
-                absent: [unavailable.waited_for.clone(), unavailable.gone.clone()],
-                reports_taken: self.reports_taken,
-                gain_min: self.staging.gain_min(&self.reports, now),
-            });
             // A leader that has left still counts votes until another one leads, and plans no more.
             if self.idle != idle && facts.state.members.contains_key(&facts.node) {
                 let mut considered = considered(facts, &unavailable);
@@ -197,6 +188,39 @@ impl Leader {
             effects.insert(0, Effect::Report(report));
         }
         Decisions { effects, moves, update }
+    }
+
+    /// Takes note of the facts, and returns whether [`Self::decide`] would return only the membership duties. It never plans.
+    pub(crate) fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
+        if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
+            return false;
+        }
+        self.decide_membership(facts, now);
+        self.mute_since.update(&facts.mute(), now);
+        let (_, inputs) = self.observe(facts, now);
+        self.idle == Some(inputs)
+    }
+
+    /// Advances a leader's timers, and returns what a plan depends on.
+    fn observe(&mut self, facts: &PlanFacts, now: Instant) -> (Unavailable, Idle) {
+        let mut unavailable = unavailable(facts, &self.down_since, now);
+        unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
+        self.restart.observe(facts, &unavailable.gone, now);
+        let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
+        self.moved.retain(|at| now < *at + HOUR);
+        let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORTS_TAKEN_EVERY);
+        let is_due = is_first || is_due && self.moved.len() < MOVES_PER_HOUR;
+        self.note_slowed(facts, now);
+        if is_due {
+            self.take_reports(facts, now);
+        }
+        let inputs = Idle {
+            facts: facts.clone(),
+            absent: [unavailable.waited_for.clone(), unavailable.gone.clone()],
+            reports_taken: self.reports_taken,
+            gain_min: self.staging.gain_min(&self.reports, now),
+        };
+        (unavailable, inputs)
     }
 
     /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several

@@ -8,6 +8,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coel_gossip::Liveness;
 use coel_store::{Member, NodeId};
 use futures::future::join_all;
 use rand::seq::IteratorRandom;
@@ -56,7 +57,8 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         asked.extend(said_by.and_then(|node| state.members.get_key_value(&node)));
         let (mut found, mut is_unknown) = (None, false);
         for (&node, member) in asked {
-            if lets_in(&view, node, member).await {
+            let may_skip = round >= FIRST_ROUNDS && !is_lost && view.leader() == Some(own);
+            if (may_skip && is_off(&view, member)) || lets_in(&view, node, member).await {
                 continue;
             }
             let membership = ask_membership(&view, member).await;
@@ -84,6 +86,14 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
 fn is_led(view: &MeshView) -> bool {
     let is_heard = view.log().missed_leader().borrow().is_none();
     is_heard && view.leader().is_some_and(|leader| leader != view.node())
+}
+
+/// Whether gossip's own dials do not reach a member. One that refuses this node is down too, but accepts connections.
+fn is_off(view: &MeshView, member: &Member) -> bool {
+    let peers = view.gossip().peers().borrow().clone();
+    ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer)).is_some_and(|peer| {
+        peer.liveness == Liveness::Down && !peer.connected && peer.last_heard.is_none_or(|at| at.elapsed() > 2 * PERIOD)
+    })
 }
 
 /// Whether a member opens to this node what it opens to members only.

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::at_compute_priority;
-use coel_placement::internal::{plan_members, plan_model};
+use coel_placement::internal::{plan_members, plan_model, stays_idle};
 use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
 use tokio::sync::watch;
 use tokio::time::sleep_until;
@@ -61,7 +61,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         let mut decisions = Decisions::default();
         if duties == Duties::Members {
             decisions.effects = plan_members(&mut leader, &facts, Instant::now());
-        } else if rest.is_over(&facts, Instant::now()) {
+        } else if rest.is_over(&facts, Instant::now()) && !stays_idle(&mut leader, &facts, Instant::now()) {
             // A plan for a large model takes longer than a token.
             let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
             let shares_cpu = leads

@@ -90,6 +90,9 @@ pub struct ModelRecord {
     pub wish: Option<Wish>,
 }
 
+// With `Eq`, an `Arc` compares pointers first, so comparing two states skips the records that they share.
+impl Eq for ModelRecord {}
+
 /// The precisions at which a model's experts are placed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PrecisionSettings {

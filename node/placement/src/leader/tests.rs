@@ -395,3 +395,36 @@ fn the_same_facts_at_the_same_times_give_the_same_effects() {
     };
     assert_eq!(run(), run());
 }
+
+#[test]
+fn skipping_idle_steps_delays_no_decision() {
+    let run = |skips: bool| {
+        let mut world = World::settled(&[2, 4, 4]);
+        let mut facts = world.facts.with(&MeshContext::default());
+        let (mut decided, mut steps) = (Vec::new(), 0);
+        for second in 1..100 {
+            let now = world.start + Duration::from_secs(second);
+            if second == 50 {
+                facts.members.get_mut(&NodeId(2)).unwrap().liveness = Liveness::Down;
+            }
+            if skips && world.leader.stays_idle(&facts, now) {
+                continue;
+            }
+            steps += 1;
+            let mut decisions = world.leader.decide(&facts, now);
+            decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_)));
+            if let Some(Update::Considered { offers, .. }) = decisions.update.clone() {
+                let record = Arc::make_mut(&mut facts.state).models.get_mut(&MODEL).unwrap();
+                Arc::make_mut(record).deployment.considered = offers;
+            }
+            if decisions != Decisions::default() {
+                decided.push((second, decisions));
+            }
+        }
+        (decided, steps)
+    };
+    let (decided, steps) = run(true);
+    assert_eq!(decided, run(false).0);
+    assert!(decided.iter().any(|(second, _)| *second > 50));
+    assert!(steps < 60, "{steps}");
+}

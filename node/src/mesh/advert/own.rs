@@ -395,10 +395,14 @@ impl OwnOffer {
     pub fn set_inventory(&self, model: ModelId, complete: bool, holds: Option<Holdings>) {
         // Locked throughout, so that a part that is being created cannot miss it.
         let mut models = lock(&self.node.models);
-        match &holds {
+        let before = match &holds {
             Some(holds) => models.holds.insert(model, holds.clone()),
             None => models.holds.remove(&model),
         };
+        // The whole offer has room for one list, and several models that replaced it in turn would each be news.
+        if models.parts.contains_key(&model) && before == holds && self.whole().get().has_all_of(model) == complete {
+            return;
+        }
         for part in [&self.node.whole].into_iter().chain(models.parts.get(&model)) {
             self.with(part.clone()).change(|offer| {
                 offer.holds.clone_from(&holds);

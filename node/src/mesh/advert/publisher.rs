@@ -275,6 +275,20 @@ mod tests {
         assert!(read[&models[7]].offer.has_all_of(models[7]));
     }
 
+    #[test]
+    fn unchanged_inventories_of_several_models_are_not_published_again() {
+        let own = OwnOffer::new(&LIMITS);
+        let is_published = |(complete, experts): (bool, usize)| {
+            let changes = own.any_changes();
+            for id in models(2) {
+                own.for_model(id).set_inventory(id, complete, Some(holdings(id, experts)));
+            }
+            changes.has_changed().unwrap()
+        };
+        let inventories = [(false, 8), (false, 8), (false, 16), (true, 16), (true, 16)];
+        assert_eq!(inventories.map(is_published), [true, false, true, true, false]);
+    }
+
     #[tokio::test]
     async fn requests_and_offers_are_news() {
         for count in [1, 2] {
