@@ -134,7 +134,9 @@ pub(super) unsafe fn columns(
         return unsafe {
             match rows.len() {
                 ..=ROWS_HELD_FEW => block_columns::<ROWS_HELD_FEW>(isa, linear, index, batch, rows, output),
-                _ => block_columns::<ROWS_HELD>(isa, linear, index, batch, rows, output),
+                count if count <= ROWS_HELD => block_columns::<ROWS_HELD>(isa, linear, index, batch, rows, output),
+                // A packed block is unpacked again for each part of the rows.
+                _ => block_columns::<{ 2 * ROWS_HELD }>(isa, linear, index, batch, rows, output),
             }
         };
     };
@@ -180,7 +182,11 @@ unsafe fn block_columns<const HELD: usize>(
             }
             // SAFETY: nobody else reads or writes these columns meanwhile, as the caller promises.
             let to = unsafe { output.part((part * HELD + row) * weight.rows() + first, width) };
-            to.copy_from_slice(&sums[..width]);
+            // A copy of constant size needs no call.
+            match to.first_chunk_mut() {
+                Some(whole) => *whole = *sums,
+                None => to.copy_from_slice(&sums[..width]),
+            }
         }
     }
 }

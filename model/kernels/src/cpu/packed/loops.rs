@@ -1,6 +1,6 @@
 //! The loops that all vector instruction sets share.
 //!
-//! One row of a batch is multiplied with each cell while the cell is still in registers. For more rows, 256 columns are
+//! One row of a batch is multiplied with each cell while the cell is still in registers. For more rows, 512 columns are
 //! unpacked into the first-level cache once, and the rows pass them in tiles. That path is compiled once per level width
 //! instead of once per type.
 
@@ -13,13 +13,13 @@ use coel_weights::slices::{BLOCK_ROWS, GROUP};
 
 use super::{
     Block, Sums, View,
-    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, QUADS, SIX_BITS, Sink, field},
+    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, SIX_BITS, Sink, field},
     vector::{Dot, Rows, Vector},
 };
 use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
 
-/// Groups that are unpacked at a time: one block of the largest types.
-pub(super) const CHUNK: usize = 8;
+/// Groups that are unpacked at a time: two blocks of the largest types.
+pub(super) const CHUNK: usize = 16;
 
 /// Unpacked groups of a block of rows, each as `P` vectors.
 pub(super) type Chunk<V, const P: usize> = [[MaybeUninit<Cell<V>>; P]; CHUNK];
@@ -138,7 +138,13 @@ impl Prefetch {
 
     #[inline(always)]
     fn advance(&mut self) {
-        for line in 0..self.step.div_ceil(64) {
+        self.advance_in(self.step.div_ceil(64));
+    }
+
+    /// Like [`Self::advance`], with a number of cache lines that the compiler knows.
+    #[inline(always)]
+    fn advance_in(&mut self, lines: usize) {
+        for line in 0..lines {
             fetch_far(self.next.wrapping_add(64 * line));
         }
         self.next = self.next.wrapping_add(self.step);
@@ -184,7 +190,10 @@ pub(super) unsafe fn single<D: Dot, F: Format>(block: Block, x: View<'_>, row: u
             }
             self.ahead = self.ahead.at(self.step);
             // SAFETY: the caller enables the instruction set; `x` has the row, and a group for each cell.
-            unsafe { Operand::<D, BITS, 1>::new(&[cell]).add_to([self.x.at(self.at)], &mut self.sums) };
+            unsafe {
+                let [cells, high] = &convert::<D, BITS, 1>(&[cell]);
+                Operand::<D, BITS, 1> { cells, high }.add_to([self.x.at(self.at)], &mut self.sums);
+            }
             self.at += self.x.rows();
         }
     }
@@ -241,11 +250,33 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
     rows: &[u32],
     sums: &mut [Sums],
 ) {
+    // With 256-bit vectors a group does not fit in the sixteen registers, so there is no gain in keeping it for all tiles,
+    // unless it has to be converted.
+    if D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) {
+        const { assert!(R <= 4) };
+        for (rows, sums) in rows.chunks(R).zip(sums.chunks_mut(R)) {
+            // SAFETY: the caller's promises.
+            unsafe {
+                // Aligns the stack frame, so that no spilled vector crosses a cache line.
+                std::hint::black_box(D::Vector::splat(0));
+                match rows.len() {
+                    1 => multiply_tile::<D, BITS, P, 1>(chunk, groups.clone(), prefetch, x, rows, sums),
+                    2 => multiply_tile::<D, BITS, P, 2>(chunk, groups.clone(), prefetch, x, rows, sums),
+                    3 => multiply_tile::<D, BITS, P, 3>(chunk, groups.clone(), prefetch, x, rows, sums),
+                    _ => multiply_tile::<D, BITS, P, 4>(chunk, groups.clone(), prefetch, x, rows, sums),
+                }
+            }
+            // The first tile has prefetched the chunk's share.
+            prefetch.step = 0;
+        }
+        return;
+    }
     for (cells, group) in chunk.iter().zip(groups) {
         prefetch.advance();
         // SAFETY: the caller's promises; these cells are initialized.
         unsafe {
-            let operand = Operand::<D, BITS, P>::new(&*cells.as_ptr().cast());
+            let [cells, high] = &convert::<D, BITS, P>(&*cells.as_ptr().cast());
+            let operand = Operand::<D, BITS, P> { cells, high };
             let rest = operand.tiles::<R>(x, group, (rows, sums));
             if R > 1 {
                 operand.tiles::<1>(x, group, rest);
@@ -254,38 +285,76 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
     }
 }
 
+/// [`multiply`] for exactly `R` rows, and cells that need no conversion.
+#[inline(always)]
+unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
+    chunk: &Chunk<D::Vector, P>,
+    groups: Range<usize>,
+    mut prefetch: Prefetch,
+    x: View<'_>,
+    rows: &[u32],
+    sums: &mut [Sums],
+) {
+    // SAFETY: the caller's promises; these cells are initialized, and a tile has the size of `R` sums.
+    unsafe {
+        let (rows, sums) = (*rows.as_ptr().cast::<[u32; R]>(), sums.as_mut_ptr().cast::<Tile<D, P, R>>());
+        let mut tile = sums.read_unaligned();
+        for (cells, group) in chunk.iter().zip(groups) {
+            if prefetch.step > 0 {
+                // Half a group of a block has 32 bytes for each bit of a level, and its scales.
+                prefetch.advance_in(usize::from(BITS) / 2 + 1);
+            }
+            let cells = &*cells.as_ptr().cast();
+            Operand::<D, BITS, P> { cells, high: cells }.add_to(inputs(x, group, &rows), &mut tile);
+        }
+        sums.write_unaligned(tile);
+    }
+}
+
+/// One group of each of `rows`.
+#[inline(always)]
+unsafe fn inputs<'a, const R: usize>(x: View<'a>, group: usize, rows: &[u32; R]) -> [Group<'a>; R] {
+    // SAFETY: `x` has this group of these rows, as the caller promises.
+    unsafe {
+        let mut groups = [x.at(group * x.rows() + rows[0] as usize); R];
+        for r in 1..R {
+            groups[r] = x.at(group * x.rows() + rows[r] as usize);
+        }
+        groups
+    }
+}
+
+/// The two fields of an [`Operand`].
+#[inline(always)]
+unsafe fn convert<D: Dot, const BITS: u8, const P: usize>(cells: &[Cell<D::Vector>; P]) -> [[Cell<D::Vector>; P]; 2] {
+    let (mut cells, mut high) = (*cells, *cells);
+    for part in 0..P {
+        let levels = &mut cells[part].levels;
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            if BITS == EIGHT_BITS && D::NARROW {
+                (*levels, high[part].levels) = (field(*levels, 0, 15), field(*levels, 4, 15));
+            } else if BITS == EIGHT_BITS && D::SIGNED {
+                for level in levels {
+                    *level = level.xor(D::Vector::splat(0x8080_8080));
+                }
+            }
+        }
+    }
+    [cells, high]
+}
+
 /// One group of `P` vectors of rows, in the form that `D` multiplies.
-struct Operand<D: Dot, const BITS: u8, const P: usize> {
-    levels: [[D::Vector; QUADS]; P],
+struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
+    cells: &'a [Cell<D::Vector>; P],
     /// The high nibbles, where whole bytes would overflow a narrow sum.
-    high: [[D::Vector; QUADS]; P],
-    constants: [[D::Vector; 2]; P],
+    high: &'a [Cell<D::Vector>; P],
 }
 
 /// Something for each vector of outputs and each row of a tile.
 type Tile<D, const P: usize, const R: usize> = [[<D as Dot>::Vector; P]; R];
 
-impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
-    #[inline(always)]
-    unsafe fn new(cells: &[Cell<D::Vector>; P]) -> Self {
-        let (mut levels, mut high, mut constants) =
-            ([cells[0].levels; P], [cells[0].levels; P], [cells[0].constants; P]);
-        for part in 0..P {
-            (levels[part], constants[part]) = (cells[part].levels, cells[part].constants);
-            // SAFETY: the caller enables the instruction set.
-            unsafe {
-                if BITS == EIGHT_BITS && D::NARROW {
-                    (levels[part], high[part]) = (field(levels[part], 0, 15), field(levels[part], 4, 15));
-                } else if BITS == EIGHT_BITS && D::SIGNED {
-                    for level in &mut levels[part] {
-                        *level = level.xor(D::Vector::splat(0x8080_8080));
-                    }
-                }
-            }
-        }
-        Self { levels, high, constants }
-    }
-
+impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
     /// Takes as many whole tiles as there are, and returns the rest.
     #[inline(always)]
     unsafe fn tiles<'a, const R: usize>(
@@ -299,13 +368,9 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
         for (rows, sums) in rows.0.iter().zip(sums.0) {
             // SAFETY: the caller enables the instruction set, and `x` has this group of these rows.
             unsafe {
-                let mut groups = [x.at(group * x.rows() + rows[0] as usize); R];
-                for r in 1..R {
-                    groups[r] = x.at(group * x.rows() + rows[r] as usize);
-                }
                 let sums = sums.as_mut_ptr().cast::<Tile<D, P, R>>();
                 let mut tile = sums.read_unaligned();
-                self.add_to(groups, &mut tile);
+                self.add_to(inputs(x, group, rows), &mut tile);
                 sums.write_unaligned(tile);
             }
         }
@@ -327,18 +392,18 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
             }
             // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32, two below 64.
             if BITS == FIVE_BITS && D::NARROW {
-                Self::add_quads::<R, 0, 4>(&self.levels, 1, x, &mut dots);
-                Self::add_quads::<R, 4, 8>(&self.levels, 1, x, &mut dots);
+                Self::add_quads::<R, 0, 4>(self.cells, 1, x, &mut dots);
+                Self::add_quads::<R, 4, 8>(self.cells, 1, x, &mut dots);
             } else {
-                Self::add_quads::<R, 0, 8>(&self.levels, 1, x, &mut dots);
+                Self::add_quads::<R, 0, 8>(self.cells, 1, x, &mut dots);
             }
             if BITS == EIGHT_BITS && D::NARROW {
-                Self::add_quads::<R, 0, 8>(&self.high, 16, x, &mut dots);
+                Self::add_quads::<R, 0, 8>(self.high, 16, x, &mut dots);
             }
             for r in 0..R {
                 let (step, total) = (x[r].scale.step.to_bits(), x[r].scale.sum.to_bits());
                 for part in 0..P {
-                    let [scale, offset] = self.constants[part];
+                    let [scale, offset] = self.cells[part].constants;
                     let sum = sums[r][part].add_product(dots[r][part].float(), scale.times(D::Vector::splat(step)));
                     sums[r][part] = sum.add_product(offset, D::Vector::splat(total));
                 }
@@ -356,13 +421,13 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
                 first[r] = [D::Vector::splat(x[r].offsets[0] as u32); P];
                 second[r] = [D::Vector::splat(x[r].offsets[1] as u32); P];
             }
-            Self::add_quads::<R, 0, 2>(&self.levels, 1, x, &mut first);
-            Self::add_quads::<R, 2, 4>(&self.levels, 1, x, &mut first);
-            Self::add_quads::<R, 4, 6>(&self.levels, 1, x, &mut second);
-            Self::add_quads::<R, 6, 8>(&self.levels, 1, x, &mut second);
+            Self::add_quads::<R, 0, 2>(self.cells, 1, x, &mut first);
+            Self::add_quads::<R, 2, 4>(self.cells, 1, x, &mut first);
+            Self::add_quads::<R, 4, 6>(self.cells, 1, x, &mut second);
+            Self::add_quads::<R, 6, 8>(self.cells, 1, x, &mut second);
             for r in 0..R {
                 for part in 0..P {
-                    let scales = self.constants[part];
+                    let scales = self.cells[part].constants;
                     let both = first[r][part].float().times(scales[0]).add_product(second[r][part].float(), scales[1]);
                     sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
                 }
@@ -373,7 +438,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
     /// Adds the products of quads `FROM..TO` to `dots`, times `factor` if the sums are narrow.
     #[inline(always)]
     unsafe fn add_quads<const R: usize, const FROM: usize, const TO: usize>(
-        levels: &[[D::Vector; QUADS]; P],
+        cells: &[Cell<D::Vector>; P],
         factor: i16,
         x: [Group<'_>; R],
         dots: &mut Tile<D, P, R>,
@@ -388,7 +453,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<D, BITS, P> {
                         for r in 0..R {
                             let values = D::values(x[r].values, $quad);
                             for part in 0..P {
-                                sums[r][part] = D::add(sums[r][part], levels[part][$quad], values, $quad);
+                                sums[r][part] = D::add(sums[r][part], cells[part].levels[$quad], values, $quad);
                             }
                         }
                     }

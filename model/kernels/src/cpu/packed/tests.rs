@@ -52,9 +52,9 @@ fn batch(cols: usize) -> Quantized {
     x
 }
 
-/// More than one chunk of columns; a partial last chunk where the type allows it.
+/// More than one chunk of columns, and a partial last chunk.
 fn cols(encoding: Encoding) -> usize {
-    if encoding.block_cols() == 32 { 11 * 32 } else { 512 }
+    if encoding.block_cols() == 32 { 19 * 32 } else { 768 }
 }
 
 #[track_caller]
@@ -63,7 +63,7 @@ fn check_same_bits(matrix: &Matrix) {
     let (x, all) = (batch(matrix.cols()), Vec::from_iter(0..BATCH as u32));
     let expected = product(portable::block, matrix, &x, &all);
 
-    for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &all] {
+    for rows in [&[0][..], &[1], &[7], &[5, 2], &[10, 0, 3, 1], &[9, 4, 6, 8, 1], &all] {
         for (name, kernel) in kernels(matrix, rows.len()) {
             for (row, found) in rows.iter().zip(product(kernel, matrix, &x, rows)) {
                 let encoding = matrix.encoding().unwrap();
