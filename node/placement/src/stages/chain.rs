@@ -13,7 +13,7 @@ use crate::cost::device::OUTPUT_TOKENS;
 /// Prefixes of a ranking that are tried, from the first that might hold the model, and how many of them are kept.
 const PREFIXES_TRIED: usize = 8;
 const PREFIXES_KEPT: usize = 4;
-/// How much slower an order may be if its weights are in place. Deployed layers would not move for less either.
+/// How much slower a chain may be if its weights are in place. Deployed layers would not move for less either.
 const PREFETCHED_COST_MAX: f64 = 1.1;
 
 /// The search at one level.
@@ -148,18 +148,24 @@ impl<'a> Search<'a> {
             ring.rotate_right(1);
             both_ways(ring)
         })?;
-        Some(
-            self.as_prefetched(set)
-                .filter(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best))
-                .unwrap_or(best),
-        )
+        let mut prefetched = self.as_prefetched(set).into_iter().flatten();
+        Some(prefetched.find(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best)).unwrap_or(best))
     }
 
-    /// The chain whose order uses what was downloaded during the import. Noise in the speeds would otherwise pick the direction.
-    fn as_prefetched(&self, set: &BTreeSet<usize>) -> Option<Vec<Fitted>> {
-        let start = |&device: &usize| Some((*self.planner.input.prefetched.get(&self.planner.node(device))?, device));
-        let order: BTreeSet<_> = set.iter().map(start).collect::<Option<_>>()?;
-        self.cut(&order.into_iter().map(|(_, device)| device).collect::<Vec<_>>())
+    /// The chains that use what was downloaded during the import: with the same cut, then only in the same order. Noise in the
+    /// speeds would otherwise pick both.
+    fn as_prefetched(&self, set: &BTreeSet<usize>) -> Option<Vec<Vec<Fitted>>> {
+        let planner = self.planner;
+        let start = |&device: &usize| Some((*planner.input.prefetched.get(&planner.node(device))?, device));
+        let sorted: BTreeSet<_> = set.iter().map(start).collect::<Option<_>>()?;
+        let (mut bounds, order): (Vec<usize>, Vec<usize>) = sorted.into_iter().unzip();
+        *bounds.first_mut()? = 0;
+        bounds.push(planner.layers.count());
+        let stages = order.iter().zip(bounds.windows(2)).map(|(&device, bounds)| {
+            let (start, end) = (bounds[0], bounds[1]);
+            (start < end && end <= self.reach[device][start]).then(|| planner.fit(device, start..end, self.level))?
+        });
+        Some(stages.collect::<Option<_>>().into_iter().chain(self.cut(&order)).collect())
     }
 
     /// The deployed devices in their present order, which moves the fewest layers. A lost stage's place is left out.

@@ -25,16 +25,26 @@ fn peers_are_sent_the_exact_layers_that_the_first_token_needs() {
     assert_eq!(expected([0.3, 0.3]), [], "the plan needs slices");
 }
 
+/// The layers that the first plan gives to a peer of this `speed`, which has downloaded the `stored` ones.
+fn first_layers(speed: f64, stored: Range<usize>) -> Range<usize> {
+    let mut mesh = Mesh::new(GRANITE, [holding(GRANITE, 0.7), Node { speed, ..holding(GRANITE, 0.7) }]);
+    let mut manifest = Manifest::clone(&GRANITE.model().manifest);
+    let held = BlobId([1; 32]);
+    stored.chain([24, 25]).for_each(|part| manifest.trunk[part].slices.exact.id = held);
+    let offer = mesh.facts.members.get_mut(&NodeId(2)).unwrap().offer.as_mut().unwrap();
+    Arc::make_mut(offer).holds = Holdings::of(MODEL, &manifest, |id| *id == held);
+    assert_eq!(mesh.settle(), ["deploy"]);
+    let (_, layers) = mesh.stages().into_iter().find(|(node, _)| *node == 2).unwrap();
+    layers.start.into()..layers.end.into()
+}
+
 #[test]
-fn the_first_plan_keeps_the_end_that_a_peer_has_downloaded() {
-    for (speed, stored) in [(0.9, 0..12), (0.9, 12..24), (1.1, 0..12), (1.1, 12..24)] {
-        let mut mesh = Mesh::new(GRANITE, [holding(GRANITE, 0.6), Node { speed, ..holding(GRANITE, 0.6) }]);
-        let mut manifest = Manifest::clone(&GRANITE.model().manifest);
-        let held = BlobId([1; 32]);
-        stored.clone().chain([24]).for_each(|part: usize| manifest.trunk[part].slices.exact.id = held);
-        let offer = mesh.facts.members.get_mut(&NodeId(2)).unwrap().offer.as_mut().unwrap();
-        Arc::make_mut(offer).holds = Holdings::of(MODEL, &manifest, |id| *id == held);
-        assert_eq!(mesh.settle(), ["deploy"]);
-        assert_eq!(mesh.stages()[0].0 == 2, stored.start == 0, "{speed} {stored:?}");
+fn the_first_plan_keeps_the_layers_that_a_similar_peer_has_downloaded() {
+    for stored in [0..12, 12..24] {
+        for speed in [0.8, 0.9, 1.1, 1.3] {
+            assert_eq!(first_layers(speed, stored.clone()), stored, "{speed}");
+        }
+        assert!(first_layers(2.0, stored).len() > 12);
     }
+    assert!(matches!(first_layers(1.1, 0..3), Range { start: 0, end: 11..=14 }), "a partial download sets the order");
 }
