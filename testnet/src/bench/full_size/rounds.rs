@@ -17,12 +17,15 @@ const FIRST_TOKEN: &str = "first token, s";
 const RESTART: &str = "first token after a restart, s";
 const DECODE: &str = "decode, tokens/s";
 const GREEDY: &str = "greedy decode, tokens/s";
-const TOP_P: &str = "decode with top_p, tokens/s";
+const TOP_P: &str = "decode with top_p, over greedy";
 
 const WARM_UP_TOKENS: usize = 32;
 /// A round of a mesh takes minutes to load, so it gives several short samples of decode.
 const MESH_SAMPLES: usize = 3;
 const MESH_STEPS: usize = 16;
+/// A machine's speed drifts by more within seconds than sampling costs, so `top_p` is compared within many short pairs.
+const TOP_P_PAIRS: usize = 32;
+const TOP_P_STEPS: usize = 3;
 const ALONE_STEPS: usize = 64;
 
 pub(super) struct Rounds {
@@ -46,6 +49,19 @@ fn turns<T: Copy>(count: u8, other: Option<T>) -> Vec<(u8, Option<T>)> {
     (1..=count).flat_map(round).collect()
 }
 
+/// Adds the ratio of each pair of requests, whose order alternates.
+async fn compare_top_p(nodes: &mut Nodes, report: &mut Report) -> Result<()> {
+    let samplings = [json!({"top_p": 0.95}), json!({"temperature": 0})];
+    for pair in 0..TOP_P_PAIRS {
+        let (prompt, mut tokens_s) = (nodes.prompt(1), [0.0; 2]);
+        for side in [pair % 2, 1 - pair % 2] {
+            tokens_s[side] = nodes.decode(&prompt, TOP_P_STEPS, samplings[side].clone()).await?;
+        }
+        report.add(COEL, TOP_P, tokens_s[0] / tokens_s[1]);
+    }
+    Ok(())
+}
+
 impl Rounds {
     fn begin(&self, setup: &Setup, round: u8, engine: &str) -> Setup {
         note(format_args!("round {round} of {}: {engine} ...", self.count));
@@ -57,7 +73,6 @@ impl Rounds {
         // By default an RPC server keeps nothing, so every start of llama.cpp is like its first.
         report.compare(RESTART, RPC, FIRST_TOKEN);
         report.compare(GREEDY, RPC, DECODE);
-        report.compare(TOP_P, COEL, GREEDY);
         let prefill = format!("prefill of {}, tokens/s", self.prompt_tokens);
         for (round, programs) in turns(self.count, self.llama.as_ref()) {
             let setup = self.begin(setup, round, programs.map_or(COEL, |_| RPC));
@@ -79,8 +94,7 @@ impl Rounds {
             report.add(COEL, FIRST_TOKEN, nodes.import().await?);
             nodes.prefill(WARM_UP_TOKENS).await?;
             report.add(COEL, &prefill, nodes.prefill(self.prompt_tokens).await?);
-            let mut samplings =
-                [(DECODE, json!({})), (GREEDY, json!({"temperature": 0})), (TOP_P, json!({"top_p": 0.95}))];
+            let mut samplings = [(DECODE, json!({})), (GREEDY, json!({"temperature": 0}))];
             for _ in 0..MESH_SAMPLES {
                 for (figure, sampling) in &samplings {
                     let prompt = nodes.prompt(1);
@@ -88,6 +102,7 @@ impl Rounds {
                 }
                 samplings.rotate_left(1);
             }
+            compare_top_p(&mut nodes, report).await?;
             report.add(COEL, "peak memory over budget, MiB", nodes.over_budget_mib()?);
             report.add(COEL, RESTART, nodes.restart().await?);
             if round == self.count {
