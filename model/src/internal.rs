@@ -47,3 +47,8 @@ pub fn lenient_sequence(
 ) -> Result<Sequence, SequenceError> {
     Sequence::lenient(prompt_tokens, params, context_len, tokenizer)
 }
+
+/// The share of the engine's latest benchmark for which it waited for a CPU.
+pub fn benchmark_wait_share(engine: &crate::serve::engine::Engine) -> f64 {
+    engine.benchmark_wait_share()
+}

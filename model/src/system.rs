@@ -25,6 +25,16 @@ pub(crate) fn lower_priority() {
     tracing::debug!("thread priorities are lowered on Linux only");
 }
 
+/// Runs `work`, and returns the share of its time for which this thread waited for a CPU. 0 if the system does not report that.
+pub(crate) fn with_wait_share<T>(work: impl FnOnce() -> T) -> (T, f64) {
+    let waited_ns =
+        || std::fs::read_to_string("/proc/thread-self/schedstat").ok()?.split(' ').nth(1)?.parse::<f64>().ok();
+    let (began, before) = (std::time::Instant::now(), waited_ns());
+    let result = work();
+    let waited_s = waited_ns().zip(before).map_or(0.0, |(after, before)| (after - before) / 1e9);
+    (result, waited_s / began.elapsed().as_secs_f64().max(1e-9))
+}
+
 /// Memory of this machine, bytes.
 pub fn machine_bytes() -> u64 {
     // SAFETY: sysconf has no preconditions.

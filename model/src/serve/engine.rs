@@ -293,6 +293,10 @@ impl Engine {
         self.queue.state.pace(|pace| pace.prefill_speedup)
     }
 
+    pub(crate) fn benchmark_wait_share(&self) -> f64 {
+        self.queue.state.pace(|pace| pace.wait_share)
+    }
+
     /// Where to turn for experts that are not held here, from now on. Without a source they are [`EngineError::NotHeld`].
     pub fn set_source(&self, source: Arc<dyn ExpertSource>) {
         self.queue.state.set_source(source);

@@ -47,19 +47,22 @@ pub(crate) struct Pace {
     rows: Recent,
     /// Of Q4 and Q8 weights over exact ones.
     pub(crate) prefill_speedup: [f64; 2],
+    /// The share of the benchmark for which its thread waited for a CPU.
+    pub(crate) wait_share: f64,
 }
 
 impl Default for Pace {
     fn default() -> Self {
         let none = Recent::new(KEPT, CALLS_MIN);
-        Self { measured: None, reading: [none; 3], rows: none, prefill_speedup: [1.0; 2] }
+        Self { measured: None, reading: [none; 3], rows: none, prefill_speedup: [1.0; 2], wait_share: 0.0 }
     }
 }
 
 impl Pace {
     /// The device was measured.
     pub(crate) fn set_measured(&mut self, measured: ExpertSpeed) {
-        *self = Self { measured: Some(measured), prefill_speedup: self.prefill_speedup, ..Self::default() };
+        let Self { reading, rows, .. } = Self::default();
+        *self = Self { measured: Some(measured), reading, rows, ..*self };
     }
 
     /// Some work took so long.

@@ -195,14 +195,15 @@ impl Executor {
 
     fn measure_device(&mut self, token: TokenExperts) -> ExpertSpeed {
         let mut speedup = prefill_speedup(&mut *self.kernels, token);
-        let mut speed = ExpertSpeed::measure(&mut *self.kernels, token);
+        let (mut speed, wait_share) =
+            crate::system::with_wait_share(|| ExpertSpeed::measure(&mut *self.kernels, token));
         // Block-quantized weights run on integer kernels as Q4 slices do, and not like the floats that were measured as exact.
         if self.state.spec.quantization().is_some() && self.state.spec.fp8_block().is_none() {
             speed.bytes_s[Precision::Exact as usize] = speed.bytes_s[Precision::Q4 as usize];
             speed.rows_s *= speedup[0];
             speedup = [1.0, speedup[1] / speedup[0]];
         }
-        self.state.pace(|pace| pace.prefill_speedup = speedup);
+        self.state.pace(|pace| (pace.prefill_speedup, pace.wait_share) = (speedup, wait_share));
         speed
     }
 

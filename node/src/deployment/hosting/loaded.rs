@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use coel_model::nn::rounding::WireMode;
-use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
 use coel_store::internal::MeshState;
 use coel_store::{ExpertId, NodeId, Precision, RunningStage};
@@ -15,6 +14,7 @@ use tokio::sync::watch;
 
 use super::adapters::Adapters;
 use super::batches::Batches;
+use super::benchmark::Benchmark;
 use super::budget::{self, Budget};
 use super::coverage::{Coverage, Hosts};
 use super::inventory::Inventory;
@@ -155,9 +155,7 @@ struct Inner {
 #[derive(Clone, Default)]
 pub(super) struct Remembered {
     /// What was measured of each device, by its position in `--device`.
-    pub speeds: BTreeMap<u8, (Device, DeviceOffer)>,
-    /// The devices that were measured while other programs used the machine.
-    pub disturbed: BTreeSet<u8>,
+    pub speeds: BTreeMap<u8, Benchmark>,
     pub trunk: Option<LastTrunk>,
 }
 
@@ -243,12 +241,12 @@ impl Loaded {
     /// How fast the engine of `device` computes, or how fast the device was when an earlier engine measured it.
     pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
         let at_work = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
-        at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.1.speed)
+        at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.offer.speed)
     }
 
     /// The latest benchmark of `device`.
     pub(crate) fn measured(&self, device: u8) -> Option<DeviceOffer> {
-        self.0.remembered.borrow().speeds.get(&device).map(|(_, measured)| measured.clone())
+        self.0.remembered.borrow().speeds.get(&device).map(|known| known.offer.clone())
     }
 
     pub(super) fn remembered(&self) -> Remembered {

@@ -9,6 +9,7 @@
 
 pub(crate) mod adapters;
 pub(crate) mod batches;
+mod benchmark;
 mod blobs;
 pub(crate) mod broker;
 pub(crate) mod budget;

@@ -19,11 +19,8 @@ use super::super::is_gpu;
 use super::super::machine::{EngineStart, EngineState, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
 use crate::base::system::{run_blocking, trim_heap};
-use crate::budget::DeviceOffer;
 use crate::config::Size;
 
-/// Batches after which an engine that started with a remembered speed measures its own.
-const BATCHES_UNMEASURED_MAX: u64 = 4096;
 /// Requests are not waited for once the engines have been idle for so long: their clients do not read.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALL_PERIOD: Duration = Duration::from_millis(100);
@@ -128,41 +125,9 @@ impl Driver {
         if kv_tokens > 0 {
             resize_kv(&model.engine, kv_tokens).await.map_err(failed)?;
         }
-        match node.loaded.remembered().speeds.remove(&index).filter(|(known, _)| *known == device && reuses_speed) {
-            Some((_, speed)) => Ok(Event::Started(speed)),
-            None => self.measure(&model).await.map(Event::Started).map_err(failed),
-        }
-    }
-
-    async fn measure(&self, Hosted { device, engine, .. }: &Hosted) -> Result<DeviceOffer, EngineError> {
-        let mut measured = DeviceOffer::default();
-        measured.speed = Some(engine.measure_speed().await?.into());
-        measured.set_prefill_speedup(engine.prefill_speedup());
-        self.node.loaded.remember(|known| {
-            known.speeds.insert(*device, (engine.device(), measured.clone()));
-            known.disturbed.remove(device);
-            known.disturbed.extend(self.has_outside_load().then_some(*device));
-        });
-        Ok(measured)
-    }
-
-    fn has_outside_load(&self) -> bool {
-        self.node.view.gossip().status().is_some_and(|status| status.compute < u8::MAX)
-    }
-
-    /// An engine tracks its speed at work only once it has measured it. One that is much used catches up on that while it is idle.
-    /// A benchmark that other programs slowed down is repeated too, because routes would avoid the node for good.
-    pub(super) async fn measure_when_idle(&self) {
-        for model in self.node.loaded.hosted() {
-            let (engine, activity) = (&model.engine, model.engine.activity());
-            let is_idle = activity.pages_used == 0 && !engine.is_busy();
-            let is_due = (engine.speed().is_none() && activity.batches > BATCHES_UNMEASURED_MAX)
-                || (self.node.loaded.remembered().disturbed.contains(&model.device) && !self.has_outside_load());
-            if is_due && is_idle {
-                // The machine is told of a stopped engine.
-                let _ = self.measure(&model).await;
-                self.node.loaded.note_profile_changed();
-            }
+        match node.loaded.remembered().speeds.remove(&index).filter(|known| known.device == device && reuses_speed) {
+            Some(known) => Ok(Event::Started(known.offer)),
+            None => self.measure(&model, None).await.map(Event::Started).map_err(failed),
         }
     }
 

@@ -3,6 +3,7 @@
 mod engines;
 mod experts;
 mod progress;
+mod speed;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -190,8 +191,10 @@ impl Driver {
                 let waited = async {
                     if time < super::RETRY { sleep(time).await } else { beat::sleep(time + beat::PERIOD).await }
                 };
-                self.interruptible(waited).await?;
-                self.measure_when_idle().await;
+                self.interruptible(async {
+                    tokio::select! { () = waited => {} () = self.measure_when_idle() => {} }
+                })
+                .await?;
             }
             Action::Pause(time) => sleep(time).await,
             Action::Obtain => drop(self.interruptible(node.obtain()).await??),

@@ -1,0 +1,58 @@
+//! Which benchmark of a device counts, and when it is repeated. Pure.
+//!
+//! Routes would avoid a device for good if its only benchmark had shared the CPU, for example with another model's loading.
+
+use coel_model::serve::device::Device;
+
+use crate::budget::DeviceOffer;
+
+/// Limits the repeats on a machine that is never idle.
+const REPEATS_MAX: u8 = 3;
+
+#[derive(Clone)]
+pub(super) struct Benchmark {
+    pub device: Device,
+    pub offer: DeviceOffer,
+    repeats_left: u8,
+}
+
+impl Benchmark {
+    pub fn new(device: Device, offer: DeviceOffer, is_disturbed: bool) -> Self {
+        Self { device, offer, repeats_left: if is_disturbed { REPEATS_MAX } else { 0 } }
+    }
+
+    pub fn needs_repeat(&self) -> bool {
+        self.repeats_left > 0
+    }
+
+    /// Keeps the faster result, since a disturbance can only slow a run down.
+    pub fn merged(self, repeat: Self) -> Self {
+        let repeats_left = repeat.repeats_left.min(self.repeats_left.saturating_sub(1));
+        Self { repeats_left, ..std::cmp::max_by_key(self, repeat, |run| run.offer.speed.map(|speed| speed.bytes_s)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::SpeedReport;
+
+    fn after(runs: &[(u64, bool)]) -> (u64, bool) {
+        let runs = runs.iter().map(|&(bytes_s, is_disturbed)| {
+            let mut offer = DeviceOffer::default();
+            offer.speed = Some(SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
+            Benchmark::new(Device::Cpu, offer, is_disturbed)
+        });
+        let merged = runs.reduce(Benchmark::merged).unwrap();
+        (merged.offer.speed.unwrap().bytes_s, merged.needs_repeat())
+    }
+
+    #[test]
+    fn a_disturbed_benchmark_is_repeated_a_few_times_and_the_fastest_counts() {
+        assert_eq!(after(&[(6, true)]), (6, true));
+        assert_eq!(after(&[(6, true), (20, false)]), (20, false));
+        assert_eq!(after(&[(20, false), (6, true)]), (20, false));
+        assert_eq!(after(&[(6, true), (9, true), (5, true)]), (9, true));
+        assert_eq!(after(&[(6, true); 4]), (6, false));
+    }
+}
