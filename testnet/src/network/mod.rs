@@ -18,7 +18,6 @@ use anyhow::{Context, Result, bail};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-pub(crate) use self::relay::prioritize_thread;
 use self::switch::Switch;
 use crate::system::process::{self, Process};
 

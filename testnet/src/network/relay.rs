@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use super::switch::Switch;
+use crate::system::priority::prioritize_thread;
 
 /// The longest packet, as on an Ethernet.
 const MTU: usize = 1500;
@@ -66,22 +67,6 @@ impl PartialOrd for Parcel {
 pub fn start(devices: Vec<File>, switch: &Arc<Mutex<Switch>>) -> io::Result<()> {
     let switch = Arc::downgrade(switch);
     std::thread::Builder::new().name("relay".into()).spawn(move || carry(&devices, &switch)).map(drop)
-}
-
-/// Has the calling thread run as soon as it wakes, even while every core computes. That takes real-time priority if the process
-/// may have it, and otherwise a short time slice, with which Linux 6.12 and later usually preempt other threads.
-pub(crate) fn prioritize_thread() {
-    const SLICE_NS: u64 = 100_000;
-    // SAFETY: all zeros are valid attributes, and the pointers outlive the calls. Without the timer slack setting, a thread may
-    // be woken 50 µs late.
-    unsafe {
-        libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong);
-        if libc::sched_setscheduler(0, libc::SCHED_FIFO, &libc::sched_param { sched_priority: 1 }) != 0 {
-            let (size, sched_nice) = (size_of::<libc::sched_attr>() as u32, libc::getpriority(libc::PRIO_PROCESS, 0));
-            let attributes = libc::sched_attr { size, sched_nice, sched_runtime: SLICE_NS, ..std::mem::zeroed() };
-            libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0);
-        }
-    }
 }
 
 fn carry(devices: &[File], switch: &Weak<Mutex<Switch>>) {

@@ -43,6 +43,8 @@ extern "C" fn pause(_: libc::c_int) {
 }
 
 fn interrupt_busy_threads() {
+    // Otherwise a whole pass of a benchmark can fit into one time slice, and run at full speed.
+    super::priority::prioritize_thread();
     let mut threads = BTreeMap::<libc::pid_t, Duration>::new();
     loop {
         threads = compute_threads().map(|id| (id, threads.get(&id).copied().unwrap_or_default())).collect();

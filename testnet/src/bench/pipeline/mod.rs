@@ -198,7 +198,7 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
     let bodies = (0..requests).map(|_| machines.request(prompt_tokens, output_tokens)).collect();
     let (done, is_done) = mpsc::channel::<()>();
     let probe = async move || {
-        network::prioritize_thread();
+        crate::system::priority::prioritize_thread();
         let mut round_trips = Vec::new();
         // The thread has nothing else to do, so it may block.
         while link.is_some() && is_done.recv_timeout(PROBE_PERIOD) == Err(RecvTimeoutError::Timeout) {
