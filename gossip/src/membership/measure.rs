@@ -50,13 +50,15 @@ pub(crate) struct RttFilter {
 impl RttFilter {
     pub fn after(before: Option<Self>, sample: Duration) -> Self {
         let next = Rtt::after(before.map(|before| before.rtt), sample);
-        let Some(Self { rtt: Rtt { smoothed: mean, .. }, unconfirmed }) = before else {
+        let Some(Self { rtt: Rtt { smoothed: mean, least }, unconfirmed }) = before else {
             return Self { rtt: next, unconfirmed: Some(sample) };
         };
         let usual = mean / OUTLIER..=mean * OUTLIER;
         let smoothed = match unconfirmed {
             _ if usual.contains(&sample) => return Self { rtt: next, unconfirmed: None },
             Some(last) if last.min(sample) > *usual.end() => next.smoothed,
+            // All earlier replies were late, as they are while a process starts.
+            _ if sample < least / OUTLIER => sample,
             // Noise only adds time, so two quick replies show that the mean is wrong.
             Some(last) if last.max(sample) < *usual.start() => last.max(sample),
             _ => mean,
@@ -114,6 +116,7 @@ mod tests {
         assert_eq!([after(&[10]), after(&[10, 20])], [(10, true), (12, false)]);
         assert_eq!([after(&[10, 10, 500]), after(&[10, 10, 500, 10])], [(10, true), (10, false)]);
         assert_eq!(after(&[10, 10, 500, 500]), (108, true));
+        assert_eq!([after(&[500, 10]), after(&[40, 30, 1])], [(10, true), (1, true)]);
         assert_eq!(after(&[500, 10, 10, 10]), (10, false), "the first reply came from a process that was starting");
     }
 

@@ -541,6 +541,21 @@ mod tests {
     }
 
     #[test]
+    fn a_quick_reply_outweighs_a_slow_ping() {
+        let (mut world, round_trip) = (world(&[(0, &[2, 3])]), Some(Duration::from_millis(40)));
+        world.pace(2, Duration::from_micros(100));
+        world.hosts.gossiped(NodeId(2), 0);
+        world.replicas.live.insert(NodeId(3), round_trip);
+        assert_eq!(world.chosen(), [(2, 400)].into());
+        // From the second reply on, the link really is that slow.
+        for (ms, host) in [(6, 3), (40, 3), (40, 3), (40, 2)] {
+            let took = Duration::from_millis(ms);
+            world.hosts.answered(NodeId(3), Answered { rows: 4, rows_ahead: 0, took, round_trip });
+            assert_eq!(world.chosen(), [(host, 400)].into());
+        }
+    }
+
+    #[test]
     fn hosts_that_are_all_busy_share_the_calls() {
         let mut world = world(&[(0, &[2, 3])]);
         [2, 3].into_iter().for_each(|node| world.hosts.gossiped(NodeId(node), 0));

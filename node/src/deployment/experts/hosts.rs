@@ -59,6 +59,8 @@ struct HostRecord {
     rows_in_flight: usize,
     /// Running mean of the seconds per row, the round trip not counted; `None` before the first answer.
     row_s: Option<f64>,
+    /// What recent calls took, while that is less than a ping. Pings are rare, and slow while a node starts.
+    round_trip_max: Option<Duration>,
     failed_at: Option<Instant>,
     wanted_rows_at: Option<Instant>,
     way: Way,
@@ -121,6 +123,9 @@ impl HostTable {
         let host = self.0.entry(node).or_default();
         let mean = host.row_s.filter(|_| !host.is_old);
         host.row_s = Some(mean.map_or(row_s, |mean| mean + NEWEST * (row_s - mean)));
+        // One late reply only doubles the bound.
+        let bound = host.round_trip_max.filter(|_| !host.is_old).map_or(took, |before| took.min(2 * before));
+        host.round_trip_max = Some(bound.max(ROUND_TRIP_PRIOR)).filter(|bound| Some(*bound) < round_trip);
         host.failed_at = None;
     }
 
@@ -160,7 +165,7 @@ impl HostTable {
     /// The [estimate](Self::estimate) of a host that gossips outside load, slowed down by that load; `None` for other hosts.
     pub(super) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
         let slowdown = self.0.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
-        let row_s = self.row_s(node) * slowdown;
+        let (round_trip, row_s) = (self.round_trip(node, round_trip), self.row_s(node) * slowdown);
         Some(self.answers_after(node, round_trip, rows, row_s).saturating_add(TIME_SLICE.mul_f64(slowdown - 1.0)))
     }
 
@@ -169,7 +174,7 @@ impl HostTable {
         let busy = self.0.get(&node).and_then(|host| host.busy);
         let slowdown = busy.map_or(1.0, |share| share.recip().min(SLOWDOWN_MAX));
         let computing = Duration::from_secs_f64(self.row_s(node) * slowdown) + TIME_SLICE.mul_f64(slowdown - 1.0);
-        (round_trip.unwrap_or(ROUND_TRIP_PRIOR) + computing).max(Duration::from_micros(1))
+        (self.round_trip(node, round_trip).unwrap_or(ROUND_TRIP_PRIOR) + computing).max(Duration::from_micros(1))
     }
 
     /// Whether the replies of two hosts show that they compute with different kernels, and so with different rounding.
@@ -202,7 +207,13 @@ impl HostTable {
     /// When the host would answer a call of `rows` rows that is sent now: a round trip, and the time that these rows and
     /// those in flight take at the measured pace. A host that was never measured counts as fast as the mean of the others.
     pub fn estimate(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Duration {
-        self.answers_after(node, round_trip, rows, self.row_s(node))
+        self.answers_after(node, self.round_trip(node, round_trip), rows, self.row_s(node))
+    }
+
+    /// The round trip of pings, unless recent calls were quicker.
+    fn round_trip(&self, node: NodeId, ping: Option<Duration>) -> Option<Duration> {
+        let bound = self.0.get(&node).filter(|host| !host.is_old).and_then(|host| host.round_trip_max);
+        ping.map(|ping| ping.min(bound.unwrap_or(ping)))
     }
 
     fn answers_after(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, row_s: f64) -> Duration {
