@@ -134,7 +134,7 @@ impl Handle {
     }
 
     /// All members but this node. The value changes at once with liveness and connections, and a few times a
-    /// second with everything else.
+    /// second with everything else. In an idle node, a later `last_heard` alone may wake no receiver.
     pub fn peers(&self) -> watch::Receiver<Peers> {
         self.endpoint.peers.subscribe()
     }

@@ -38,7 +38,7 @@ use crate::membership::message::Message;
 use crate::membership::process::Process;
 use crate::membership::state::{self, State};
 use crate::membership::status::Status;
-use crate::membership::view::PeerView;
+use crate::membership::view::{PeerView, Peers, is_uneventful};
 use crate::sync::lock;
 use crate::transport::endpoint::Endpoint;
 use crate::transport::places::Places;
@@ -226,7 +226,7 @@ impl Driver {
                 }
             }
             if self.urgent {
-                self.publish();
+                self.publish(true);
             }
             if self.endpoint.duplicate().is_some() {
                 break None;
@@ -642,7 +642,8 @@ impl Driver {
         }
     }
 
-    fn publish(&mut self) {
+    /// Replaces the view. Heartbeats alone wake its watchers only if `must_notify`.
+    fn publish(&mut self, must_notify: bool) {
         self.dirty = false;
         self.urgent = false;
         let now = Instant::now();
@@ -673,7 +674,10 @@ impl Driver {
                 last_heard: self.heard.get(peer).copied(),
             }
         };
-        let peers = self.members.iter().map(|peer| (*peer, view(peer))).collect();
-        self.endpoint.peers.send_replace(Arc::new(peers));
+        let peers: Peers = Arc::new(self.members.iter().map(|peer| (*peer, view(peer))).collect());
+        self.endpoint.peers.send_if_modified(|shown| {
+            let before = std::mem::replace(shown, peers);
+            must_notify || !is_uneventful(&before, shown)
+        });
     }
 }

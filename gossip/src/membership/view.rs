@@ -23,7 +23,7 @@ pub enum Path {
 }
 
 /// One member as this node sees it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct PeerView {
     pub liveness: Liveness,
     pub connected: bool,
@@ -53,4 +53,50 @@ pub struct PeerView {
     pub addresses: Vec<Multiaddr>,
     /// When anything came from it directly.
     pub last_heard: Option<Instant>,
+}
+
+/// Whether all members are up, and the views differ at most in when they were last heard.
+pub(crate) fn is_uneventful(before: &Peers, now: &Peers) -> bool {
+    before.keys().eq(now.keys())
+        && before.values().zip(now.values()).all(|(before, now)| {
+            let last_heard = before.last_heard.and(now.last_heard);
+            now.liveness == Liveness::Up && *now == PeerView { last_heard, ..before.clone() }
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_further_heartbeat_is_uneventful() {
+        let (peer, start) = (PeerId::random(), Instant::now());
+        let up = PeerView {
+            liveness: Liveness::Up,
+            connected: true,
+            path: Path::Direct,
+            status: None,
+            status_said: None,
+            facts_said: None,
+            facts: None,
+            started_ms: 0,
+            alternates: false,
+            status_version: 0,
+            facts_version: 0,
+            rtt: None,
+            throughput_bytes_s: None,
+            rtt_measured: None,
+            throughput_measured: None,
+            addresses: Vec::new(),
+            last_heard: Some(start),
+        };
+        let all = |view: PeerView| Arc::new(BTreeMap::from([(peer, view)]));
+        let later = all(PeerView { last_heard: Some(start + std::time::Duration::from_secs(1)), ..up.clone() });
+        let down = all(PeerView { liveness: Liveness::Down, ..up.clone() });
+        assert!(is_uneventful(&all(up.clone()), &later) && !is_uneventful(&down, &down));
+        let unheard = all(PeerView { last_heard: None, ..up.clone() });
+        for before in [Peers::default(), down, unheard, all(PeerView { facts_version: 1, ..up })] {
+            assert!(!is_uneventful(&before, &later), "{before:?}");
+        }
+    }
 }

@@ -16,8 +16,8 @@ use tokio::time::sleep_until;
 use tracing::{info, warn};
 
 use self::rest::Rest;
+use super::pace::Pace;
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
-use crate::base::beat;
 use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::{run_blocking, trim_heap};
 pub use crate::compat::tasks::lead as run;
@@ -26,7 +26,7 @@ use crate::config::Size;
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 
-/// The longest time between two looks on the leader.
+/// The longest time between two looks on the leader, unless the mesh is quiet.
 const PERIOD: Duration = Duration::from_millis(500);
 /// The least time between two looks while requests may be waiting for a load. Changes come in bursts.
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
@@ -51,7 +51,7 @@ pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderRepo
 async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
     let (mut state, mut own, mut direct) = (view.watch_mesh(), view.offer().subscribe(), view.heard().offer_changes());
-    let mut rest = Rest::default();
+    let (mut rest, mut pace) = (Rest::default(), Pace::new(view));
     loop {
         state.mark_unchanged();
         own.mark_unchanged();
@@ -78,6 +78,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
                 rest = Rest::default();
             }
         }
+        let has_work = !leads || (duties == Duties::Placement && decisions != Decisions::default());
         if let Some(update) = decisions.update.filter(|_| !view.is_placement_held()) {
             change_stages(view, update, &decisions.moves).await;
         }
@@ -96,7 +97,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
             }
         };
         tokio::select! {
-            () = beat::sleep(PERIOD) => {}
+            () = pace.sleep(PERIOD, || has_work) => {}
             Ok(()) = news, if leads && duties == Duties::Placement => sleep_until((looked + LOAD_PAUSE).into()).await,
         }
         if !leads && !changes.changed_ignoring_measurements().await {

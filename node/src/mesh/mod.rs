@@ -8,6 +8,7 @@
 //! - `api_address`: where clients can reach the other members.
 //! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
+//! - `pace`: polls the view less often while nothing changes.
 //! - `models`: views of single models, and what the members say of each.
 //! - `progress`: the imports, loads and background work of all members.
 //! - `census`: what every member's disk has, including those that are switched off.
@@ -47,6 +48,7 @@ pub mod members;
 mod models;
 pub mod original;
 pub(crate) mod orphan;
+pub(crate) mod pace;
 pub(crate) mod progress;
 pub mod questions;
 pub mod quorum;

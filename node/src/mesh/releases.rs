@@ -4,7 +4,7 @@
 //! work. It is reported separately, so that nothing replaces it and nobody is told to recover the mesh.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use coel_gossip::{GOSSIP_PROTOCOL, Handle, Liveness, PeerId, PeerView, Peers};
 
@@ -23,8 +23,9 @@ pub(crate) struct OtherRelease {
 impl OtherRelease {
     /// `None` if `versions` are this node's.
     fn new(release: &str, versions: &str) -> Option<Self> {
+        static OWN: LazyLock<String> = LazyLock::new(formats::spoken);
         let printable = |text: &str| text.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(200).collect();
-        (versions != formats::spoken()).then(|| Self { release: printable(release), versions: printable(versions) })
+        (versions != OWN.as_str()).then(|| Self { release: printable(release), versions: printable(versions) })
     }
 
     /// From a peer's identify message, which also reaches releases that cannot gossip with each other.

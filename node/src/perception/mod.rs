@@ -6,6 +6,7 @@
 //! | `estimate` | readings to the two status bytes, with smoothing; pure |
 //! | `sensor` | takes readings of the real machine |
 //! | `cgroup` | the sensor's source besides `sysinfo` and the GPU's driver |
+//! | `files` | keeps the sensor's files open |
 //! | `imposed` | replaces measurement in process tests |
 //! | `shares` | divides the allowance among the loaded models; pure |
 //! | `driver` | samples periodically, and publishes the status and the allowance |
@@ -17,6 +18,7 @@
 mod cgroup;
 mod driver;
 mod estimate;
+mod files;
 mod imposed;
 mod readings;
 mod sensor;

@@ -1,6 +1,6 @@
 //! Takes readings of the real machine. Whatever cannot be read is left out, and so limits nothing.
 //!
-//! `sysinfo` provides the machine's memory and per-core use. It sees only the root of the mounted cgroup hierarchy and counts
+//! `sysinfo` provides per-core use, and memory without `/proc`. It sees only the root of the mounted cgroup hierarchy and counts
 //! its page cache as used, so cgroups are read here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ use sysinfo::{MemoryRefreshKind, System};
 use tracing::info;
 
 use super::cgroup;
+use super::files::OpenFiles;
 use super::readings::{Cpu, Memory, Readings};
 use crate::base::system::cpu_time;
 
@@ -35,6 +36,7 @@ pub fn limit_memory(reading: impl Fn() -> Option<(u64, u64)> + Send + Sync + 'st
 #[derive(Default)]
 pub(super) struct Sensor {
     system: System,
+    files: OpenFiles,
     cgroups: Cgroups,
     /// Whether it was logged that the GPU does not report its memory.
     is_gpu_silent: bool,
@@ -45,6 +47,8 @@ pub(super) struct Sensor {
 
 #[derive(Default)]
 struct Cgroups {
+    /// The text of `/proc/self/cgroup`.
+    names: Option<String>,
     memory: Vec<PathBuf>,
     cpu: Vec<PathBuf>,
     found_at: Option<Instant>,
@@ -87,13 +91,9 @@ impl Sensor {
     /// least [`SAMPLE_PERIOD`](super::SAMPLE_PERIOD) ago.
     pub fn read(&mut self, gpus: &[Device]) -> (Readings, Vec<Option<Memory>>) {
         if self.cgroups.found_at.is_none_or(|at| at.elapsed() >= CGROUPS_PERIOD) {
-            self.cgroups = Cgroups {
-                memory: cgroup_folders("memory"),
-                cpu: cgroup_folders("cpu"),
-                found_at: Some(Instant::now()),
-            };
+            self.find_cgroups();
         }
-        let status = read(Path::new("/proc/self/status")).unwrap_or_default();
+        let status = self.files.read(Path::new("/proc/self/status")).unwrap_or_default();
         let machine = self.machine_memory();
         let mut memory = Vec::from_iter(machine);
         memory.extend(self.cgroup_memory(machine));
@@ -107,10 +107,25 @@ impl Sensor {
         (readings, gpus.iter().map(|device| self.gpu_memory(*device, machine)).collect())
     }
 
+    fn find_cgroups(&mut self) {
+        let Self { files, cgroups, .. } = self;
+        files.retry_missing();
+        let names = files.read(Path::new("/proc/self/cgroup"));
+        if names != cgroups.names || cgroups.memory.is_empty() || cgroups.cpu.is_empty() {
+            *files = OpenFiles::default();
+            (cgroups.names, cgroups.memory, cgroups.cpu) = (names, cgroup_folders("memory"), cgroup_folders("cpu"));
+        }
+        cgroups.found_at = Some(Instant::now());
+    }
+
     fn machine_memory(&mut self) -> Option<Memory> {
-        self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-        let (total, available) = (self.system.total_memory(), self.system.available_memory());
-        let pressure = read(Path::new(MACHINE_PRESSURE));
+        let info = self.files.read(Path::new("/proc/meminfo")).unwrap_or_default();
+        let (total, available) =
+            bytes_field(&info, "MemTotal:").zip(bytes_field(&info, "MemAvailable:")).unwrap_or_else(|| {
+                self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+                (self.system.total_memory(), self.system.available_memory())
+            });
+        let pressure = self.files.read(Path::new(MACHINE_PRESSURE));
         let stalled =
             self.rates.of(Counter::Stalled(None), pressure.as_deref().and_then(cgroup::stalled)).unwrap_or(0.0);
         (total > 0).then(|| Memory { stalled, ..Memory::new(total, total.saturating_sub(available)) })
@@ -119,8 +134,8 @@ impl Sensor {
     fn cgroup_memory(&mut self, machine: Option<Memory>) -> Vec<Memory> {
         let machine_bytes = machine.map_or(u64::MAX, |machine| machine.limit_bytes);
         let each = self.cgroups.memory.iter().filter_map(|folder| {
-            let memory = cgroup::memory(|file| read(&folder.join(file)), machine_bytes)?;
-            let total = read(&folder.join("memory.pressure")).as_deref().and_then(cgroup::stalled);
+            let memory = cgroup::memory(|file| self.files.read(&folder.join(file)), machine_bytes)?;
+            let total = self.files.read(&folder.join("memory.pressure")).as_deref().and_then(cgroup::stalled);
             Some(Memory {
                 stalled: self.rates.of(Counter::Stalled(Some(folder.clone())), total).unwrap_or(0.0),
                 ..memory
@@ -146,7 +161,7 @@ impl Sensor {
         let (count, used) =
             cores.fold((0.0, 0.0), |(count, used), core| (count + 1.0, used + f64::from(core.cpu_usage()) / 100.0));
         let quotas = self.cgroups.cpu.iter().filter_map(|folder| {
-            let read_file = |file: &str| read(&folder.join(file));
+            let read_file = |file: &str| self.files.read(&folder.join(file));
             let quota = cgroup::quota(read_file)?;
             Some(shared(
                 quota,
@@ -178,7 +193,11 @@ fn status_field<'a>(status: &'a str, key: &str) -> Option<&'a str> {
 }
 
 fn anonymous_bytes(status: &str) -> Option<u64> {
-    status_field(status, "RssAnon:")?.strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
+    bytes_field(status, "RssAnon:")
+}
+
+fn bytes_field(text: &str, key: &str) -> Option<u64> {
+    status_field(text, key)?.strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// User and system time from `/proc/PID/stat`, which counts hundredths of a second. The name before them may hold anything.

@@ -76,7 +76,8 @@ impl Driver {
             self.farewells.remove(&peer);
             self.cut(peer);
         }
-        if now >= self.questions_at {
+        let are_questions_due = now >= self.questions_at;
+        if are_questions_due {
             self.questions_at = now + QUESTION_PERIOD;
             // Gossip carries no news of a member on another release, so a large mesh has to stay connected to it.
             let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
@@ -95,8 +96,8 @@ impl Driver {
         self.visit(now);
         self.follow_paths(now);
         self.dials.prune();
-        if self.dirty {
-            self.publish();
+        if self.dirty || (are_questions_due && !self.heard.is_empty()) {
+            self.publish(self.urgent || are_questions_due || !is_beat);
         }
     }
 

@@ -168,7 +168,7 @@ impl OwnOffer {
     }
 
     /// Tells when the offer, allowance or stage load of any model changes.
-    pub(super) fn any_changes(&self) -> watch::Receiver<()> {
+    pub(in crate::mesh) fn any_changes(&self) -> watch::Receiver<()> {
         self.node.offers.subscribe()
     }
 

@@ -2,13 +2,15 @@
 
 use super::stats::OwnStats;
 use super::{Dashboard, Page, is_watched, show};
+use crate::mesh::pace::Pace;
 use crate::monitor::status::StatusView;
 
 /// Looks at the mesh, and shows it to whoever watches, until the node stops.
 pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
     let (mut page, channel) = (Page::default(), &dashboard.0.overview);
+    let mut pace = Pace::new(&status.view);
     loop {
         show(channel, page.update(&status, &own, is_watched(channel)).await);
-        dashboard.pause().await;
+        dashboard.pause(&mut pace).await;
     }
 }

@@ -23,9 +23,9 @@ use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
 
 pub use self::compat::follow;
-use crate::base::beat;
 use crate::base::ids;
 use crate::deployment::Deployments;
+use crate::mesh::pace::Pace;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
 use coel_api::service::Overview;
@@ -76,11 +76,11 @@ impl Dashboard {
     }
 
     /// Waits until the next update is due.
-    async fn pause(&self) {
+    async fn pause(&self, pace: &mut Pace) {
         let has_viewers = is_watched(&self.0.overview) || self.picked().values().any(is_watched);
         tokio::select! {
             () = tokio::time::sleep(PERIOD), if has_viewers => {}
-            () = beat::sleep(PERIOD), if !has_viewers => {}
+            () = pace.sleep(PERIOD, || false), if !has_viewers => {}
             () = self.0.opened.notified() => {}
         }
     }
@@ -182,6 +182,7 @@ impl Page {
 /// Looks at each of the node's models, and shows it to whoever watches, until the node stops.
 pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own: OwnStats, deployments: Deployments) {
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
+    let mut pace = Pace::new(&status.view.unscoped());
     loop {
         let default = deployments.default();
         let mut all = deployments.all();
@@ -205,7 +206,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
             }
             channels.into_iter().for_each(|channel| show(channel, overview.clone()));
         }
-        dashboard.pause().await;
+        dashboard.pause(&mut pace).await;
     }
 }
 

@@ -22,6 +22,8 @@ use super::{Hosted, HostingError, HostingHandles, Settings};
 use crate::base::{beat, scale};
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
+use crate::mesh::pace::Pace;
+use crate::placement::Allowance;
 
 /// How often the machine is told of time, liveness, adverts and stopped compute threads.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
@@ -113,6 +115,7 @@ impl Driver {
         let (mut leases, mut event, mut log_changes) = (self.lease.changes(), Event::Done, 0);
         let (mut machine, mut engines, mut batches) =
             (machine.clone().lock_owned().await, Vec::new(), loaded.batches());
+        let mut pace = Pace::new(view);
         loop {
             if batches.borrow_and_update().has_changed() {
                 engines.clear();
@@ -126,6 +129,9 @@ impl Driver {
                 .await;
             loaded.set_moving(action.experts());
             self.interrupt.send_replace(false);
+            let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
+            let is_pressed = || *offer.allowance().borrow() != Allowance::default();
+            let has_work = || !is_resting || is_pressed() || loaded.stopped().is_some();
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
             let ended = loop {
@@ -136,7 +142,7 @@ impl Driver {
                     Ok(()) = allowance.changed() => {}
                     Ok(()) = adapters.changed() => {}
                     Ok(()) = leases.changed() => {}
-                    () = beat::sleep(OBSERVE_PERIOD) => {}
+                    () = pace.sleep(OBSERVE_PERIOD, has_work) => {}
                 }
                 if machine.observe(self.surroundings(log_changes), Instant::now()) {
                     self.interrupt.send_replace(true);
