@@ -203,12 +203,14 @@ impl Hosting {
         budget: &ExpertBudget,
     ) -> Result<(), Event> {
         self.fetch(&catalog::facts(self.id).manifest.experts[&expert], precision).await?;
-        let EngineState { sizes, ledger, held, cache_bytes, .. } = self.engine();
+        let EngineState { sizes, ledger, held, paged, cache_bytes, .. } = self.engine();
         let bytes = sizes.expert_bytes(expert, precision);
+        let resident = held.get(&expert).filter(|_| !paged.contains(&expert));
+        if !is_paged && !budget.admits(&ledger, bytes, resident.map_or(0, |at| sizes.expert_bytes(expert, *at))) {
+            return Err(Event::Failed(Fault::Passing, format!("{expert} is waiting for free memory")));
+        }
         if !is_paged && cache_bytes > 0 {
             self.change(|it| it.cache_bytes = budget.cache_bytes(&ledger, bytes));
-        } else if !is_paged && !held.contains_key(&expert) && ledger.total() + bytes > budget.ledger_bytes_max {
-            return Err(Event::Failed(Fault::Passing, format!("{expert} is waiting for free memory")));
         }
         self.change(|it| {
             it.held.insert(expert, precision);

@@ -291,6 +291,7 @@ fn rare_histories_break_no_rule() {
         (6025, "the founder leaves before an absent member knows its successor"),
         (1039, "a node with room for two pooled experts could reserve it for context"),
         (1562, "a member crashes before reporting its last entry, and returns much later"),
+        (1561, "a placement made for a smaller trunk raises an expert's precision"),
     ] {
         assert_eq!(history(seed, None).0.violation, None, "{what}");
     }

@@ -88,6 +88,16 @@ impl Driver {
         let total = || engine.memory().total() + bytes;
         let exchanging = if before.is_some() || pages { Some(self.exchange.lock().await) } else { None };
         let is_spare = || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
+        let resident_bytes = || {
+            let held = node.loaded.held().get(&expert).copied();
+            held.filter(|_| !node.loaded.paged().contains(&expert)).map_or(0, size)
+        };
+        let shrinks = bytes <= resident_bytes();
+        let fits = || shrinks || budget.admits(&engine.memory(), bytes, resident_bytes());
+        let no_room = || HostingError::Room { what: wanted.what.clone(), total: total(), budget: most };
+        if exchanging.is_some() && !fits() {
+            return Err(no_room().into());
+        }
         if pages {
             let rest = budget.cache_bytes(&engine.memory(), bytes);
             let why = || format!("the experts on disk need more than {} of memory all the time", Size(rest));
@@ -99,8 +109,9 @@ impl Driver {
         }
         let mut reserved = match reservations.take(bytes, |others| total() + others <= most).await {
             Some(reserved) => reserved,
-            None if exchanging.is_some() => reservations.take_anyway(bytes),
-            None => return Err(HostingError::Room { what: wanted.what, total: total(), budget: most }.into()),
+            // Other experts may have been loaded meanwhile.
+            None if exchanging.is_some() && fits() => reservations.take_anyway(bytes),
+            None => return Err(no_room().into()),
         };
         let blobs = node.get(&wanted, state, meta).await?;
         reserved.hand_over();

@@ -99,12 +99,22 @@ pub struct ExpertBudget {
     pub(super) cache_bytes_min: u64,
 }
 
+/// The bytes of `ledger` that a smaller cache would not free.
+fn uncached_bytes(ledger: &Ledger) -> u64 {
+    ledger.total() - ledger.disk_cache_bytes_reserved - ledger.disk_cache_bytes_promoted
+}
+
 impl ExpertBudget {
+    /// Whether a resident expert of `bytes` may replace `freed` bytes of `ledger`. The placement may have been made for a larger
+    /// budget or a smaller trunk.
+    pub fn admits(&self, ledger: &Ledger, bytes: u64, freed: u64) -> bool {
+        bytes <= freed || uncached_bytes(ledger) + bytes - freed <= self.ledger_bytes_max
+    }
+
     /// The size of the cache for paged experts, beside the resident ones of `ledger` and `more` bytes of them.
     pub fn cache_bytes(&self, ledger: &Ledger, more: u64) -> u64 {
         // The KV pool may be larger than the limits say.
-        let others = ledger.total() - ledger.disk_cache_bytes_reserved - ledger.disk_cache_bytes_promoted;
-        let free = self.ledger_bytes_max.saturating_sub(others + more);
+        let free = self.ledger_bytes_max.saturating_sub(uncached_bytes(ledger) + more);
         // The minimum gives way to an expert that becomes resident, because both may not fit the budget.
         let least = if more > 0 { self.cache_bytes_min.min(free) } else { self.cache_bytes_min };
         self.sizes.paging_room(&self.allowed, self.trunk, ledger, more).min(free).max(least)
