@@ -6,9 +6,9 @@
 //! was put back, ends nobody.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use coel_gossip::Liveness;
+use coel_gossip::{Liveness, PeerView};
 use coel_store::{Member, NodeId};
 use futures::future::join_all;
 use rand::seq::IteratorRandom;
@@ -57,8 +57,11 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         asked.extend(said_by.and_then(|node| state.members.get_key_value(&node)));
         let (mut found, mut is_unknown) = (None, false);
         for (&node, member) in asked {
-            let may_skip = round >= FIRST_ROUNDS && !is_lost && view.leader() == Some(own);
-            if (may_skip && is_off(&view, member)) || lets_in(&view, node, member).await {
+            let (leads, peers) = (!is_lost && view.leader() == Some(own), view.gossip().peers().borrow().clone());
+            let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+            if peer.is_some_and(|peer| is_skipped(peer, round, leads, Instant::now()))
+                || lets_in(&view, node, member).await
+            {
                 continue;
             }
             let membership = ask_membership(&view, member).await;
@@ -88,12 +91,11 @@ fn is_led(view: &MeshView) -> bool {
     is_heard && view.leader().is_some_and(|leader| leader != view.node())
 }
 
-/// Whether gossip's own dials do not reach a member. One that refuses this node is down too, but accepts connections.
-fn is_off(view: &MeshView, member: &Member) -> bool {
-    let peers = view.gossip().peers().borrow().clone();
-    ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer)).is_some_and(|peer| {
-        peer.liveness == Liveness::Down && !peer.connected && peer.last_heard.is_none_or(|at| at.elapsed() > 2 * PERIOD)
-    })
+/// Whether a member is not asked. After the first rounds, a node that `leads` with a sound log skips those that gossip's own dials
+/// do not reach. One that refuses this node is down too, but accepts connections.
+fn is_skipped(peer: &PeerView, round: u32, leads: bool, now: Instant) -> bool {
+    let is_silent = peer.last_heard.is_none_or(|at| now > at + 2 * PERIOD);
+    leads && round >= FIRST_ROUNDS && peer.liveness == Liveness::Down && !peer.connected && is_silent
 }
 
 /// Whether a member opens to this node what it opens to members only.
@@ -109,4 +111,45 @@ async fn is_removed(view: &MeshView) -> bool {
     let asked = others.iter().filter_map(|node| state.members.get(node)).map(|member| why_excluded(view, member));
     let reasons = join_all(asked).await;
     reasons.iter().filter(|why| **why == Some(Exclusion::Removed)).count() > others.len() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_skips_only_members_that_are_off() {
+        let start = Instant::now();
+        let now = start + 3 * PERIOD;
+        let off = PeerView {
+            liveness: Liveness::Down,
+            connected: false,
+            path: coel_gossip::Path::Direct,
+            status: None,
+            status_said: None,
+            facts_said: None,
+            facts: None,
+            started_ms: 0,
+            alternates: false,
+            status_version: 0,
+            facts_version: 0,
+            rtt: None,
+            throughput_bytes_s: None,
+            rtt_measured: None,
+            throughput_measured: None,
+            addresses: Vec::new(),
+            last_heard: Some(start),
+        };
+        for (what, peer, expected) in [
+            ("off", off.clone(), true),
+            ("never heard", PeerView { last_heard: None, ..off.clone() }, true),
+            ("accepted a recent dial", PeerView { last_heard: Some(start + 2 * PERIOD), ..off.clone() }, false),
+            ("connected", PeerView { connected: true, ..off.clone() }, false),
+            ("up through others", PeerView { liveness: Liveness::Up, ..off.clone() }, false),
+        ] {
+            assert_eq!(is_skipped(&peer, FIRST_ROUNDS, true, now), expected, "{what}");
+        }
+        assert!(!is_skipped(&off, FIRST_ROUNDS - 1, true, now), "a node that has just started asks every member");
+        assert!(!is_skipped(&off, FIRST_ROUNDS, false, now), "so does one without a leader");
+    }
 }
