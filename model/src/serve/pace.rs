@@ -59,8 +59,11 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// The device was measured.
+    /// The device was measured. The fastest benchmark counts, since a disturbance can only slow one down.
     pub(crate) fn set_measured(&mut self, measured: ExpertSpeed) {
+        let exact = Precision::Exact as usize;
+        let measured =
+            self.measured.filter(|before| before.bytes_s[exact] > measured.bytes_s[exact]).unwrap_or(measured);
         let Self { reading, rows, .. } = Self::default();
         *self = Self { measured: Some(measured), reading, rows, ..*self };
     }
@@ -109,6 +112,7 @@ mod tests {
         let (mut pace, now) = (Pace::default(), Instant::now());
         assert_eq!(pace.speed(now), None);
         pace.set_measured(measured);
+        pace.set_measured(ExpertSpeed { bytes_s: [1.0; 3], rows_s: 1.0 });
         (1..CALLS_MIN).for_each(|_| pace.note(token, 2.0, now));
         assert_eq!(pace.speed(now), Some(measured));
         pace.note(token, 2.0, now);

@@ -197,10 +197,12 @@ impl Driver {
                 let waited = async {
                     if time < super::RETRY { sleep(time).await } else { beat::sleep(time + beat::PERIOD).await }
                 };
-                self.interruptible(async {
-                    tokio::select! { () = waited => {} () = self.measure_when_idle() => {} }
-                })
-                .await?;
+                let due = async {
+                    tokio::select! { () = waited => None, Some(model) = self.until_benchmark() => Some(model) }
+                };
+                if let Some(model) = self.interruptible(due).await? {
+                    self.measure_again(&model).await;
+                }
             }
             Action::Pause(time) => sleep(time).await,
             Action::Obtain => drop(self.interruptible(node.obtain()).await??),

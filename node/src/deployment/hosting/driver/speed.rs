@@ -16,9 +16,9 @@ use crate::budget::DeviceOffer;
 const BATCHES_UNMEASURED_MAX: u64 = 4096;
 /// A benchmark is disturbed if it waits for a CPU for more than this share of its time.
 const WAIT_SHARE_MAX: f64 = 0.25;
-/// A node is idle once it has used less than this share of a CPU for this long.
+/// A node is idle once it has used less than this share of a CPU for this long. The period fits between two retries of hosting.
 const IDLE_SHARE: f64 = 0.1;
-const IDLE_PERIOD: Duration = Duration::from_secs(2);
+const IDLE_PERIOD: Duration = Duration::from_millis(750);
 
 /// Keeps the repeats of different models from disturbing each other.
 static REPEATING: Mutex<()> = Mutex::const_new(());
@@ -46,30 +46,34 @@ impl Driver {
         self.node.view.gossip().status().is_some_and(|status| status.compute < u8::MAX)
     }
 
-    fn next_benchmark(&self) -> Option<(Hosted, Benchmark)> {
-        let mut known = self.node.loaded.remembered().speeds;
-        self.node.loaded.hosted().into_iter().find_map(|model| {
-            let earlier = known.remove(&model.device)?;
-            let is_unmeasured =
-                model.engine.speed().is_none() && model.engine.activity().batches > BATCHES_UNMEASURED_MAX;
-            (is_unmeasured || earlier.needs_repeat()).then_some((model, earlier))
+    fn next_benchmark(&self) -> Option<Hosted> {
+        let known = self.node.loaded.remembered().speeds;
+        self.node.loaded.hosted().into_iter().find(|Hosted { device, engine, .. }| {
+            (engine.speed().is_none() && engine.activity().batches > BATCHES_UNMEASURED_MAX)
+                || known.get(device).is_some_and(Benchmark::needs_repeat)
         })
     }
 
-    /// Runs the benchmarks that are due once the node is idle. Never returns.
-    pub(super) async fn measure_when_idle(&self) {
-        while let Some((model, earlier)) = self.next_benchmark() {
-            let (since, used) = (Instant::now(), cpu_time());
+    /// Waits until the node is idle, and returns an engine whose benchmark is due. `None` at once if none is.
+    pub(super) async fn until_benchmark(&self) -> Option<Hosted> {
+        loop {
+            let (model, since, used) = (self.next_benchmark()?, Instant::now(), cpu_time());
             beat::sleep(IDLE_PERIOD).await;
-            let is_idle = cpu_time().saturating_sub(used) < since.elapsed().mul_f64(IDLE_SHARE);
-            let _turn = REPEATING.lock().await;
-            if is_idle && model.engine.activity().pages_used == 0 && !model.engine.is_busy() && !self.has_outside_load()
+            if cpu_time().saturating_sub(used) < since.elapsed().mul_f64(IDLE_SHARE)
+                && model.engine.activity().pages_used == 0
+                && !model.engine.is_busy()
+                && !self.has_outside_load()
             {
-                // The machine is told of a stopped engine.
-                let _ = self.measure(&model, Some(earlier)).await;
-                self.node.loaded.note_profile_changed();
+                return Some(model);
             }
         }
-        std::future::pending().await
+    }
+
+    pub(super) async fn measure_again(&self, model: &Hosted) {
+        let Ok(_turn) = REPEATING.try_lock() else { return };
+        let earlier = self.node.loaded.remembered().speeds.remove(&model.device);
+        // The machine is told of a stopped engine.
+        let _ = self.measure(model, earlier.filter(Benchmark::needs_repeat)).await;
+        self.node.loaded.note_profile_changed();
     }
 }
