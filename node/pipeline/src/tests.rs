@@ -200,6 +200,21 @@ fn faults_lead_to_another_route_or_to_their_failure() {
 }
 
 #[test]
+fn slow_attempts_do_not_extend_the_wait_for_experts() {
+    let mut world = World::new(&[(2, 0..4)]);
+    world.engine(2).fault = Some(Fault::ExpertsAway("b is away".into()));
+    let id = world.open();
+    world.begin(id, Advance::new(0, &prompt(10), Vec::new()));
+    for second in 0..130 {
+        world.engine(2).is_stalled = second % 5 > 0;
+        world.pass(SECOND);
+    }
+    let before = world.now;
+    assert!(matches!(world.wait(id), Err(Failure::Unavailable { .. })));
+    assert_eq!(world.now, before, "it had ended already");
+}
+
+#[test]
 fn sessions_end_when_their_entry_disappears() {
     let mut world = World::new(&[(2, 0..2), (3, 2..4)]);
     let id = world.open();

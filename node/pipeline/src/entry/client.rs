@@ -83,6 +83,8 @@ pub(super) struct Client {
     waited: Duration,
     /// Over the whole request.
     waited_for_experts: Duration,
+    /// When the attempt began, if it follows a wait for experts and has made no progress. Should it lack them too, it was part of the wait.
+    retried_at: Option<Instant>,
     /// Stages that would refuse this advance again.
     refusals: BTreeMap<Slot, Failure>,
     standby: Standby,
@@ -113,6 +115,7 @@ impl Client {
             silences: 0,
             waited: Duration::ZERO,
             waited_for_experts: Duration::ZERO,
+            retried_at: None,
             refusals: BTreeMap::new(),
             standby: Standby::new(id, model, adapter),
         }
@@ -223,7 +226,7 @@ impl Client {
     }
 
     fn note_progress(&mut self) {
-        (self.failures, self.silences, self.waited) = (0, 0, Duration::ZERO);
+        (self.failures, self.silences, self.waited, self.retried_at) = (0, 0, Duration::ZERO, None);
     }
 
     fn stream(&mut self, cx: &mut Context<'_>) {
@@ -272,6 +275,7 @@ impl Client {
             lineage: 0,
             tally: Tally::default(),
         };
+        self.retried_at = self.pause.as_ref().filter(|pause| pause.wait == Wait::Experts).map(|_| cx.now);
         (self.attempt, self.pause) = (Some(Attempt::open(self.id, self.attempts, open, cx)), None);
         self.stream(cx);
     }
@@ -418,7 +422,8 @@ impl Client {
         let pause =
             self.failures.checked_sub(IMMEDIATE_RETRIES + 1).map(|doublings| PAUSE_MIN * (1 << doublings.min(16)));
         let retry_at = cx.now + pause.unwrap_or_default().min(cx.settings.pause_max);
-        self.pause = Some(Pause { counted_until: cx.now, retry_at, wait, cause });
+        let counted_until = self.retried_at.take().filter(|_| wait == Wait::Experts).unwrap_or(cx.now);
+        self.pause = Some(Pause { counted_until, retry_at, wait, cause });
         self.reopen(cx);
     }
 
