@@ -126,8 +126,13 @@ impl Rounds {
         nodes.finish_import().await?;
         // Shows that the model is still loaded.
         nodes.prefill(1).await?;
-        for _ in 0..MESH_SAMPLES {
-            report.add(COEL, "idle CPU per node, %", nodes.idle_percent().await?);
+        // The first samples include the planning that follows a calibration and a request.
+        for (figure, samples) in
+            [("idle CPU per node, %", MESH_SAMPLES), ("later idle CPU per node, %", 3 * MESH_SAMPLES)]
+        {
+            for _ in 0..samples {
+                report.add(COEL, figure, nodes.idle_percent().await?);
+            }
         }
         Ok(())
     }
