@@ -23,6 +23,8 @@ pub struct Browser {
     pipe: BufReader<UnixStream>,
     session: Option<String>,
     calls: u64,
+    /// How many documents have begun to load.
+    navigations: u64,
     /// Errors on the console, exceptions, and what did not load.
     pub complaints: Vec<String>,
 }
@@ -35,7 +37,8 @@ impl Browser {
             return None;
         };
         let pipe = BufReader::new(UnixStream::from_std(pipe).unwrap());
-        let mut browser = Self { _process: process, pipe, session: None, calls: 0, complaints: Vec::new() };
+        let mut browser =
+            Self { _process: process, pipe, session: None, calls: 0, navigations: 0, complaints: Vec::new() };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" })).await;
         let attached = json!({ "targetId": target["targetId"], "flatten": true });
         browser.session =
@@ -54,25 +57,30 @@ impl Browser {
         }
         self.pipe.get_mut().write_all(format!("{message}\0").as_bytes()).await.unwrap();
         loop {
-            let mut message = Vec::new();
-            guarded(self.pipe.read_until(0, &mut message)).await.unwrap();
-            let mut message: Value =
-                serde_json::from_slice(message.strip_suffix(&[0]).expect("the browser ended")).unwrap();
+            let mut message = self.receive().await;
             if message["id"] == self.calls {
                 assert!(message["error"].is_null(), "{method}: {message}");
                 return message["result"].take();
             }
-            let params = &message["params"];
-            let is_complaint = match message["method"].as_str() {
-                Some("Runtime.exceptionThrown") => true,
-                Some("Runtime.consoleAPICalled") => params["type"] == "error",
-                Some("Log.entryAdded") => params["entry"]["level"] == "error",
-                _ => false,
-            };
-            if is_complaint {
-                self.complaints.push(params.to_string());
-            }
         }
+    }
+
+    async fn receive(&mut self) -> Value {
+        let mut message = Vec::new();
+        guarded(self.pipe.read_until(0, &mut message)).await.unwrap();
+        let message: Value = serde_json::from_slice(message.strip_suffix(&[0]).expect("the browser ended")).unwrap();
+        self.navigations += u64::from(message["method"] == "Page.frameNavigated");
+        let params = &message["params"];
+        let is_complaint = match message["method"].as_str() {
+            Some("Runtime.exceptionThrown") => true,
+            Some("Runtime.consoleAPICalled") => params["type"] == "error",
+            Some("Log.entryAdded") => params["entry"]["level"] == "error",
+            _ => false,
+        };
+        if is_complaint {
+            self.complaints.push(params.to_string());
+        }
+        message
     }
 
     /// Gives the window a size and a scheme: `light` or `dark`.
@@ -123,6 +131,15 @@ impl Browser {
         for kind in ["keyDown", "keyUp"] {
             let event = json!({ "type": kind, "key": key, "code": key, "windowsVirtualKeyCode": code, "text": text });
             self.call("Input.dispatchKeyEvent", event).await;
+        }
+    }
+
+    /// Presses Enter and waits for the reload that follows, which would abort a running script.
+    pub async fn submit(&mut self) {
+        let before = self.navigations;
+        self.press("Enter").await;
+        while self.navigations == before {
+            self.receive().await;
         }
     }
 

@@ -189,7 +189,7 @@ async fn names_and_chat_are_for_who_has_the_key() {
     browser.screenshot(&picture("without-key.png")).await;
     browser.value("document.querySelector('#key-value').focus()").await;
     browser.write("s3cret").await;
-    browser.press("Enter").await;
+    browser.submit().await;
     browser.until("document.querySelector('#each tbody')?.innerText.includes('anna') && !document.querySelector('#chat').hidden").await;
     browser.until("snippet.textContent.includes('$COEL_API_KEY') && !document.body.innerText.includes('s3cret')").await;
     assert_eq!(browser.complaints, [] as [&str; 0]);
