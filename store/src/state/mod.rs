@@ -29,9 +29,11 @@ pub use crate::compat::views::{Replicated, State};
 
 use self::attachments::{AttachedManifest, Preparation};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer};
+use crate::ladder::Ladder;
 use crate::precision::Precision;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A part of the log, from its beginning: two nodes that applied as much with another digest have parted for good.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -144,6 +146,10 @@ pub struct ModelDetails {
     /// Set if the model was registered before it was sliced or calibrated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Box<Preparation>>,
+    /// The GGUF files that are the model's precisions, if there are several.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ladder: Option<Arc<Ladder>>,
 }
 
 impl ModelDetails {
@@ -173,6 +179,7 @@ impl ModelDetails {
             (Some(_), None) => {}
             (known @ None, newer) => known.clone_from(newer),
         }
+        self.drop_replaced_slices();
     }
 }
 

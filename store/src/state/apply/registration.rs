@@ -31,8 +31,10 @@ pub(super) fn register(
         staying(state, id)?;
     }
     check(model, details)?;
+    details.ladder.iter().try_for_each(|ladder| ladder.check()).map_err(UpdateRefusal::Ladder)?;
     if let Some(record) = state.models.get_mut(&id) {
-        return Ok(register_again(Arc::make_mut(record), id, model, details)?);
+        register_again(Arc::make_mut(record), id, model, details)?;
+        return details.ladder.iter().try_for_each(|ladder| super::ladder::set(state, id, ladder));
     }
     if origin.is_some() {
         at_most("models of the mesh", state.models.len() + 1, MODELS_MAX)?;
@@ -41,7 +43,9 @@ pub(super) fn register(
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
     }
     let mut record = Arc::unwrap_or_clone(std::mem::take(&mut state.template));
-    (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details.clone()));
+    let mut details = details.without_hashes();
+    details.drop_replaced_slices();
+    (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details));
     if state.default.is_none() {
         (state.default, record.resident) = (Some(id), Some(Resident::new(state.loads, None)));
     } else if announces {
@@ -79,7 +83,9 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
             preparation.filter(|it| !it.is_urgent).for_each(|it| (it.is_urgent, it.problem) = (true, None))
         }
         Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
+        Attachment::Ladder(_) | Attachment::Ranges(_) => unreachable!("these decode into changes of their own"),
     }
+    details.drop_replaced_slices();
     check_details(&details)?;
     record.details = Arc::new(details);
     Ok(())
