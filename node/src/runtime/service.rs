@@ -112,6 +112,7 @@ impl Service for NodeService {
         let deployment = self.deployment(model)?;
         let meta = deployment.requests.adapted(model).or_else(|| deployment.view.model_meta(deployment.model?))?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
+        details.weight_type = crate::base::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
         (details.size_bytes, details.memory_bytes) = (deployment.size_bytes()?, deployment.loaded.ledger_bytes());
         for model in deployment.loaded.engines() {
             if matches!(model.engine.device(), Device::Cuda(_) | Device::Vulkan(_)) {
@@ -149,6 +150,10 @@ impl Service for NodeService {
 
     fn max_model_len(&self, model: &str) -> Option<usize> {
         self.requests(model).max_model_len(model)
+    }
+
+    fn rungs(&self, model: &str) -> BTreeMap<coel_store::Precision, String> {
+        self.requests(model).rungs(model)
     }
 
     fn source_type(&self, model: &str) -> Option<String> {

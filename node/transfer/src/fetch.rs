@@ -180,6 +180,11 @@ impl Fetcher {
         sources: &[BlobSource],
         priority: Priority,
     ) -> Result<(), FetchError> {
+        if entry.is_pending() {
+            let tried =
+                vec![("its file".into(), SourceFault::Unreachable("this range has not been hashed yet".into()))];
+            return Err(self.lost(what, entry, tried));
+        }
         let (reply, outcome) = oneshot::channel();
         let order = Order { what: what.into(), entry: entry.clone(), sources: sources.into(), priority, reply };
         // Where the task has ended, the node is ending.
