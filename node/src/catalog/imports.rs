@@ -2,6 +2,7 @@
 //!
 //! Owns [`Imports`]. Invariant: at most one import runs at a time, and it is shown from its beginning to its end.
 
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 
@@ -10,6 +11,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::work::{Purpose, Step, Task, Work};
+
+/// Where the node that imported a ladder notes its files.
+pub(crate) fn rungs_path(data: &Path, model: ModelId) -> PathBuf {
+    data.join(format!("model-rungs-{model}.cbor"))
+}
 
 /// How far an import is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -57,6 +57,12 @@ impl Hashed {
         let Self { mut manifest, mut announced, files, text } = self;
         let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
         let source_id = id_of(&source)?;
+        // A ladder's rungs take the place of slices.
+        let ladder = application.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
+        if ladder.is_some() || state.record(source_id).details.ladder.is_some() {
+            manifest.clone_from(&source);
+            announced.fill(None);
+        }
         let mut known = application.known.iter().map(|model| &model.meta);
         let same = known.find(|meta| meta.manifest.source().same_content(&source));
         for meta in application.known.iter().map(|model| &model.meta) {
@@ -111,6 +117,7 @@ impl Hashed {
             details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
         }
         (details.files, details.attached) = (files::extra(&files), (!is_own).then_some(stored));
+        details.ladder = ladder;
         let registered = state.registration(own.id).map(|model| &model.name);
         let name = application.asked.as_ref().or(registered).unwrap_or(&application.called).clone();
         let model = Model { name, manifest_bytes: own.bytes, ..measured };
@@ -122,16 +129,15 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled) -> Resul
     run_blocking(trim_heap).await;
     let Assembled { meta, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
-    // A registered model's slices may have been attached meanwhile.
-    let known =
-        importer.registry.get(id).filter(|_| details.awaits_slices() && importer.view.mesh().models.contains_key(&id));
+    // A registered model keeps its rungs, and its slices may have been attached meanwhile.
+    let has_more =
+        importer.view.mesh().models.get(&id).is_some_and(|it| details.awaits_slices() || it.details.ladder.is_some());
+    let known = importer.registry.get(id).filter(|_| has_more);
     let meta = known.unwrap_or_else(|| importer.registry.insert_with(meta, &details));
     let logged_files = files::keeping_user_template(&details.files, &importer.view.mesh().record(id).details.files);
     details.files.clone_from(&logged_files);
 
-    let fetcher = importer.fetcher.clone();
-    let (complete, holds) = run_blocking(move || fetcher.inventory(id, &meta.manifest)).await;
-    importer.offer.set_inventory(id, complete, holds);
+    importer.offer_weights(meta).await;
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
