@@ -36,6 +36,7 @@ mod import;
 mod interfaces;
 mod killed_tools;
 mod laboratory;
+mod ladder;
 mod lifecycle;
 mod local_mode;
 mod lossy;
