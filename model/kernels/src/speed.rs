@@ -9,7 +9,9 @@ use std::{
 };
 
 use coel_weights::{
+    internal::Resident,
     matrix::{DType, Matrix},
+    memory::WeightBytes,
     slices::{Precision, Slice, Sliced, Weight},
 };
 
@@ -44,8 +46,6 @@ impl TokenExperts {
     /// An expert that means nothing; `None` where this shape has no slices.
     fn expert(self, precision: Precision) -> Option<Gated<Weight>> {
         let Self { hidden_size, intermediate_size, dtype, .. } = self;
-        // Written, not zeroed: memory that was never written is read faster than weights are.
-        let written = |bytes: usize| vec![0x3c; bytes].into();
         let matrix = |rows: usize, cols: usize| {
             let slice = |slice: Slice| written(slice.shape(rows, cols).iter().product());
             let refine = (precision == Precision::Q8).then(|| slice(Slice::Refine));
@@ -67,6 +67,14 @@ impl TokenExperts {
     fn experts(self, kernels: &mut dyn DynKernels, layers: usize, precision: Precision) -> Vec<DeviceExpert> {
         (0..layers * self.per_layer).filter_map(|_| Some(kernels.expert(self.expert(precision)?))).collect()
     }
+}
+
+/// Filled, because untouched pages are read faster than weights. Mapped, because the allocator would keep freed heap memory.
+fn written(bytes: usize) -> WeightBytes {
+    const VALUE: u8 = 0x3c;
+    let Ok(mut pages) = Resident::new(bytes) else { return vec![VALUE; bytes].into() };
+    pages.as_mut().fill(VALUE);
+    pages.into()
 }
 
 /// How fast a device computes experts.

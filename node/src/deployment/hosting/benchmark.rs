@@ -8,6 +8,13 @@ use crate::budget::DeviceOffer;
 
 /// Limits the repeats on a machine that is never idle.
 const REPEATS_MAX: u8 = 3;
+/// A process of this size holds almost no weights, whatever its budget.
+const SMALL_PROCESS_BYTES: u64 = 128 << 20;
+
+/// Whether a node has memory for a repeat, whose weights are in no ledger.
+pub(super) fn fits(resident_bytes: u64, budget_bytes: u64) -> bool {
+    resident_bytes <= budget_bytes.max(SMALL_PROCESS_BYTES)
+}
 
 #[derive(Clone)]
 pub(super) struct Benchmark {
@@ -45,6 +52,12 @@ mod tests {
         });
         let merged = runs.reduce(Benchmark::merged).unwrap();
         (merged.offer.speed.unwrap().bytes_s, merged.needs_repeat())
+    }
+
+    #[test]
+    fn a_node_that_has_filled_its_budget_repeats_no_benchmark() {
+        assert!(!fits(2037 << 20, 1970 << 20));
+        assert!(fits(1900 << 20, 1970 << 20) && fits(90 << 20, 20 << 20));
     }
 
     #[test]

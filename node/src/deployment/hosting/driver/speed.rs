@@ -6,10 +6,10 @@ use coel_model::internal::benchmark_wait_share;
 use coel_model::serve::engine::EngineError;
 use tokio::sync::Mutex;
 
-use super::super::benchmark::Benchmark;
+use super::super::benchmark::{self, Benchmark};
 use super::{Driver, Hosted};
 use crate::base::beat;
-use crate::base::system::cpu_time;
+use crate::base::system::{cpu_time, resident_bytes};
 use crate::budget::DeviceOffer;
 
 /// Batches after which an engine that started with a remembered speed measures its own. Only then does it track its speed at work.
@@ -50,7 +50,8 @@ impl Driver {
         let known = self.node.loaded.remembered().speeds;
         self.node.loaded.hosted().into_iter().find(|Hosted { device, engine, .. }| {
             (engine.speed().is_none() && engine.activity().batches > BATCHES_UNMEASURED_MAX)
-                || known.get(device).is_some_and(Benchmark::needs_repeat)
+                || (known.get(device).is_some_and(Benchmark::needs_repeat)
+                    && benchmark::fits(resident_bytes(), self.node.limits.memory_bytes))
         })
     }
 
