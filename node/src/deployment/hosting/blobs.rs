@@ -184,7 +184,8 @@ impl HostingHandles {
         meta: &ModelMeta,
         priority: Priority,
     ) -> Result<(), HostingError> {
-        let _claim = self.parts.claim(&wanted.slices.exact.id).await;
+        let rung = wanted.blobs()?.pop().filter(|_| !wanted.nesting.derives());
+        let _claim = self.parts.claim(&rung.map_or(wanted.slices.exact.id, |(_, blob)| blob.id)).await;
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for (slice, entry) in wanted.blobs()? {
             if !self.parts.has(entry).await {

@@ -1,7 +1,7 @@
 //! Raises a ladder's trunk and experts to their planned rungs while they serve.
 //!
-//! Raising comes last in a pass and is optional: a failure is logged and tried again later. What a member has is taken at once.
-//! The cloud is asked only for a plan that is likely to last, because a range that is lowered again was downloaded in vain.
+//! Raising comes last in a pass and is optional: a failure is logged and tried again later. It waits for the calibration,
+//! which needs the free memory and would lower many of the experts again.
 
 use std::time::{Duration, Instant};
 
@@ -46,10 +46,10 @@ impl Machine {
         self.around.facts.model.as_ref().is_some_and(|model| model.sizes.is_ladder())
     }
 
-    /// Where rungs can be loaded from. Disks also list files that have been moved, so passes that keep failing use the lowest.
+    /// Where rungs can be loaded from. A listed copy may be unreadable, so passes that keep failing try the lowest in turns.
     pub(super) fn sources(&self) -> Sources<'_> {
         let sources = Sources::of(&self.around.facts);
-        if self.keeps_failing() { sources.lowest_only() } else { sources }
+        if (self.failures.0 / super::FAILURES_MAX) % 2 == 1 { sources.lowest_only() } else { sources }
     }
 }
 
@@ -59,23 +59,28 @@ impl DeviceView<'_> {
         let room = || self.engine.sizes.expert_room(&self.limits, self.wanted_trunk());
         self.machine.is_ladder()
             && self.is_placed
+            && self.has_lasting_plan()
             && matches!(self.machine.fault, None | Some((Fault::FilesGone, _)))
             && (self.pages_all() || self.engine.bytes_of(self.assigned) <= room())
     }
 
-    /// Whether the plan is likely to last, and no member still needs the link to the cloud before the mesh can serve.
-    fn may_use_cloud(&self) -> bool {
-        let facts = &self.machine.around.facts;
-        let (settings, down) = (facts.state.precision(), facts.down());
+    /// Whether no calibration is about to change the assigned rungs.
+    fn has_lasting_plan(&self) -> bool {
+        let settings = self.machine.around.facts.state.precision();
         let best = settings.bounds.highest().min(self.limits.experts.highest());
         let has_no_choice = settings.frozen.is_some() || self.assigned.values().all(|at| *at >= best);
+        has_no_choice || !self.machine.latest.is_provisional
+    }
+
+    /// Whether no member still needs the link to the cloud before the mesh can serve.
+    fn may_use_cloud(&self) -> bool {
+        let facts = &self.machine.around.facts;
+        let down = facts.down();
         let is_served = |expert: &ExpertId| {
             let mut hosts = facts.state.placement().into_iter().flat_map(|placed| placed.hosts(*expert));
             self.engine.held.contains_key(expert) || hosts.any(|(node, _)| !down.contains(&node))
         };
-        (has_no_choice || !self.machine.latest.is_provisional)
-            && facts.state.deployment(self.model.id).pending.is_none()
-            && self.model.sizes.experts().keys().all(is_served)
+        facts.state.deployment(self.model.id).pending.is_none() && self.model.sizes.experts().keys().all(is_served)
     }
 
     /// The trunk goes first, because every token reads all of it.

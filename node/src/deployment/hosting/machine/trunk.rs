@@ -56,7 +56,7 @@ impl Machine {
     }
 
     /// Whether passes keep failing, as they do when the machine is offline. What the members have is then better than waiting.
-    pub(super) fn keeps_failing(&self) -> bool {
+    fn keeps_failing(&self) -> bool {
         self.failures.0 >= super::FAILURES_MAX
     }
 
