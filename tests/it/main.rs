@@ -46,6 +46,7 @@ mod many_experts;
 mod membership;
 mod model_commands;
 mod model_removal;
+mod model_update;
 mod models;
 mod moving;
 mod multicast;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
-use coel_store::internal::Ladder;
+use coel_store::internal::{Ladder, Provenance};
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
@@ -50,6 +50,10 @@ pub(super) struct Application {
     pub lost: Vec<ModelId>,
     /// The ladder that a new model is registered with. The checkpoint is its lowest rung.
     pub ladder: Option<Arc<Ladder>>,
+    /// Whether the command names several files.
+    pub has_rungs: bool,
+    /// Where the checkpoint is, and the registered model that came from there.
+    pub provenance: Provenance,
 }
 
 impl Application {
@@ -69,7 +73,7 @@ impl Application {
             }
         }
         known.sort_by_key(|model| model.name != called);
-        Self { asked, called, known, lost, ladder: None }
+        Self { asked, called, known, lost, ladder: None, has_rungs: false, provenance: Provenance::default() }
     }
 
     /// Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
@@ -94,6 +98,9 @@ impl Application {
 
     /// Refuses what could be registered neither as one of the `candidates` that it looks like, nor as a new model.
     pub fn check_name(&self, importer: &Importer, candidates: &[Known]) -> Result<(), String> {
+        if self.predecessor().is_some() {
+            return Ok(());
+        }
         let log = importer.view.mesh();
         let check = |id: ModelId| {
             let registered = log.registration(id).map(|model| &model.name);
@@ -117,6 +124,7 @@ impl Application {
     /// Refuses a new model that the mesh could not run. `is_in_place` if this node reads it without keeping a copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
+        self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();
         // Only the first model inherits what `coel model precision` was set to.
         let wanted = if state.models.is_empty() { state.precision().bounds } else { Bounds::AUTO };

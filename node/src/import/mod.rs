@@ -16,6 +16,7 @@ mod hash;
 mod ladder;
 pub mod pull;
 mod registration;
+mod replacement;
 pub mod restore;
 pub(crate) mod reuse;
 mod slices;
@@ -170,10 +171,11 @@ fn usable_path(path: &Path) -> Result<PathBuf, String> {
 async fn import_checkpoint(
     importer: &Importer,
     dir: PathBuf,
-    application: Application,
+    mut application: Application,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
+    application.locate_path(importer, &dir);
     // The turn lasts for as long as the work on another thread does, which ends soon after this future.
     let mut progress = turn.progress();
     let (importing, _guard) = importer.guarded();
@@ -183,7 +185,7 @@ async fn import_checkpoint(
         Ok::<_, String>((hashed.assemble(&importing, &application, until, &mut progress)?, ahead))
     });
     let (assembled, _ahead) = assembled.await?;
-    register(importer, assembled).await
+    register(importer, assembled, turn).await
 }
 
 /// Hashes the checkpoint. Refuses at once what the mesh would not take.

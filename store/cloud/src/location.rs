@@ -148,6 +148,16 @@ impl Location {
         matches!(&self.0, Place::HuggingFace { revision: Some(revision), .. } if is_commit(revision))
     }
 
+    /// The same repository and file on the Hub's default branch. Other locations have no revisions.
+    #[must_use]
+    pub fn without_revision(&self) -> Self {
+        let mut location = self.clone();
+        if let Place::HuggingFace { revision, .. } = &mut location.0 {
+            *revision = None;
+        }
+        location
+    }
+
     /// The same place for a process that runs in another folder.
     ///
     /// # Errors

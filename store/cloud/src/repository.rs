@@ -245,6 +245,11 @@ impl Repository {
         Some(format!("{} bytes, {}", (*total)?, version.as_ref()?))
     }
 
+    /// Like [`Self::state`], but comparable between the commits of a Hub repository.
+    pub fn version(&self, name: &str) -> Option<String> {
+        if let Source::Hub(hub) = &self.0.source { hub.listed_hash(name) } else { self.state(name) }
+    }
+
     /// A range of a file in one piece, of at most [`READ_BYTES_MAX`] bytes.
     pub async fn read(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
         let bytes = range.end.saturating_sub(range.start);

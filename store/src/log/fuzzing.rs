@@ -131,6 +131,7 @@ fn sample_details() -> ModelDetails {
         attached: Some(crate::AttachedManifest::new(ModelId([4; 32]), 9)),
         preparation: Some(crate::Preparation::new(NodeId(1), &[None, Some([5, 4])]).into()),
         ladder: None,
+        provenance: None,
     }
 }
 

@@ -26,6 +26,7 @@ mod ladder;
 mod members;
 mod record;
 mod registration;
+mod replacement;
 mod residency;
 
 pub use crate::compat::steps::apply;

@@ -1,7 +1,7 @@
 //! What is added to a model after its registration: further precisions, and its calibration.
 
 use super::{Model, ModelDetails};
-use crate::ids::{ModelId, NodeId};
+use crate::ids::{BlobId, ModelId, NodeId};
 use crate::ladder::{Ladder, Ranges, Rungs};
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +57,17 @@ impl Preparation {
     }
 }
 
+/// Where a model came from, so that a later pull or import from there can update it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Provenance {
+    /// The source, in a form that is the same for all of its versions.
+    pub place: String,
+    /// A hash of the weight files' versions, if their server has told them.
+    pub version: Option<BlobId>,
+    /// The previous version. A new model replaces it if they have the same name.
+    pub replaces: Option<ModelId>,
+}
+
 /// An addition to a registered model. It does not change the model's id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -94,6 +105,12 @@ impl ModelDetails {
     #[must_use]
     pub fn without_hashes(&self) -> Self {
         Self { ladder: self.ladder.as_ref().map(|ladder| ladder.without_hashes().into()), ..self.clone() }
+    }
+
+    /// The model's previous version.
+    #[doc(hidden)]
+    pub fn replaces(&self) -> Option<ModelId> {
+        self.provenance.as_ref()?.replaces
     }
 
     /// A ladder takes the place of slices.

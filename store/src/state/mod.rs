@@ -27,7 +27,7 @@ mod queries;
 
 pub use crate::compat::views::{Replicated, State};
 
-use self::attachments::{AttachedManifest, Preparation};
+use self::attachments::{AttachedManifest, Preparation, Provenance};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer};
 use crate::ladder::Ladder;
 use crate::precision::Precision;
@@ -150,6 +150,10 @@ pub struct ModelDetails {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ladder: Option<Arc<Ladder>>,
+    /// Where it was pulled or imported from.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<Box<Provenance>>,
 }
 
 impl ModelDetails {
@@ -173,6 +177,9 @@ impl ModelDetails {
             self.gate_energy.clone_from(&newer.gate_energy);
         }
         self.attached = self.attached.or(newer.attached);
+        if let Some(newer) = newer.provenance.as_deref() {
+            self.provenance = Some(Provenance { replaces: self.replaces(), ..newer.clone() }.into());
+        }
         match (&mut self.preparation, &newer.preparation) {
             (Some(known), Some(newer)) => (known.importer, known.problem) = (newer.importer, None),
             (Some(known), None) if !newer.gate_energy.is_empty() => known.problem = None,

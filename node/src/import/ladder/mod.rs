@@ -51,7 +51,10 @@ pub(super) async fn import(
         let has_tag = lowest.to_ascii_uppercase().ends_with(&files[0].rung.name);
         if has_tag { format!("{lowest}..{}", files[files.len() - 1].rung.name) } else { lowest }
     });
-    let (application, mut anchor) = (Application::new(importer, name, called).await, None);
+    let (mut application, mut anchor) = (Application::new(importer, name, called).await, None);
+    for path in files.iter().filter_map(|file| file.checkpoint.location().folder()) {
+        application.locate_path(importer, path);
+    }
     for model in application.extensible(importer) {
         for file in &files {
             if anchor.is_none() && is_file_of(importer, &file.checkpoint, &model).await? {
@@ -103,6 +106,7 @@ async fn add(
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
     let name = anchor.as_ref().map_or(&application.called, |it| &it.model.name);
     turn.note(&format!("the rungs of {name} are {}", rungs.join(", ")));
+    application.has_rungs = true;
     application.ladder = anchor.is_none().then(|| Arc::new(ladder));
 
     let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());

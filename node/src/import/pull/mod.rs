@@ -30,6 +30,7 @@ use tracing::{info, instrument, warn};
 
 use super::admission::{Application, Known};
 use super::files::Files;
+use super::registration::update_extra_files;
 use super::source::default_name;
 use super::turn::Turn;
 use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, ladder, load_text, read_files, register};
@@ -93,7 +94,8 @@ pub(crate) async fn pull_until(
     let called = called.unwrap_or_else(|| location.model_name());
     // The member that this node has just helped may have registered the model.
     importer.view.catch_up().await;
-    let application = Application::new(importer, name.clone(), called).await;
+    let mut application = Application::new(importer, name.clone(), called).await;
+    application.locate(importer, location, checkpoint.location());
     let model = match location.is_ladder() {
         true => Box::pin(ladder::pull(importer, location, checkpoint, application, until, turn)).await?,
         false => pull_checkpoint(importer, location, checkpoint, application, until, turn).await?,
@@ -120,13 +122,15 @@ pub(super) async fn pull_checkpoint(
     importer: &Importer,
     location: &Location,
     checkpoint: Arc<CloudCheckpoint>,
-    application: Application,
+    mut application: Application,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
     // Other machines have other folders.
     let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
-    let is_meant = |model: &Known| application.may_mean(model);
+    let is_changed = application.note_version(importer, &checkpoint);
+    let is_predecessor = |model: &Known| Some(model.meta.id) == application.provenance.replaces;
+    let is_meant = |model: &Known| application.may_mean(model) && !is_changed;
     let state = importer.view.mesh();
     let is_from_there = |model: &&Known| {
         let registered = state.registration(model.meta.id);
@@ -137,8 +141,12 @@ pub(super) async fn pull_checkpoint(
         until == Until::Servable || !(details.awaits_slices() || details.awaits_calibration())
     };
     let is_pinned = checkpoint.location().is_pinned();
-    if let Some(model) =
-        application.known.iter().filter(is_from_there).filter(is_enough).find(|model| is_pinned || is_meant(model))
+    if let Some(model) = application
+        .known
+        .iter()
+        .filter(is_from_there)
+        .filter(is_enough)
+        .find(|model| is_pinned || (is_meant(model) && !is_predecessor(model)))
     {
         return present(importer, model);
     }
@@ -149,7 +157,13 @@ pub(super) async fn pull_checkpoint(
     let text = text.map_err(|error| format!("{location}: {error}"))?;
     for model in candidates.iter().filter(|model| is_meant(model) && is_enough(model)) {
         let (fetcher, meta) = (importer.fetcher.clone(), model.meta.clone());
-        if importer.view.others(meta.id).1 || run_blocking(move || fetcher.inventory(meta.id, &meta.manifest).0).await {
+        if is_from_there(&model)
+            || importer.view.others(meta.id).1
+            || run_blocking(move || fetcher.inventory(meta.id, &meta.manifest).0).await
+        {
+            if is_predecessor(model) {
+                update_extra_files(importer, model.meta.id, &files).await?;
+            }
             return present(importer, model);
         }
     }
@@ -181,7 +195,7 @@ pub(super) async fn pull_checkpoint(
     }
     let mut lanes = Lanes::open(importer, &checkpoint).await?;
     let needed_bytes = lanes.needed_bytes(&checkpoint);
-    if candidates.is_empty() {
+    if candidates.is_empty() || is_changed {
         lanes.check_space(&application.called, needed_bytes)?;
     }
     importer.disk().make_room(None, needed_bytes).await;
@@ -215,7 +229,7 @@ pub(super) async fn pull_checkpoint(
     let (mut assembled, _ahead) = assembled.await.map_err(|why| format!("{location}: {why}"))?;
     assembled.model.source = source;
     // Members keep what they pulled for as long as they help; then the mesh knows what it is.
-    let registered = register(importer, assembled).await;
+    let registered = register(importer, assembled, turn).await;
     drop(lanes);
     registered
 }
