@@ -2,6 +2,8 @@
 //!
 //! A node has another working directory and other file descriptors than the command, and its requests are UTF-8.
 
+mod ollama;
+
 use std::any::TypeId;
 use std::fs;
 use std::io::ErrorKind;
@@ -59,6 +61,28 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     match Location::from_argument(text) {
         Err(LocationError::Unknown(_)) if begins_here => Ok(cleaned.into()),
         parsed => Ok(parsed?),
+    }
+}
+
+/// The GGUF file of a model argument that is a name in Ollama's store. An existing path wins.
+pub(super) fn in_ollama(model: &Path) -> Result<Option<PathBuf>, Failure> {
+    model.to_str().filter(|_| !is_local(model)).map_or(Ok(None), ollama::find).map_err(Failure::new)
+}
+
+/// The argument of `coel model pull`.
+#[derive(Clone, Debug)]
+pub(super) enum PullSource {
+    Location(Location),
+    /// A name in Ollama's store that is not a location too: a pull of a Hub name always asks the Hub.
+    Ollama(PathBuf),
+}
+
+impl PullSource {
+    pub fn parser() -> impl TypedValueParser<Value = Self> {
+        OsStringValueParser::new().try_map(|text| match location(text.as_ref()) {
+            Err(_) if !matches!(in_ollama(text.as_ref()), Ok(None)) => Ok(Self::Ollama(text.into())),
+            parsed => parsed.map(Self::Location),
+        })
     }
 }
 

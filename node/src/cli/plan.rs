@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use coel_cloud::Location;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::input::text;
@@ -15,6 +16,7 @@ use super::console::{note, single_line};
 use super::folders::open_headers;
 use super::paths::FileForNode;
 use super::{ClientArgs, Failure, print};
+use crate::base::rung_names::RungNames;
 use crate::budget::{Limits, ModelSizes};
 use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
@@ -133,8 +135,9 @@ impl Plan {
             let labels = status.labels();
             print::relabel_plan(&mut plan.base.base, &mut plan.extra.pipeline, &labels);
             plan.base.extra.relabel(&labels);
-            show(&plan, &plan.extra.pipeline)?;
-            print::source_type(&mut std::io::stdout(), plan.base.extra.source_type.as_deref())?;
+            let rungs = &plan.base.extra.rungs;
+            show(&plan, &plan.extra.pipeline, rungs)?;
+            print::source_type(&mut std::io::stdout(), plan.base.extra.source_type.as_deref(), rungs)?;
             if plan.layers == 0 && plan.extra.pipeline.stages.is_empty() {
                 return Ok(());
             }
@@ -152,6 +155,9 @@ impl Plan {
             }
         }
         let source_type = sizes.spec().quantization();
+        if let Some(file) = source_type.filter(|_| model.parse().is_ok_and(|it: Location| it.is_ladder())) {
+            note(format_args!("This plan is for the ladder's {} file alone.", single_line(file)));
+        }
         let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
         let settings = MachineSettings { split, context_floor: 0, grows_kv };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
@@ -160,8 +166,9 @@ impl Plan {
             let plan = Extended { base: proposal, extra: Stages { pipeline } };
             return print::json(&Extended { base: plan, extra: print::Source { source_type } });
         }
-        show(&proposal, &pipeline)?;
-        print::source_type(&mut std::io::stdout(), source_type)?;
+        let rungs = &RungNames::of(sizes.rungs());
+        show(&proposal, &pipeline, rungs)?;
+        print::source_type(&mut std::io::stdout(), source_type, rungs)?;
         for Machine { name, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
             let (mut out, shown) = (std::io::stdout(), single_line(name));
             match proposal.homes.iter().zip(&pipeline.trunks).find(|(home, _)| home.name == *name) {
@@ -176,8 +183,11 @@ impl Plan {
     }
 }
 
-fn show(proposal: &Proposal, pipeline: &PipelinePlan) -> Result<(), Failure> {
-    if pipeline.stages.is_empty() { print::proposal(proposal) } else { print::staged_proposal(proposal, pipeline) }?;
+fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
+    match pipeline.stages.is_empty() {
+        true => print::proposal(proposal, rungs)?,
+        false => print::staged_proposal(proposal, pipeline, rungs)?,
+    }
     let context = pipeline.context_tokens.map(|tokens| match &pipeline.context_advice {
         Some(advice) => format!("A context of {tokens} tokens is reserved. {advice}"),
         None => format!("A context of {tokens} tokens is reserved, which is the model's limit."),

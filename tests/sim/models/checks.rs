@@ -56,6 +56,9 @@ pub struct Truth {
     pub machines: Vec<Hardware>,
     /// For one part of a model.
     pub download_time: Duration,
+    /// Whether the ladder's higher rungs can be downloaded, and the bytes that have been.
+    pub is_cloud_up: bool,
+    pub cloud_bytes: u64,
     /// Every advert that was published. Gossip carries positions in this list.
     pub adverts: Vec<Arc<Advert>>,
     /// Counts the changes of all engines.

@@ -9,6 +9,7 @@ mod checks;
 mod disk;
 mod drivers;
 mod hosting;
+mod ladder;
 mod rest;
 mod users;
 
@@ -250,13 +251,17 @@ impl Run {
 }
 
 fn history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
+    play(seed, bug, Run::run)
+}
+
+fn play(seed: u64, bug: Option<Bug>, script: impl AsyncFnOnce(&mut Run) -> Result<(), String>) -> (Report, Tally) {
     let (simulation, scene) = (Simulation::new(seed), Scene::default());
     scene.truth().bug = bug;
     simulation.run(async {
         let mut run =
-            Run { world: World::new(&simulation, Faults::default()), scene: scene.clone(), models: MODELS.into() };
+            Run { world: World::new(&simulation, Faults::default()), scene: scene.clone(), models: MODELS[..4].into() };
         run.world.scene = Some(scene.clone());
-        if let Err(what) = run.run().await {
+        if let Err(what) = script(&mut run).await {
             run.note(run.describe());
             run.world.checker.violated(what);
         }

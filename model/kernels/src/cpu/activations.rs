@@ -33,11 +33,16 @@ pub struct Quantized {
     scales: Vec<Scale>,
     /// `[groups, rows]`
     offsets: Vec<Offsets>,
+    /// `[groups, rows]`
+    half_sums: Vec<HalfSums>,
 }
 
 /// -32 times the sum of each half of a group's values. Q6_K's dot products start from these, because its levels are
 /// stored plus 32 and scaled by halves.
 pub(super) type Offsets = [i32; 2];
+
+/// The sum of each half of a group's values as two i16, the first in the low bits. Q2_K's minimums multiply these.
+pub(super) type HalfSums = u32;
 
 /// One group of one row.
 #[derive(Clone, Copy)]
@@ -45,6 +50,7 @@ pub(super) struct Group<'a> {
     pub(super) values: &'a Values,
     pub(super) scale: &'a Scale,
     pub(super) offsets: &'a Offsets,
+    pub(super) half_sums: &'a HalfSums,
 }
 
 /// The 32 values of a group of a row.
@@ -70,6 +76,7 @@ pub struct View<'a> {
     values: &'a [Values],
     scales: &'a [Scale],
     offsets: &'a [Offsets],
+    half_sums: &'a [HalfSums],
 }
 
 impl Quantized {
@@ -80,6 +87,7 @@ impl Quantized {
         self.values.resize(self.groups * rows, Values::default());
         self.scales.resize(self.groups * rows, Scale::default());
         self.offsets.resize(self.groups * rows, Offsets::default());
+        self.half_sums.resize(self.groups * rows, 0);
     }
 
     /// Quantizes `x [n, cols]`.
@@ -103,6 +111,7 @@ impl Quantized {
                 let (values, scale) = x.group(group, *row as usize);
                 (self.values[at], self.scales[at]) = (Values(*values), scale);
                 self.offsets[at] = x.offsets[group * x.rows + *row as usize];
+                self.half_sums[at] = x.half_sums[group * x.rows + *row as usize];
             }
         }
     }
@@ -114,6 +123,7 @@ impl Quantized {
             values: Shares::of(&mut self.values),
             scales: Shares::of(&mut self.scales),
             offsets: Shares::of(&mut self.offsets),
+            half_sums: Shares::of(&mut self.half_sums),
         }
     }
 
@@ -124,6 +134,7 @@ impl Quantized {
             values: &self.values,
             scales: &self.scales,
             offsets: &self.offsets,
+            half_sums: &self.half_sums,
         }
     }
 }
@@ -135,6 +146,7 @@ pub(super) struct Slots<'a> {
     values: Shares<'a, Values>,
     scales: Shares<'a, Scale>,
     offsets: Shares<'a, Offsets>,
+    half_sums: Shares<'a, HalfSums>,
 }
 
 impl Slots<'_> {
@@ -145,12 +157,14 @@ impl Slots<'_> {
     pub(super) unsafe fn put(&self, isa: Isa, group: usize, row: usize, x: &[f32; GROUP]) {
         let at = group * self.rows + row;
         // SAFETY: nobody else reads or fills this group of this row meanwhile, as the caller promises.
-        let (values, scale, offsets) =
-            unsafe { (self.values.part(at, 1), self.scales.part(at, 1), self.offsets.part(at, 1)) };
+        let (values, scale, offsets, half_sums) = unsafe {
+            (self.values.part(at, 1), self.scales.part(at, 1), self.offsets.part(at, 1), self.half_sums.part(at, 1))
+        };
         scale[0] = quantize(isa, x, &mut values[0]);
         // Summed as unsigned bytes, which is one instruction.
         let sum = |half: &[i8]| half.iter().map(|value| i32::from(*value as u8 ^ 128)).sum::<i32>() - 16 * 128;
-        offsets[0] = [-32 * sum(&values[0].0[..16]), -32 * sum(&values[0].0[16..])];
+        let (first, second) = (sum(&values[0].0[..16]), sum(&values[0].0[16..]));
+        (offsets[0], half_sums[0]) = ([-32 * first, -32 * second], (first & 0xFFFF | second << 16) as u32);
     }
 }
 
@@ -176,10 +190,15 @@ impl<'a> View<'a> {
     /// The view has that group and that row.
     #[inline(always)]
     pub(super) unsafe fn at(&self, index: usize) -> Group<'a> {
-        // SAFETY: the three slices have `groups * rows` entries.
+        // SAFETY: the slices have `groups * rows` entries.
         unsafe {
             let (values, scale) = (self.values.get_unchecked(index), self.scales.get_unchecked(index));
-            Group { values, scale, offsets: self.offsets.get_unchecked(index) }
+            Group {
+                values,
+                scale,
+                offsets: self.offsets.get_unchecked(index),
+                half_sums: self.half_sums.get_unchecked(index),
+            }
         }
     }
 

@@ -59,7 +59,7 @@ pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, r
 /// The matrix of `weight`, if a single row reads it in [stripes](Stripe).
 pub(super) fn striped(weight: &Weight) -> Option<&Matrix> {
     match weight {
-        Weight::Exact(matrix) if matrix.encoding().is_none_or(Encoding::has_integer_kernel) => Some(matrix),
+        Weight::Exact(matrix) if matrix.scales().is_none() || exact::lane_scales(matrix).is_some() => Some(matrix),
         _ => None,
     }
 }

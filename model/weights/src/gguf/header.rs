@@ -256,8 +256,9 @@ impl<'a> Reader<'a> {
         let mut shape = (0..dimensions).map(|_| self.u64().map(side)).collect::<Result<Vec<_>, _>>()?;
         shape.reverse();
         let (id, offset) = (self.u32()?, self.u64()?);
-        let kind = TensorType::of(id).ok_or_else(|| {
-            format!("tensor {name} has type {id}, which is not a ggml type that this version of coel knows")
+        let kind = TensorType::of(id).ok_or_else(|| match id {
+            4 => format!("tensor {name} has the obsolete type 4; if this is Ollama's gpt-oss, run `ollama pull` again"),
+            _ => format!("tensor {name} has type {id}, which is not a ggml type that this version of coel knows"),
         })?;
         let bytes = kind.bytes(&shape).map_err(|why| format!("tensor {name} of shape {shape:?} {why}"))?;
         Ok(TensorInfo { name, shape, kind, offset, bytes })

@@ -265,6 +265,11 @@ impl CloudCheckpoint {
         PartReader { from: self, pieces: pieces(part, range), reader: None }
     }
 
+    /// A range of the weight file with this number.
+    pub(super) fn stream(&self, file: usize, range: Range<u64>) -> Reader {
+        self.repository.stream(&self.weight_files[file], range)
+    }
+
     /// Bytes of a file that is not weights. Those of a GGUF model are made from its header.
     ///
     /// # Errors
@@ -343,7 +348,7 @@ fn write_sparse(path: &Path, pieces: &[(u64, Vec<u8>)], bytes: u64) -> io::Resul
 
 /// Where some bytes of a part's exact blob are.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Piece {
+pub(super) enum Piece {
     /// In the blob's own header, which is made here.
     Header(Bytes),
     /// In a weight file.
@@ -351,7 +356,7 @@ enum Piece {
 }
 
 /// The pieces of `range`, as few as possible.
-fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
+pub(super) fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
     let header = Bytes::from(part.header());
     let mut pieces = VecDeque::new();
     let mut at = header.len() as u64;
@@ -398,7 +403,7 @@ impl PartReader<'_> {
                 None => return Ok(None),
                 Some(Piece::Header(bytes)) => return Ok(Some(bytes)),
                 Some(Piece::File { file, bytes }) => {
-                    self.reader = Some(self.from.repository.stream(&self.from.weight_files[file], bytes));
+                    self.reader = Some(self.from.stream(file, bytes));
                 }
             }
         }

@@ -2,11 +2,12 @@
 //!
 //! Owns [`CloudModels`]: the checkpoints that this node has opened there, and which blobs of which model it could read from each.
 //! [`checkpoint`] reads one of them, [`seen`] knows what has changed there. Invariants: a checkpoint is opened once, however many read it;
-//! only exact blobs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
+//! only exact blobs, rungs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
 //! nothing: the download does.
 
 pub mod checkpoint;
 mod copy;
+mod ranges;
 mod seen;
 pub mod standalone;
 
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use coel_cloud::{Cloud, Environment, Limits, Location, Waits};
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
+use coel_store::internal::{Ladder, Rung};
 use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -52,7 +54,7 @@ struct Inner {
     /// Where headers and notes are kept.
     folder: PathBuf,
     /// Where the registered models came from, by [`origin_key`].
-    origins: Mutex<HashMap<blake3::Hash, Arc<CloudModel>>>,
+    origins: Mutex<HashMap<blake3::Hash, Vec<Arc<CloudModel>>>>,
     /// Where people said to read for now.
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
@@ -143,26 +145,37 @@ impl CloudModels {
 
     /// Notes where a registered model came from. Its blobs can be read from there from now on.
     pub fn serve_from(&self, location: Location, manifest: &Manifest) {
-        let model = Arc::new(CloudModel::new(self.client.clone(), location, manifest));
-        self.origins().insert(origin_key(manifest), model);
+        self.set_origins(Some(location), manifest, None);
+    }
+
+    /// Like [`Self::serve_from`], also for the recorded ranges of each rung. `manifest` is the registered one.
+    pub(crate) fn set_origins(&self, source: Option<Location>, manifest: &Manifest, ladder: Option<&Ladder>) {
+        let rungs = ladder.into_iter().flat_map(Ladder::iter).filter(|(_, it)| !it.is_registered || source.is_none());
+        let rungs = rungs.filter_map(|(_, rung)| Some((rung.location.as_ref()?.parse().ok()?, Some(rung))));
+        let files = rungs.chain(source.clone().map(|source| (source, None)));
+        let models: Vec<_> =
+            files.map(|(at, rung)| Arc::new(CloudModel::new(self.client.clone(), at, manifest, rung))).collect();
+        if !models.is_empty() {
+            self.origins().insert(origin_key(manifest), models);
+        }
     }
 
     /// Forgets where a removed model came from.
     pub(crate) fn forget_origin(&self, manifest: &Manifest) {
-        let model = self.origins().remove(&origin_key(manifest));
-        if let Some(model) = model {
+        let models = self.origins().remove(&origin_key(manifest));
+        for model in models.unwrap_or_default() {
             self.opened().remove(&model.location);
         }
     }
 
-    fn origins(&self) -> MutexGuard<'_, HashMap<blake3::Hash, Arc<CloudModel>>> {
+    fn origins(&self) -> MutexGuard<'_, HashMap<blake3::Hash, Vec<Arc<CloudModel>>>> {
         self.node.origins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The model's blobs can be read from another place too, until this is dropped.
     pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
         let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
-        self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
+        self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest, None)));
         BorrowedCloud { cloud: self.clone(), place }
     }
 
@@ -172,7 +185,7 @@ impl CloudModels {
 
     async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, String> {
         let models: Vec<_> = match place {
-            Place::ORIGIN => self.origins().values().cloned().collect(),
+            Place::ORIGIN => self.origins().values().flatten().cloned().collect(),
             place => self.places().get(&place).cloned().into_iter().collect(),
         };
         let mut read = Ok(None);
@@ -218,14 +231,17 @@ fn origin_key(manifest: &Manifest) -> blake3::Hash {
 }
 
 impl CloudModel {
-    fn new(client: Arc<Client>, location: Location, manifest: &Manifest) -> Self {
-        let files = manifest.files.iter().map(|file| (file.blob.id, Origin::File(file.name.clone())));
-        let part = |kind, exact: &BlobEntry| (exact.id, Origin::Part(kind));
-        let trunk = manifest.trunk.iter();
-        let trunk = trunk.map(|trunk| part(PartKind::Trunk { name: trunk.name.clone() }, &trunk.slices.exact));
-        let experts = manifest.experts.iter();
-        let experts = experts.map(|(id, slices)| part(PartKind::Expert(ids::to_model(*id)), &slices.exact));
-        Self { client, location, blobs: files.chain(trunk).chain(experts).collect() }
+    /// The blobs of `manifest`, or those that are recorded of another `rung` of its model.
+    fn new(client: Arc<Client>, location: Location, manifest: &Manifest, rung: Option<&Rung>) -> Self {
+        let rung = rung.filter(|rung| !rung.is_registered);
+        let files = manifest.files.iter().filter(|_| rung.is_none());
+        let files = files.map(|file| (file.blob.id, Origin::File(file.name.clone())));
+        let trunk = manifest.trunk.iter().map(|trunk| PartKind::Trunk { name: trunk.name.clone() });
+        let kinds = trunk.chain(manifest.experts.keys().map(|id| PartKind::Expert(ids::to_model(*id))));
+        let parts = (0..).zip(kinds.zip(manifest.slices())).filter_map(|(index, (kind, slices))| {
+            Some((rung.map_or(Some(&slices.exact), |rung| rung.recorded(index))?.id, Origin::Part(kind)))
+        });
+        Self { client, location, blobs: files.chain(parts).collect() }
     }
 }
 

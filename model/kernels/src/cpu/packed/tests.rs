@@ -93,9 +93,12 @@ fn extreme_levels_and_scales_give_the_portable_bits() {
             // Keep these rows' scales finite.
             for block in row.chunks_mut(size).filter(|_| fill > 1) {
                 match encoding {
-                    Encoding::Q3_K | Encoding::Q6_K => block[size - 1] = 0x20,
+                    Encoding::Q3_K | Encoding::Q6_K | Encoding::IQ1_M => block[size - 1] = 0x20,
+                    Encoding::Q2_K => (block[81], block[83]) = (0x20, 0x20),
                     Encoding::MXFP4 => block[0] = 120,
-                    Encoding::Q4_K | Encoding::Q5_K => (block[1], block[3]) = (0x20, 0x20),
+                    Encoding::Q4_1 | Encoding::Q5_1 | Encoding::Q4_K | Encoding::Q5_K => {
+                        (block[1], block[3]) = (0x20, 0x20)
+                    }
                     _ => block[1] = 0x20,
                 }
             }
