@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::internal::{ModelRecord, REFERENCE_ERROR, RungSummary, Rungs};
 use coel_store::{ExpertId, Loss, Precision};
 
+use super::downloads::Downloads;
 use crate::budget::{ExpertSizes, ModelSizes};
 use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
@@ -69,6 +70,7 @@ pub struct ExpectedLoss {
     /// Mean of what was measured, per layer.
     means: Vec<Loss>,
     rungs: Option<RungErrors>,
+    downloads: Option<Downloads>,
 }
 
 impl ExpectedLoss {
@@ -84,6 +86,21 @@ impl ExpectedLoss {
     #[must_use]
     pub fn with_rungs(self, rungs: &Rungs) -> Self {
         Self { rungs: RungErrors::of(rungs), ..self }
+    }
+
+    /// The same where some rungs of a ladder are on no disk.
+    pub(crate) fn with_downloads(self, downloads: Option<Downloads>) -> Self {
+        Self { downloads, ..self }
+    }
+
+    /// The same where those rungs have stopped arriving, or not.
+    pub(crate) fn with_stall(self, is_stalled: bool) -> Self {
+        Self { downloads: self.downloads.map(|it| Downloads { is_stalled, ..it }), ..self }
+    }
+
+    /// The loss that a step up saves, discounted if it needs a download from the cloud.
+    pub(crate) fn gain(&self, expert: ExpertId, from: Precision, to: Precision) -> f64 {
+        (self.of(expert, from) - self.of(expert, to)) * self.downloads.as_ref().map_or(1.0, |it| it.weight(expert, to))
     }
 
     /// Whether the precisions are the rungs of a ladder.
@@ -125,7 +142,7 @@ impl ExpectedLoss {
     /// From popularity and sensitivity `[layers][experts]`; an empty sensitivity means that nothing was measured.
     pub fn new(popularity: Popularity, sensitivity: Vec<Vec<Loss>>) -> Self {
         let means = sensitivity.iter().map(|layer| mean(layer)).collect();
-        Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means, rungs: None }
+        Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means, rungs: None, downloads: None }
     }
 
     /// The same where a person wants experts to be held at least so exactly.

@@ -57,7 +57,7 @@ fn step(
     let higher = choices.filter(|&to| to > from && below.is_none_or(|below| to < below));
     let steps = higher.map(|to| {
         let bytes = table.bytes(expert, to) - table.bytes(expert, from);
-        let saved = (loss.of(expert, from) - loss.of(expert, to)) / share;
+        let saved = loss.gain(expert, from, to) / share;
         Step { density: saved / bytes as f64, expert, node, to }
     });
     steps.filter(|step| step.density > 0.0).max()

@@ -5,10 +5,11 @@
 
 use std::ops::Range;
 
-use coel_store::{ExpertId, Holdings, Precision, Slice};
+use coel_store::{ExpertId, Holdings, Precision};
 
 use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::trunk_sources::needed_parts;
+use crate::experts::downloads::{Downloads, blob_of};
 
 /// The disks of the live members, as one node sees them. Without a ladder, every method returns its `target`.
 pub struct Sources<'a> {
@@ -43,6 +44,12 @@ impl<'a> Sources<'a> {
         Self { lists: Vec::new(), ..self }
     }
 
+    /// What plans would have to download; `None` without a ladder.
+    pub(crate) fn downloads(&self) -> Option<Downloads> {
+        let sizes = self.model?.sizes.clone();
+        Some(Downloads { sizes, lists: self.lists.iter().copied().cloned().collect(), is_stalled: false })
+    }
+
     /// The rung at which to load an expert first.
     pub fn first_expert(&self, expert: ExpertId, target: Precision) -> Precision {
         let Some(index) = self.model.and_then(|model| model.sizes.expert_position(expert)) else { return target };
@@ -71,8 +78,4 @@ impl<'a> Sources<'a> {
         let accepted = rungs.filter(|at| (least..=target).contains(at));
         accepted.reduce(|low, high| if is_there(high) { high } else { low }).unwrap_or(target)
     }
-}
-
-fn blob_of(rung: Precision) -> Slice {
-    [Slice::Base, Slice::Refine, Slice::Exact][rung as usize]
 }

@@ -62,6 +62,28 @@ impl Mesh {
         (offer.complete_models, offer.holds) = (Vec::new(), holds);
         self.facts.with(&self.context)
     }
+
+    /// The blobs of the experts that are assigned one of `rungs`.
+    fn assigned(&self, rungs: &[Precision]) -> Vec<BlobId> {
+        let manifest = &self.facts.model.as_ref().unwrap().manifest;
+        let each = self.layout().replicas.into_iter().filter_map(|(expert, hosts)| {
+            let rung = hosts.into_values().find(|rung| rungs.contains(rung))?;
+            Some(Nesting::Separate.blobs(&manifest.experts[&expert], rung)?.into_iter().next()?.1.id)
+        });
+        each.collect()
+    }
+
+    /// Lets time pass while the experts that are assigned the middle rung serve from the lowest.
+    fn without_middle_rung(&mut self, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+        for _ in 0..10 {
+            self.work();
+            let replicas =
+                self.state().placement.as_mut().unwrap().replicas.values_mut().flat_map(BTreeMap::values_mut);
+            replicas.filter(|replica| replica.precision == Q8).for_each(|replica| replica.ready = Some(Q4));
+            self.step();
+        }
+    }
 }
 
 #[test]
@@ -145,6 +167,61 @@ fn no_rung_is_made_from_another_and_the_cloud_has_all() {
         assert_eq!((loads, sources.first_trunk(&(0..24), Exact)), ([Exact, Q4, Q4], Q4));
         assert_eq!(sources.final_trunk(&(0..24), Q8), if is_in_cloud { Q8 } else { Q4 });
     }
+}
+
+/// A settled mesh with memory between the two lower files: one node, or two stages.
+fn halfway(nodes: u64) -> Mesh {
+    let mut mesh = mesh(&THREE, true);
+    let bytes =
+        if nodes == 1 { mesh.file_bytes(Q4).midpoint(mesh.file_bytes(Q8)) } else { mesh.file_bytes(Q4) / 10 * 9 };
+    (1..=nodes).for_each(|id| mesh.start(id, node(bytes)));
+    mesh.listing(&[]);
+    mesh.settle();
+    assert_eq!(mesh.stages().is_empty(), nodes == 1);
+    mesh
+}
+
+#[test]
+fn rungs_on_disk_replace_planned_ones_while_the_cloud_is_unreachable() {
+    for nodes in [1, 2] {
+        let mut mesh = halfway(nodes);
+        let manifest = mesh.facts.model.clone().unwrap().manifest;
+        mesh.listing(&Vec::from_iter(manifest.experts.values().map(|part| part.exact.id)));
+        let counts = |mesh: &Mesh| [Q8, Exact].map(|rung| mesh.assigned(&[rung]).len());
+        mesh.without_middle_rung(0);
+        mesh.without_middle_rung(100);
+        let [middle, highest] = counts(&mesh);
+        assert!(middle > 50, "{middle}");
+
+        mesh.without_middle_rung(30);
+        let offline = counts(&mesh);
+        assert!(offline[0] < 10 && offline[1] > highest + middle / 4, "{offline:?} after {middle}, {highest}");
+
+        mesh.work();
+        mesh.after(if offline[0] > 0 { 0 } else { 3600 });
+        assert!(counts(&mesh)[0] > middle / 2, "{:?} after {middle}", counts(&mesh));
+    }
+}
+
+#[test]
+fn only_a_large_shift_of_traffic_is_worth_downloads() {
+    let mut avoided = 0;
+    for nodes in [1, 2] {
+        // Odd experts become `percent` more popular. Returns the number of downloads.
+        let shift = |percent: u32, is_listed: bool| {
+            let mut mesh = halfway(nodes);
+            let fetched = mesh.assigned(&[Q8, Exact]);
+            mesh.listing(if is_listed { &fetched[..] } else { &[] });
+            let layer = (2..=33).map(|count| count * (100 + count % 2 * percent) - 1).collect();
+            mesh.extensions().routing.insert(MODEL, vec![layer; 24]);
+            mesh.settle();
+            mesh.assigned(&[Q8, Exact]).iter().filter(|blob| !fetched.contains(blob)).count()
+        };
+        avoided += shift(30, false);
+        assert_eq!(shift(30, true), 0);
+        assert!(shift(1000, true) > 0);
+    }
+    assert!(avoided > 0);
 }
 
 #[test]
