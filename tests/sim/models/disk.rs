@@ -17,6 +17,14 @@ impl Disk {
         Precision::ALL.into_iter().rfind(is_here)
     }
 
+    /// The same, but of a ladder only the lowest rung counts: no other replaces it, and the cloud has the others.
+    pub fn kept(&self, model: ModelId, part: &Slices) -> Option<Precision> {
+        match model {
+            catalog::LADDER => self.provides(Nesting::Separate, part, Precision::Q4).then_some(Precision::Q4),
+            _ => self.best(part),
+        }
+    }
+
     /// Whether the part is here at this precision, or can be made.
     pub fn provides(&self, nesting: Nesting, part: &Slices, precision: Precision) -> bool {
         (nesting.derives() && self.0.contains(&part.exact.id))

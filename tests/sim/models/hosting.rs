@@ -95,14 +95,15 @@ impl Driver {
 
     /// Gets a part to this disk. Returns whether it is there. The blobs of a removed model are nowhere to be had.
     pub async fn fetch(&self, id: ModelId, part: &Slices, precision: Precision) -> bool {
-        let nesting = catalog::facts(id).sizes.rungs().nesting();
+        let rungs = catalog::facts(id).sizes.rungs();
+        let nesting = rungs.nesting();
         let has = |machine: usize| self.scene.truth().machines[machine].disk.provides(nesting, part, precision);
         if !has(self.machine()) {
             let time = self.scene.truth().download_time;
             self.sleep(time).await;
             if !self.reachable().into_iter().any(has) {
                 let mut truth = self.scene.truth();
-                if !truth.is_cloud_up {
+                if !truth.is_cloud_up || !rungs.get(precision).is_some_and(|rung| rung.is_in_cloud) {
                     return false;
                 }
                 truth.cloud_bytes += nesting.bytes(part, precision).unwrap();

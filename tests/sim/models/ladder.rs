@@ -1,13 +1,34 @@
 //! A ladder's life in each split: it serves from the lowest rung, rises after its calibration, and follows a third machine.
+//! It also goes through random histories, with a cloud that comes and goes.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coel_store::{Precision, Split, Update};
+use rand::Rng;
 
-use super::catalog::{self, LADDER, MESH_BYTES};
+use super::catalog::{self, LADDER, MESH_BYTES, MODELS};
 use super::{Hardware, MACHINES_MAX, Run, play};
 
+const HISTORIES: u64 = 12;
+
 impl Run {
+    /// The cloud comes or goes, or the calibration ends. A history without a ladder draws no random number here.
+    pub fn vary_ladder(&mut self) {
+        if !self.models.contains(&LADDER) {
+            return;
+        }
+        let (machine, kind) = (self.world.any(), self.world.rng.random_range(0..8));
+        match kind {
+            0 | 1 => {
+                self.note(format!("the cloud is {}", if kind == 0 { "up" } else { "down" }));
+                self.scene.truth().is_cloud_up = kind == 0;
+            }
+            2 | 3 => self.driver(machine).iter().for_each(|driver| driver.operate(vec![catalog::calibration()])),
+            _ => {}
+        }
+    }
+
     /// The bytes of the loaded weights above the lowest rung.
     fn raised_bytes(&self) -> u64 {
         let engines = self.members().into_iter().filter_map(|node| node.with(LADDER, |it| it.engine.clone()));
@@ -38,6 +59,8 @@ impl Run {
         self.sleep(4000).await?;
         let first = self.driver(0).expect("nothing has disturbed it");
         first.operate(vec![Update::Split(split)]);
+        // A simulated import may register a model without its weights.
+        self.scene.truth().machines[0].disk.import(LADDER);
         first.import(LADDER);
         assert_eq!(self.settles("before the calibration").await?, (0, 0), "{split}");
 
@@ -62,6 +85,27 @@ impl Run {
         self.serves(&first, LADDER, 20, "after a clean shutdown").await?;
         self.settles("after stepping down without the cloud").await.map(drop)
     }
+}
+
+#[test]
+fn the_lifecycle_of_a_ladder_survives_any_fault() {
+    let (count, cloud_bytes) = (crate::number("COEL_LADDER_HISTORIES", HISTORIES), AtomicU64::new(0));
+    let reports = crate::run_all(crate::seeds(count), |seed| {
+        let script = async |run: &mut Run| {
+            run.models = vec![LADDER];
+            run.scene.truth().is_cloud_up = true;
+            run.form().await;
+            // In half of the histories, users go on to import another model.
+            run.models.extend(MODELS[..4].get(seed as usize % 8));
+            let outcome = run.live().await;
+            cloud_bytes.fetch_add(run.scene.truth().cloud_bytes, Ordering::Relaxed);
+            outcome
+        };
+        play(seed, None, script).0
+    });
+    let failures = Vec::from_iter(reports.into_iter().filter_map(|it| Some((it.seed, it.violation?))));
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert!(count < HISTORIES || cloud_bytes.into_inner() > 0, "no history raised a rung");
 }
 
 #[test]

@@ -238,9 +238,15 @@ impl Run {
 
     async fn run(&mut self) -> Result<(), String> {
         self.form().await;
+        self.live().await
+    }
+
+    /// Random requests, commands and disturbances, and then rest.
+    async fn live(&mut self) -> Result<(), String> {
         for _ in 0..self.world.rng.random_range(0..10) {
             for _ in 0..self.world.rng.random_range(1..8) {
                 self.act();
+                self.vary_ladder();
                 let pause = self.world.rng.random_range(0..2000);
                 self.sleep(pause).await?;
             }

@@ -44,7 +44,7 @@ impl Run {
                     || beside((fixed + experts) / 4) > fixed + experts
             }
         };
-        fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.best(part).is_some()))
+        fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.kept(id, part).is_some()))
     }
 
     /// Waits until nothing is `missing`.
@@ -85,6 +85,7 @@ impl Run {
     pub async fn rest(&mut self) -> Result<(), String> {
         self.note("rest");
         self.world.heal();
+        self.scene.truth().is_cloud_up = true;
         (0..self.world.hosts.len()).for_each(|machine| self.press(machine, 100));
         self.within(REST_S, "at rest", |run| {
             let (members, latest) = (run.members(), run.scene.truth().latest.clone());

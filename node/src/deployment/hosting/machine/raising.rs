@@ -68,8 +68,8 @@ impl DeviceView<'_> {
     fn has_lasting_plan(&self) -> bool {
         let settings = self.machine.around.facts.state.precision();
         let best = settings.bounds.highest().min(self.limits.experts.highest());
-        let has_no_choice = settings.frozen.is_some() || self.assigned.values().all(|at| *at >= best);
-        has_no_choice || !self.machine.latest.is_provisional
+        let is_at_best = self.assigned.values().min().map_or(self.model.sizes.is_dense(), |lowest| *lowest >= best);
+        settings.frozen.is_some() || is_at_best || !self.machine.latest.is_provisional
     }
 
     /// Whether no member still needs the link to the cloud before the mesh can serve.
