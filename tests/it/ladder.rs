@@ -1,6 +1,7 @@
 //! Ladders of GGUF files that are made from the bundled model: pulled from a mock Hub on loopback, and imported.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use coel_cloud::testing::Hub;
 use coel_model::weights::checkpoint::Checkpoint;
@@ -15,7 +16,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{QUESTION, coel_at, fixture, launcher, lone_node, post, turn, until};
+use crate::support::{QUESTION, coel_at, fixture, launcher, lone_node, post, run, turn, unloaded, until};
 
 const REPOSITORY: &str = "coel/tiny-GGUF";
 
@@ -54,17 +55,45 @@ async fn ask(mesh: &Mesh) -> Value {
     reply["usage"]["coel"]["rungs"].clone()
 }
 
-#[tokio::test]
-async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_when_it_leaves() {
-    let _turn = turn().await;
-    let folder = tempfile::tempdir().unwrap();
-    let [low, high] = two_rungs(folder.path()).map(|file| ModelSizes::of_folder(&ModelFolder::open(&file).unwrap()));
-    let hub = Hub::start(REPOSITORY, folder.path()).await.unwrap();
+/// A hub with two rungs, and a node that uses it.
+async fn published(folder: &Path) -> (Hub, NodeSpec) {
+    let [low, high] = two_rungs(folder).map(|file| ModelSizes::of_folder(&ModelFolder::open(&file).unwrap()));
+    let hub = Hub::start(REPOSITORY, folder).await.unwrap();
     // Whichever trunk a node takes, it can raise some of the experts and not all.
     let memory_bytes =
         high.fixed_bytes(KV_TOKENS, Exact) + (3 * low.experts_bytes(Exact) + high.experts_bytes(Exact)) / 4;
     let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
-    let node = |name: &str| NodeSpec { name: name.into(), memory_bytes, env: env.clone(), ..NodeSpec::default() };
+    (hub, NodeSpec { memory_bytes, env, ..NodeSpec::default() })
+}
+
+#[tokio::test]
+async fn a_gated_ladder_rises_with_the_token_of_its_pull_and_status_names_a_node_that_has_none() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let (hub, spec) = published(folder.path()).await;
+    hub.require_token("hf_command");
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let a = mesh.create(NodeSpec { name: "a".into(), ..spec.clone() }).await.unwrap().data();
+    let mut pull = unloaded(["model", "pull", &format!("{REPOSITORY}:Q4_0..Q8_0"), "--data"]);
+    pull.arg(a).env("HF_TOKEN", "hf_command");
+    run(pull).await.printed();
+    until(&mut mesh, 0, "the higher rung serves", |status| share(status, Exact) > 0.1).await;
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![NodeSpec { name: "b".into(), memory_bytes: 4 * spec.memory_bytes, ..spec }], &invite).await.unwrap();
+    let is_advice = |it: &String| it.starts_with("b serves") && it.contains("repeat the pull with HF_TOKEN");
+    until(&mut mesh, 0, "a says why b does not rise", |status| status.warnings.iter().any(is_advice)).await;
+    ask(&mesh).await;
+    let found = Command::new("grep").args(["-rl", "hf_command"]).arg(mesh.folder()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&found.stdout), "", "logs and data folders");
+}
+
+#[tokio::test]
+async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_when_it_leaves() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let (hub, spec) = published(folder.path()).await;
+    let node = |name: &str| NodeSpec { name: name.into(), ..spec.clone() };
     let mut mesh = Mesh::new(launcher()).unwrap();
     let a = mesh.create(node("a")).await.unwrap().data();
 
@@ -80,6 +109,8 @@ async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_w
     until(&mut mesh, 0, "the experts step up", |status| share(status, Exact) > 0.9).await;
     ask(&mesh).await;
 
+    let limited = Vec::from_iter(hub.requests().into_iter().filter(|request| !request.is_for_weights));
+    assert!(limited.len() <= 10, "a listing and a resolve for each opening of a file: {limited:#?}");
     drop(hub);
     coel_at(&mesh.nodes()[1].data(), ["leave"]).await.printed();
     ask(&mesh).await;

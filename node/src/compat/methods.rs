@@ -6,7 +6,7 @@ use coel_cloud::Repository;
 use coel_store::internal::Nesting;
 use coel_store::{BlobEntry, NodeLabels, Precision};
 
-use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::Quorum;
 use crate::monitor::status::{Status, StatusView};
@@ -44,7 +44,7 @@ impl CloudCheckpoint {
     /// # Errors
     /// [`CloudError`].
     pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
-        Self::open_with(repository, folder, is_model_file).await
+        Self::open_with(repository, folder, is_model_file, HeaderRead::Ahead).await
     }
 }
 

@@ -167,6 +167,7 @@ impl PurgeHandles {
             }
         }
         check_current()?;
+        self.cloud.forget_credentials(model);
         if let Some(manifest) = manifest {
             self.cloud.forget_origin(&manifest);
         }

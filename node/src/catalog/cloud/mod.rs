@@ -8,6 +8,7 @@
 pub mod checkpoint;
 mod copy;
 mod ranges;
+mod rungs;
 mod seen;
 pub mod standalone;
 
@@ -15,18 +16,19 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
-use coel_cloud::{Cloud, Environment, Limits, Location, Waits};
+use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Waits};
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::{Ladder, Rung};
-use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest};
+use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest, ModelId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
-use checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
 use coel_base::system::run_blocking;
 use coel_placement::ids;
 use coel_transfer::link::ChunkReader;
@@ -48,6 +50,15 @@ struct Client {
     /// Or why there is none.
     cloud: Result<Cloud, String>,
     opened: Mutex<HashMap<Location, Opening>>,
+    /// When each rung was last refused, and why.
+    refusals: Mutex<HashMap<Location, (Instant, String)>>,
+}
+
+impl Client {
+    fn new(cloud: Result<Cloud, Problem>) -> Arc<Self> {
+        let (opened, refusals) = Default::default();
+        Arc::new(Self { cloud: cloud.map_err(|problem| problem.to_string()), opened, refusals })
+    }
 }
 
 struct Inner {
@@ -58,6 +69,8 @@ struct Inner {
     /// Where people said to read for now.
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
+    /// The rungs that were pulled through this node, each with its model and the client of that command.
+    pulled_with: Mutex<HashMap<Location, (ModelId, Arc<Client>)>>,
 }
 
 type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
@@ -66,6 +79,7 @@ type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
 struct CloudModel {
     client: Arc<Client>,
     location: Location,
+    is_rung: bool,
     blobs: HashMap<BlobId, Origin>,
 }
 
@@ -79,22 +93,22 @@ enum Origin {
 impl CloudModels {
     /// The cloud as this process's environment describes it. Headers and notes are kept in `folder`.
     pub fn new(folder: PathBuf) -> Self {
-        let cloud = Cloud::new(Environment::of_process(), Limits::default()).map_err(|problem| problem.to_string());
+        let cloud = Cloud::new(Environment::of_process(), Limits::default());
         // Headers of earlier runs: they are read again when they are needed.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
-        let (origins, places, borrowed) = Default::default();
-        let node = Arc::new(Inner { folder, origins, places, borrowed });
-        Self { node, client: Arc::new(Client { cloud, opened: Mutex::default() }) }
+        let (origins, places, borrowed, pulled_with) = Default::default();
+        let node = Arc::new(Inner { folder, origins, places, borrowed, pulled_with });
+        Self { node, client: Client::new(cloud) }
     }
 
-    /// The same for one command, whose variables override the node's. They are forgotten when the command ends.
+    /// The same for one command, whose variables override the node's. They are forgotten when the command ends,
+    /// except for [a ladder that it has pulled](Self::keep_credentials).
     pub(crate) fn for_command(&self, variables: &Environment) -> Self {
         let cloud = match &self.client.cloud {
             Ok(cloud) => cloud.for_command(variables),
             Err(_) => Cloud::new(variables.clone(), Limits::default()),
         };
-        let client = Client { cloud: cloud.map_err(|problem| problem.to_string()), opened: Mutex::default() };
-        Self { node: self.node.clone(), client: Arc::new(client) }
+        Self { node: self.node.clone(), client: Client::new(cloud) }
     }
 
     /// Bytes that this node has received from the cloud.
@@ -112,6 +126,10 @@ impl CloudModels {
     /// # Errors
     /// [`CloudError`].
     pub async fn open(&self, location: &Location) -> Result<Arc<CloudCheckpoint>, CloudError> {
+        self.open_by(location, HeaderRead::Ahead).await
+    }
+
+    async fn open_by(&self, location: &Location, how: HeaderRead) -> Result<Arc<CloudCheckpoint>, CloudError> {
         // Whoever wants the same one waits for it, and nobody else.
         let cell = self.opened().entry(location.clone()).or_default().clone();
         let opened = cell.get_or_try_init(|| async {
@@ -121,7 +139,9 @@ impl CloudModels {
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
             // A folder of its own: somebody may still read the one before.
             let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
-            Ok::<_, CloudError>(Arc::new(CloudCheckpoint::open_temporary(repository, folder, is_model_file).await?))
+            Ok::<_, CloudError>(Arc::new(
+                CloudCheckpoint::open_temporary(repository, folder, is_model_file, how).await?,
+            ))
         });
         opened.await.cloned()
     }
@@ -153,8 +173,8 @@ impl CloudModels {
         let rungs = ladder.into_iter().flat_map(Ladder::iter).filter(|(_, it)| !it.is_registered || source.is_none());
         let rungs = rungs.filter_map(|(_, rung)| Some((rung.location.as_ref()?.parse().ok()?, Some(rung))));
         let files = rungs.chain(source.clone().map(|source| (source, None)));
-        let models: Vec<_> =
-            files.map(|(at, rung)| Arc::new(CloudModel::new(self.client.clone(), at, manifest, rung))).collect();
+        let models = files.map(|(at, rung)| CloudModel::new(self.client.clone(), at, manifest, rung));
+        let models: Vec<_> = models.map(|model| Arc::new(CloudModel { is_rung: ladder.is_some(), ..model })).collect();
         if !models.is_empty() {
             self.origins().insert(origin_key(manifest), models);
         }
@@ -210,7 +230,11 @@ impl CloudModels {
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
         let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
         let cloud = Self { client: model.client.clone(), node: self.node.clone() };
-        let checkpoint = cloud.open(&model.location).await.map_err(|error| error.to_string())?;
+        let cloud = if model.is_rung { cloud.for_rung(&model.location) } else { cloud };
+        let checkpoint = match model.is_rung {
+            true => cloud.open_rung(&model.location).await?,
+            false => cloud.open(&model.location).await.map_err(|error| error.to_string())?,
+        };
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {
@@ -220,7 +244,7 @@ impl CloudModels {
         };
         read.map_err(|error| {
             cloud.forget(&model.location);
-            error.to_string()
+            if model.is_rung { cloud.explain(&model.location, &error) } else { error.to_string() }
         })
     }
 }
@@ -241,7 +265,7 @@ impl CloudModel {
         let parts = (0..).zip(kinds.zip(manifest.slices())).filter_map(|(index, (kind, slices))| {
             Some((rung.map_or(Some(&slices.exact), |rung| rung.recorded(index))?.id, Origin::Part(kind)))
         });
-        Self { client, location, blobs: files.chain(parts).collect() }
+        Self { client, location, is_rung: false, blobs: files.chain(parts).collect() }
     }
 }
 

@@ -119,6 +119,7 @@ mod tests {
     use coel_model::weights::parts::Part;
     use coel_store::BlobId;
 
+    use super::super::checkpoint::HeaderRead;
     use super::*;
 
     #[tokio::test]
@@ -130,7 +131,9 @@ mod tests {
         let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
         let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
         let repository = cloud.open(&"coel/tiny:Q8_0".parse().unwrap()).await.unwrap();
-        let opened = CloudCheckpoint::open_with(repository, &dir.path().join("headers"), |_| false).await.unwrap();
+        let opened = CloudCheckpoint::open_with(repository, &dir.path().join("headers"), |_| false, HeaderRead::Exact)
+            .await
+            .unwrap();
         let blobs = Arc::new(Blobs::open(dir.path().join("blobs")).unwrap());
 
         let experts: Vec<_> = opened.parts().iter().filter(|part| matches!(part.kind, PartKind::Expert(_))).collect();
@@ -143,6 +146,7 @@ mod tests {
         let (requests, sent) = (hub.requests().len(), hub.bytes_sent());
         opened.download(&blobs, wanted.map(|part| (part.kind.clone(), pending(part))).into()).await.unwrap();
         assert_eq!(hub.requests().len() - requests, 2 * wanted[0].tensors.len());
+        assert!(hub.requests()[requests..].iter().all(|it| it.is_for_weights), "ranges cost no rate-limited request");
         assert!(hub.bytes_sent() - sent <= 3 * wanted[0].data_bytes());
         for part in wanted {
             assert_eq!(blobs.noted(&pending(part).id.0).unwrap().unwrap().exact, whole(part));

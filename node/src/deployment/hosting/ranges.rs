@@ -108,7 +108,7 @@ impl HostingHandles {
             group.retain(|part, _| now.rung(slot).is_some_and(|rung| rung.recorded(*part).is_none()));
             let (batch, location) = (batches.entry(rung.key()).or_default(), rung.location.clone().unwrap_or_default());
             if let Err(why) = self.download_group(&meta, &location, group, batch).await {
-                let tried = vec![(location, SourceFault::Unreachable(why))];
+                let tried = vec![("the cloud".into(), SourceFault::Unreachable(why))];
                 outcome = Err(FetchError::NoSource { blob: name, what: format!("rung {}", rung.name), tried }.into());
                 failed.push(slot);
             } else if Instant::now() >= deadline {
@@ -138,7 +138,8 @@ impl HostingHandles {
             return Ok(());
         }
         let location = location.parse::<Location>().map_err(|error| error.to_string())?;
-        let checkpoint = self.cloud.open(&location).await.map_err(|error| error.to_string())?;
+        let cloud = self.cloud.for_rung(&location);
+        let checkpoint = cloud.open_rung(&location).await?;
         let lacking =
             |(_, entry): &(PartKind, BlobEntry)| entry.bytes.saturating_sub(self.blobs.begun_bytes(&entry.id.0));
         let bytes: u64 = group.values().map(lacking).sum();
@@ -150,7 +151,10 @@ impl HostingHandles {
         }
         let downloaded = checkpoint.download(&self.blobs, group.values().cloned().collect()).await;
         let missing = self.take_downloaded(group, batch).await;
-        downloaded.inspect_err(|_| self.cloud.forget(&location)).map_err(|error| error.to_string())?;
+        downloaded.inspect_err(|_| cloud.forget(&location)).map_err(|error| match error.downcast_ref() {
+            Some(error) => cloud.explain(&location, error),
+            None => error.to_string(),
+        })?;
         if missing.is_empty() { Ok(()) } else { Err("the download has disappeared from this node's disk".into()) }
     }
 

@@ -158,6 +158,13 @@ async fn extend(
         rung.location.clone_from(&record.registration.source);
     }
     let (ladder, data) = (merge(record.details.ladder.as_deref(), named)?, importer.data.clone());
+    // The log may name an earlier commit of the same file.
+    for location in ladder.iter().filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok()) {
+        if files.iter().any(|file| file.rung.location.is_some() && file.checkpoint.location().gguf() == location.gguf())
+        {
+            importer.cloud.keep_credentials(model, location);
+        }
+    }
     let mut note = run_blocking(move || Note::read(&data, model)).await;
     note.rungs = ladder.without_hashes().iter().map(|(_, rung)| rung.clone()).collect();
 

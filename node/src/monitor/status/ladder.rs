@@ -1,5 +1,6 @@
-//! The rungs at which a ladder's experts are served.
+//! The rungs at which a ladder's experts are served, and why they do not rise.
 
+use coel_store::internal::MeshState;
 use coel_store::{NodeId, Replica};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,18 @@ pub(crate) struct LadderStatus {
     pub experts: Counts,
     /// The mean over these experts, scales included.
     pub bits_per_weight: f64,
+}
+
+/// A warning for each live member that cannot raise a ladder.
+pub(super) fn stalls(view: &MeshView, state: &MeshState) -> Vec<String> {
+    let ladders = state.models.iter().filter(|(_, record)| record.details.ladder.is_some());
+    let each = ladders.flat_map(|(id, record)| {
+        view.members_of(*id).into_iter().filter_map(move |(node, member)| {
+            let (why, model) = (member.stall?, &record.registration.name);
+            Some(format!("{} serves {model} at a lower precision than planned: {why}", state.labels().of(node)))
+        })
+    });
+    each.collect()
 }
 
 impl LadderStatus {

@@ -192,6 +192,7 @@ impl StatusView {
             .chain(exclusion)
             .chain(self.view.local_warnings())
             .chain(self.view.preparation_problems())
+            .chain(super::ladder::stalls(&self.view, state))
             .chain(others)
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))

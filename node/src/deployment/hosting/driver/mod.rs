@@ -106,6 +106,7 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
     let last_trunk = machine.lock().await.last_trunk();
     loaded.remember(|known| known.trunk = last_trunk);
     offer.withdraw();
+    offer.set_stall(None);
     driver.stop_engines().await;
     loaded.adapters().evict_unused(0);
     loaded.set_budgets(Vec::new());
@@ -153,6 +154,10 @@ impl Driver {
                 })
                 .await;
             loaded.set_moving(action.experts());
+            // That of an earlier pass is shown until this one ends or downloads something.
+            if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
+                offer.set_stall(machine.stall());
+            }
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
             let is_pressed = || *offer.allowance().borrow() != Allowance::default();

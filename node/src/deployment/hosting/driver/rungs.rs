@@ -28,7 +28,9 @@ impl Driver {
         let turn = self.interruptible(node.parts.recording_turn()).await?;
         let batch = tokio::spawn(async move { ended.run_until_cancelled(node.record_batch(&parts, turn)).await });
         let recorded = self.interruptible(batch).await?.map_err(|error| HostingError::load("a new range", error))?;
-        Ok(recorded.ok_or(Stop::Interrupted)??)
+        recorded.ok_or(Stop::Interrupted)??;
+        self.node.offer.set_stall(None);
+        Ok(())
     }
 
     /// The engine as it would be with this trunk, whose pending ranges are downloaded first.

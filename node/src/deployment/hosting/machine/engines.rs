@@ -147,6 +147,7 @@ impl Machine {
         match (action, engine, fault) {
             (Action::FetchTrunk(..) | Action::Load(..), ..) if self.is_raising && fault != Fault::DeviceFull => {
                 warn!(error = why, "cannot load a higher rung yet; serving from the lower one");
+                self.stall.get_or_insert(why);
                 if matches!(action, Action::Load(..)) {
                     self.actions = rest;
                 }

@@ -108,6 +108,8 @@ pub struct Machine {
     is_device_serving: bool,
     /// Whether that step raises rungs.
     is_raising: bool,
+    /// Why the present pass could not raise a rung.
+    stall: Option<String>,
     /// The latest allotment that the lease has covered.
     allotment: Allotment,
     survey: Option<Survey>,
@@ -156,6 +158,7 @@ impl Machine {
             device: 0,
             is_device_serving: false,
             is_raising: false,
+            stall: None,
             allotment: Allotment::default(),
             survey: None,
             offered: None,
@@ -178,6 +181,11 @@ impl Machine {
     /// What to give the machine of the model's next load.
     pub fn last_trunk(&self) -> Option<LastTrunk> {
         self.last_trunk.clone()
+    }
+
+    /// Why the present pass could not raise a rung. This is not a problem: the model serves from the lower one.
+    pub(crate) fn stall(&self) -> Option<&str> {
+        self.stall.as_deref()
     }
 
     /// Takes note of the surroundings. Returns whether the running action is to be abandoned.
@@ -286,7 +294,7 @@ impl Machine {
 
     fn begin_pass(&mut self, engines: &[EngineState]) {
         use Step::{Finish, FollowPlacement, FollowShare, Offer, SettleLease, StartEngines};
-        (self.goal, self.fault) = (self.latest.clone(), None);
+        (self.goal, self.fault, self.stall) = (self.latest.clone(), None, None);
         self.continue_with([]);
         match self.goal.allotment.clone() {
             _ if self.setup.is_store_only => {
