@@ -1,10 +1,22 @@
-//! Counts the bytes that a mesh downloaded more than once. Pure.
+//! Counts the bytes that a mesh downloaded more than once, and judges a run. Pure.
 
 use std::ops::Range;
 
+use anyhow::{Result, ensure};
 use coel_cloud::testing::Request;
 
 use super::files::Files;
+
+/// The Hub's lowest limit on a client of models: anonymous API calls in five minutes. It allows 3,000 resolves.
+const HUB_REQUESTS_MAX: usize = 500;
+
+/// Fails a run that misses a requirement. `hub_requests` are those that do not go to the CDN.
+pub(super) fn judge(failures: &[String], repeated_bytes: u64, hub_requests: usize) -> Result<()> {
+    ensure!(failures.is_empty(), "a request failed: {}", failures[0]);
+    ensure!(repeated_bytes == 0, "{repeated_bytes} bytes of weights were fetched from the hub again");
+    ensure!(hub_requests <= HUB_REQUESTS_MAX, "{hub_requests} rate-limited requests exceed {HUB_REQUESTS_MAX}");
+    Ok(())
+}
 
 /// The bytes of weights in `requests` that some node had downloaded before. The requests are those after the pull, so the mesh
 /// starts with the lowest rung.
@@ -12,11 +24,15 @@ pub(super) fn repeated_bytes(files: &Files, requests: &[Request]) -> u64 {
     let each = files.rungs.iter().enumerate().map(|(index, rung)| {
         let name = rung.path.file_name().unwrap_or_default().to_string_lossy();
         let weights = rung.file_bytes.saturating_sub(files.bytes(&files.only(index)))..rung.file_bytes;
-        let reads = requests.iter().filter(|it| it.path.ends_with(&*name) && it.headers[":method"] == "GET");
+        let reads = requests.iter().filter(|it| is_download(it, &name));
         let ranges = reads.map(|read| asked(read.headers.get("range").map_or("", String::as_str), &weights));
         overlap(ranges.chain((index == 0).then(|| weights.clone())).collect())
     });
     each.sum()
+}
+
+fn is_download(request: &Request, file: &str) -> bool {
+    request.is_for_weights && request.path.contains(&format!("/{file}?"))
 }
 
 /// The part of `within` that a Range header asks for.
@@ -39,7 +55,27 @@ fn overlap(mut ranges: Vec<Range<u64>>) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use coel_cloud::testing::Hub;
+    use coel_cloud::{Cloud, Environment, Limits};
+
     use super::*;
+
+    #[test]
+    fn a_failed_request_a_repeated_byte_or_too_many_requests_fail_the_run() {
+        judge(&[], 0, 500).unwrap();
+        assert!([judge(&["503".into()], 0, 0), judge(&[], 1, 0), judge(&[], 0, 501)].iter().all(Result::is_err));
+    }
+
+    #[tokio::test]
+    async fn a_read_from_the_hub_is_one_download() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.gguf"), "GGUF").unwrap();
+        let hub = Hub::start("coel/a", dir.path()).await.unwrap();
+        let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
+        cloud.open(&"coel/a".parse().unwrap()).await.unwrap().read("a.gguf", 0..4).await.unwrap();
+        let downloads = |file| hub.requests().iter().filter(|it| is_download(it, file)).count();
+        assert_eq!(["a.gguf", "b.gguf"].map(downloads), [1, 0]);
+    }
 
     #[test]
     fn every_further_download_of_a_weight_counts() {

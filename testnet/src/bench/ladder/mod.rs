@@ -56,7 +56,7 @@ impl Ladder {
     /// Runs the parts and prints their figures.
     ///
     /// # Errors
-    /// Unreadable inputs, a failed request, or a mesh that does not settle.
+    /// Unreadable inputs, a failed request, a range that was fetched twice, or a mesh that does not settle.
     pub(crate) async fn run(&self, launcher: &Launcher) -> Result<()> {
         let files = Files::open(&self.rungs)?;
         let reference = match &self.reference {
@@ -72,16 +72,20 @@ impl Ladder {
             }
             let hub = Hub::start(REPOSITORY, &self.rungs).await?;
             let observer = Observer::new(&files, &hub);
-            let (name, plot) = match part {
-                Part::Memory => ("ladder-memory.svg", memory::run(&mut mesh, observer, &reference).await),
+            let (name, outcome) = match part {
+                Part::Memory => {
+                    ("ladder-memory.svg", memory::run(&mut mesh, observer, &reference).await.map(|it| (it, Ok(()))))
+                }
                 Part::Timeline => ("ladder-timeline.svg", timeline::run(&mut mesh, observer, &reference).await),
             };
-            let plot = match plot {
-                Ok(plot) => plot,
-                Err(error) => bail!("{error:#}\n{}", mesh.last_words().await),
-            };
-            if let Some(file) = self.plots.as_ref().map(|plots| plots.join(name)) {
-                std::fs::write(&file, plot).with_context(|| format!("cannot write {}", file.display()))?;
+            let outcome = outcome.and_then(|(plot, verdict)| {
+                if let Some(file) = self.plots.as_ref().map(|plots| plots.join(name)) {
+                    std::fs::write(&file, plot).with_context(|| format!("cannot write {}", file.display()))?;
+                }
+                verdict
+            });
+            if let Err(error) = outcome {
+                bail!("{error:#}\n{}", mesh.last_words().await);
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use coel_cloud::testing::Hub;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::weights::parts::PartKind;
@@ -64,12 +64,16 @@ impl<'a> Observer<'a> {
         NodeSpec { name: format!("node-{number}"), memory_bytes, env, ..NodeSpec::default() }
     }
 
-    /// Pulls the ladder, and returns its id.
+    /// Pulls the ladder as a user does, and returns its id. A bare `Request::Pull` would wait for the calibration.
     pub async fn pull(&mut self, mesh: &Mesh) -> Result<String> {
         let tags: Vec<_> = self.files.rungs.iter().map(|rung| rung.tag.as_str()).collect();
-        let request = Request::Pull { location: format!("{REPOSITORY}:{}", tags.join("..")).parse()?, name: None };
-        let model: ModelInfo = self.during(mesh, mesh.nodes()[0].ask(&request, |_, _, _| ())).await?;
-        Ok(model.id)
+        let ladder = format!("{REPOSITORY}:{}", tags.join(".."));
+        let mut pull =
+            tokio::process::Command::from(mesh.launcher().coel(["model", "pull", &ladder, "--json", "--data"]));
+        pull.arg(mesh.nodes()[0].data()).kill_on_drop(true);
+        let output = self.during(mesh, async { Ok(pull.output().await?) }).await?;
+        ensure!(output.status.success(), "the pull failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(serde_json::from_slice::<ModelInfo>(&output.stdout)?.id)
     }
 
     /// Samples until `work` is done.

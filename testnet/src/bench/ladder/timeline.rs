@@ -4,13 +4,13 @@ use std::cell::Cell;
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use coel_model::kernels::kv::KvPrecision;
 use coel_node::config::{KV_TOKENS, Size};
 use coel_node::control::Request;
 use serde_json::{Value, json};
 
-use super::cloud::repeated_bytes;
+use super::cloud::{judge, repeated_bytes};
 use super::files::Files;
 use super::observer::{Observer, Sample};
 use super::quality::Reference;
@@ -72,8 +72,12 @@ fn memory_bytes(files: &Files) -> u64 {
     bytes + (bytes / 3).clamp(half_kv_bytes(KV_TOKENS), half_kv_bytes(CONTEXT_TOKENS))
 }
 
-/// Prints the figures and returns their plot.
-pub(super) async fn run(mesh: &mut Mesh, mut observer: Observer<'_>, reference: &Reference<'_>) -> Result<String> {
+/// Prints the figures. Returns their plot, and whether the run meets the requirements.
+pub(super) async fn run(
+    mesh: &mut Mesh,
+    mut observer: Observer<'_>,
+    reference: &Reference<'_>,
+) -> Result<(String, Result<()>)> {
     let (files, mut progress) = (observer.files, Progress::new());
     let ((prose, _), (code, held_out)) = (reference.text("encyclopedia", 0)?, reference.text("code", HELD_OUT_TOKENS)?);
     let (memory_bytes, mut marks, mut states) = (memory_bytes(files), Vec::new(), Vec::new());
@@ -129,14 +133,13 @@ pub(super) async fn run(mesh: &mut Mesh, mut observer: Observer<'_>, reference: 
 
     print(files, &states, &kl)?;
     let (mut out, requests) = (std::io::stdout(), observer.hub.requests());
-    let repeated = Size(repeated_bytes(files, &requests[pull_requests..]));
+    let repeated = repeated_bytes(files, &requests[pull_requests..]);
+    let limited = requests.iter().filter(|request| !request.is_for_weights).count();
     writeln!(out, "cloud bytes for ranges that a node had fetched before: {repeated}")?;
-    writeln!(out, "requests to the hub: {}", requests.len())?;
+    writeln!(out, "requests to the hub: {limited} rate-limited, and {} to its CDN", requests.len() - limited)?;
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
-    if let Some(failure) = traffic.failures.first() {
-        bail!("a request failed: {failure}");
-    }
-    Ok(chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks))
+    let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
+    Ok((plot, judge(&traffic.failures, repeated, limited)))
 }
 
 fn print(files: &Files, states: &[(&str, Sample)], kl: &[f64]) -> Result<()> {
