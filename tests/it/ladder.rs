@@ -119,6 +119,19 @@ async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_w
 }
 
 #[tokio::test]
+async fn described_machines_are_planned_with_all_rungs() {
+    let folder = tempfile::tempdir().unwrap();
+    two_rungs(folder.path());
+    let (hub, nodes) = (Hub::start(REPOSITORY, folder.path()).await.unwrap(), folder.path().join("nodes.toml"));
+    std::fs::write(&nodes, "[[node]]\nname = 'desk'\nmemory = '1GiB'").unwrap();
+    let mut plan =
+        unloaded(["plan", "--nodes", nodes.to_str().unwrap(), "--model", &format!("{REPOSITORY}:Q4_0..Q8_0")]);
+    plan.env("HF_ENDPOINT", hub.endpoint()).env("HF_HUB_CACHE", folder.path().join("cache"));
+    let ended = run(plan).await;
+    assert!(["144 Q8_0", "a ladder of Q4_0, Q8_0"].iter().all(|text| ended.printed().contains(text)), "{ended:?}");
+}
+
+#[tokio::test]
 async fn an_imported_ladder_takes_a_further_rung_and_refuses_a_fine_tune() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();

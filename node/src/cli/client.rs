@@ -114,7 +114,11 @@ pub async fn import(
     name: Option<String>,
     wait: bool,
 ) -> Result<(), Failure> {
-    let resolve = |model: &Path| paths::checkpoint_for_node(paths::in_ollama(model)?.as_deref().unwrap_or(model));
+    let resolve = |model: &Path| match paths::in_ollama(model)? {
+        Some(found) if rungs.is_empty() => paths::for_node(&found.manifest),
+        Some(found) => paths::checkpoint_for_node(&found.file),
+        None => paths::checkpoint_for_node(model),
+    };
     let name = name.or(paths::in_ollama(model)?.map(|_| model.display().to_string()));
     let dir = resolve(model)?;
     let rungs = rungs.iter().map(|rung| resolve(rung)).collect::<Result<Vec<_>, _>>()?;

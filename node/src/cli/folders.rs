@@ -34,8 +34,8 @@ fn remote(model: &Path) -> Result<Option<Location>, Failure> {
 /// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is downloaded if
 /// necessary.
 pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
-    if let Some(file) = paths::in_ollama(model)? {
-        return Ok(file);
+    if let Some(found) = paths::in_ollama(model)? {
+        return Ok(found.file);
     }
     let mut dir = folder_of(model).to_owned();
     let Some(location) = remote(model)? else { return Ok(dir) };
@@ -59,7 +59,7 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
 /// Opens a model argument for its configuration and sizes. Of a remote checkpoint only the headers are read.
 pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
     let model = &path::clean(model).map_err(|error| Failure::usage(format!("{}: {error}", model.display())))?;
-    let model = &paths::in_ollama(model)?.unwrap_or_else(|| model.clone());
+    let model = &paths::in_ollama(model)?.map_or_else(|| model.clone(), |found| found.file);
     Ok(match remote(model)? {
         Some(location) => ModelFolder::Checkpoint(standalone::headers(&location).await?.headers().clone()),
         None => ModelFolder::open(model)?,

@@ -2,8 +2,6 @@
 //!
 //! A node has another working directory and other file descriptors than the command, and its requests are UTF-8.
 
-mod ollama;
-
 use std::any::TypeId;
 use std::fs;
 use std::io::ErrorKind;
@@ -17,6 +15,7 @@ use coel_model::weights::input::fault;
 use coel_model::weights::input::path::{PathError, clean};
 
 use super::Failure;
+use crate::import::ollama::OllamaModel;
 
 type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -64,16 +63,16 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     }
 }
 
-/// The GGUF file of a model argument that is a name in Ollama's store. An existing path wins.
-pub(super) fn in_ollama(model: &Path) -> Result<Option<PathBuf>, Failure> {
-    model.to_str().filter(|_| !is_local(model)).map_or(Ok(None), ollama::find).map_err(Failure::new)
+/// The model that an argument names in Ollama's store. A path or a Hub name never does.
+pub(super) fn in_ollama(model: &Path) -> Result<Option<OllamaModel>, Failure> {
+    model.to_str().filter(|_| location(model).is_err()).map_or(Ok(None), OllamaModel::find).map_err(Failure::new)
 }
 
 /// The argument of `coel model pull`.
 #[derive(Clone, Debug)]
 pub(super) enum PullSource {
     Location(Location),
-    /// A name in Ollama's store that is not a location too: a pull of a Hub name always asks the Hub.
+    /// A name in Ollama's store.
     Ollama(PathBuf),
 }
 

@@ -16,6 +16,7 @@ use super::{Failure, client, interruptible, models};
 use crate::catalog::work::LOADING;
 use crate::control::models::ModelRequest;
 use crate::control::{ControlError, Request, Scope};
+use crate::import::ollama::OllamaModel;
 use crate::mesh::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
@@ -53,7 +54,7 @@ enum Match {
 }
 
 impl WantedModel {
-    /// An existing folder wins over a name in Ollama's store, and that over a Hub name.
+    /// An existing folder wins over a Hub name.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let location = match paths::location(text.as_ref()) {
             Err(error) if matches!(error.downcast_ref(), Some(LocationError::Unknown(_))) => {
@@ -62,7 +63,6 @@ impl WantedModel {
             location => location.map_err(Failure::usage)?,
         };
         match location.folder() {
-            _ if !matches!(paths::in_ollama(text.as_ref()), Ok(None)) => Ok(Self::Name(text.to_owned())),
             None => Ok(Self::Remote(location)),
             Some(folder) => Ok(Self::Folder(paths::checkpoint_for_node(folder)?)),
         }
@@ -162,8 +162,13 @@ async fn find_or_add(
             };
         }
     };
-    let identify = async { Ok(models::ask(data.into(), ModelRequest::Identify { dir }).await?) };
+    let identify = async { Ok(models::ask::<Option<ModelInfo>>(data.into(), ModelRequest::Identify { dir }).await?) };
     if let Some(model) = interruptible(identify).await? {
+        if matches!(wanted, WantedModel::Name(_))
+            && let Err(why) = models::ask::<()>(Scope::new(data, &model.id), ModelRequest::Alias { alias: text }).await
+        {
+            note(format_args!("The mesh has {wanted} as {}, and cannot add an alias: {why}", model.name));
+        }
         return Ok(model);
     }
     until_leader().await?;
@@ -201,7 +206,7 @@ fn announce(model: &ModelInfo, status: &FullStatus) {
 async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failure> {
     let (dir, name) = match wanted {
         WantedModel::Folder(folder) => (folder.clone(), None),
-        WantedModel::Name(name) => (ollama_file(name)?, Some(name.clone())),
+        WantedModel::Name(name) => (paths::for_node(&ollama_model(name)?.manifest)?, Some(name.clone())),
         WantedModel::Remote(location) => {
             note(format_args!("Pulling {wanted}"));
             return client::pull_model(location.clone(), data, None).await;
@@ -212,7 +217,11 @@ async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failur
 }
 
 fn ollama_file(name: &str) -> Result<PathBuf, Failure> {
-    paths::checkpoint_for_node(&paths::in_ollama(name.as_ref())?.ok_or_else(|| unknown_model(name))?)
+    paths::checkpoint_for_node(&ollama_model(name)?.file)
+}
+
+fn ollama_model(name: &str) -> Result<OllamaModel, Failure> {
+    paths::in_ollama(name.as_ref())?.ok_or_else(|| unknown_model(name))
 }
 
 fn unknown_model(name: &str) -> Failure {

@@ -11,6 +11,7 @@ use tracing::warn;
 
 use super::Importer;
 use super::files::{self, Files};
+use super::ollama::OllamaModel;
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::registry::{ModelMeta, RegistryError};
 use crate::mesh::updates::UpdateError;
@@ -52,6 +53,8 @@ pub(super) struct Application {
     pub ladder: Option<Arc<Ladder>>,
     /// Whether the command names several files.
     pub has_rungs: bool,
+    /// Set if the checkpoint was named as a model in Ollama's store.
+    pub ollama: Option<OllamaModel>,
     /// Where the checkpoint is, and the registered model that came from there.
     pub provenance: Provenance,
 }
@@ -73,7 +76,16 @@ impl Application {
             }
         }
         known.sort_by_key(|model| model.name != called);
-        Self { asked, called, known, lost, ladder: None, has_rungs: false, provenance: Provenance::default() }
+        Self {
+            asked,
+            called,
+            known,
+            lost,
+            ladder: None,
+            has_rungs: false,
+            ollama: None,
+            provenance: Provenance::default(),
+        }
     }
 
     /// Only all of its weights can show that a checkpoint is not the new model that the user takes it for.

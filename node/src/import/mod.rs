@@ -14,6 +14,7 @@ mod cut;
 mod files;
 mod hash;
 mod ladder;
+pub(crate) mod ollama;
 pub mod pull;
 mod registration;
 mod replacement;
@@ -36,6 +37,7 @@ use tracing::instrument;
 pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
 pub use calibration::measurements;
+pub(crate) use ladder::listing::ladder_sizes;
 pub use source::default_name;
 
 use crate::base::system::run_blocking;
@@ -50,8 +52,9 @@ use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
 use cut::{Cut, CutError};
 use files::{load_text, read_files};
+use ollama::OllamaModel;
 use pull::part::PartPuller;
-use registration::{Hashed, register};
+use registration::{Hashed, answer_to, register};
 use turn::Turn;
 
 /// How much an import does before it registers the model.
@@ -144,7 +147,8 @@ pub(crate) async fn import_until(
     until: Until,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    let dir = usable_path(dir)?;
+    let ollama = OllamaModel::at(dir)?;
+    let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
     let mut rungs = rungs.iter().map(|path| usable_path(path)).collect::<Result<Vec<_>, _>>()?;
     let called =
         name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or("give the model a --name")?;
@@ -157,7 +161,15 @@ pub(crate) async fn import_until(
         rungs.insert(0, dir);
         return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
     }
-    import_checkpoint(importer, dir, Application::new(importer, name, called).await, until, &turn).await
+    // Ollama's name is only a default: several of its tags may have the same weights.
+    let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
+    let mut application = Application::new(importer, name.filter(|_| !is_tag), called.clone()).await;
+    application.ollama = ollama;
+    let model = import_checkpoint(importer, dir, application, until, &turn).await?;
+    if is_tag {
+        answer_to(importer, &model, &called).await;
+    }
+    Ok(model)
 }
 
 fn usable_path(path: &Path) -> Result<PathBuf, String> {

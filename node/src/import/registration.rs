@@ -15,7 +15,7 @@ use coel_store::{
 };
 use tokio::runtime::Handle;
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::admission::Application;
 use super::calibration::{calibrate, unmeasured};
@@ -176,6 +176,17 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     }
     importer.view.until_applied_everywhere().await;
     Ok(ModelInfo { id: id.to_string(), name })
+}
+
+/// Makes the name that a model was added by an alias, unless it is in use.
+pub(super) async fn answer_to(importer: &Importer, model: &ModelInfo, name: &str) {
+    if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
+        return;
+    }
+    match importer.view.update_or_local(Update::Alias { name: name.into(), model: model.id.parse().ok() }).await {
+        Ok(()) => importer.view.until_applied_everywhere().await,
+        Err(error) => warn!(%error, "the source's name did not become an alias"),
+    }
 }
 
 /// Updates the files of a registered model that its id does not cover.

@@ -6,16 +6,19 @@ use std::sync::Arc;
 use coel_cloud::{Location, Quantization};
 use coel_model::weights::folder::ModelFolder;
 use coel_store::internal::{Ladder, Rounded};
-use coel_store::{BlobId, Precision};
+use coel_store::{BlobEntry, BlobId, Precision, Slices};
 
 use super::choice::{self, Memory, Offered};
-use super::files::lengths;
+use super::files::{compare, lengths};
 use crate::base::system::run_blocking;
-use crate::budget::ModelSizes;
+use crate::budget::{Limits, ModelSizes};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::cloud::standalone;
 use crate::import::Importer;
 use crate::import::admission::{Application, Known};
+use crate::import::files::Files;
 use crate::import::pull::is_file_of;
+use crate::import::registration::describe;
 use crate::placement::Liveness;
 
 /// The file of a registered model, to which the other files are added.
@@ -37,17 +40,38 @@ fn header_bytes(file: &CloudCheckpoint) -> i128 {
 /// How large a quantization of this model may be to fit the live members.
 async fn memory(importer: &Importer, file: &Arc<CloudCheckpoint>) -> Memory {
     let Importer { view, limits, .. } = importer;
-    let file = file.clone();
-    let sizes = move || (ModelSizes::of_folder(&ModelFolder::Checkpoint(file.headers().clone())), header_bytes(&file));
-    let (sizes, header_bytes) = run_blocking(sizes).await;
     let mut others = view.model_inputs().nodes;
     others.retain(|node, facts| *node != view.node() && facts.liveness != Liveness::Down);
     let budgets = others.values().filter_map(|facts| Some(facts.budget?.memory_bytes));
     // A node that has just started has not advertised its budget.
     let own = view.budget_of(view.node()).unwrap_or(limits.memory_bytes);
+    let budgets = Vec::from_iter(budgets.chain([own]));
+    memory_of(&budgets, limits, file).await
+}
+
+/// The same for nodes with these `budgets`, and the KV cache of `limits`.
+async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>) -> Memory {
+    let file = file.clone();
+    let sizes = move || (ModelSizes::of_folder(&ModelFolder::Checkpoint(file.headers().clone())), header_bytes(&file));
+    let (sizes, header_bytes) = run_blocking(sizes).await;
     let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, Precision::Exact);
     let overhead = (fixed - sizes.trunk_bytes(Precision::Exact)).saturating_sub(header_bytes.max(0) as u64);
-    Memory::new(&Vec::from_iter(budgets.chain([own])), overhead)
+    Memory::new(budgets, overhead)
+}
+
+/// The listed files that `location` means, among them those that are `kept`.
+fn choose(
+    location: &Location,
+    listed: &[Quantization],
+    kept: BTreeSet<usize>,
+    slots: usize,
+    memory: Memory,
+) -> BTreeSet<usize> {
+    match location.gguf().unwrap_or_default().split("..").count() {
+        1 => choice::of_memory(&offered(listed), kept, slots, memory),
+        2 => choice::of_range(&offered(listed), kept, slots),
+        _ => (0..listed.len()).collect(),
+    }
 }
 
 /// The one listed file that `model` could be, given another file of the repository.
@@ -102,16 +126,38 @@ pub(super) async fn resolve(
             break;
         }
     }
-    let chosen = match location.gguf().unwrap_or_default().split("..").count() {
-        1 => choice::of_memory(&offered(&listed), kept, slots, memory(importer, first).await),
-        2 => choice::of_range(&offered(&listed), kept, slots),
-        _ => (0..listed.len()).collect(),
-    };
+    let chosen = choose(location, &listed, kept, slots, memory(importer, first).await);
     let mut files = Vec::new();
     for index in chosen {
         files.push(open(importer, first, &listed[index].location).await?);
     }
     Ok((files, anchor))
+}
+
+/// The sizes of the model that a pull of a range or `auto` would give a new mesh of these `machines`. Needs no node.
+pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> Result<ModelSizes, String> {
+    let open =
+        async |location: &Location| standalone::headers(location).await.map(Arc::new).map_err(|it| it.to_string());
+    let first = open(location).await?;
+    let listed = first.repository().quantizations().await.map_err(|error| error.to_string())?;
+    let budgets = Vec::from_iter(machines.iter().map(|limits| limits.memory_bytes));
+    let memory = memory_of(&budgets, machines.first().ok_or("there are no machines")?, &first).await;
+    let mut opened = Vec::new();
+    for index in choose(location, &listed, BTreeSet::new(), Ladder::RUNGS_MAX, memory) {
+        let file = &listed[index].location;
+        opened.push(if file == first.location() { first.clone() } else { open(file).await? });
+    }
+    if opened.len() < 2 {
+        return Ok(ModelSizes::of_folder(&ModelFolder::Checkpoint(opened.pop().unwrap_or(first).headers().clone())));
+    }
+    let mut files = compare(opened).await?;
+    files[0].rung.is_registered = true;
+    let ladder = Ladder::new(files.iter().map(|file| file.rung.clone()).collect())?;
+    let (spec, parts) = (files[0].checkpoint.headers().spec(), files[0].checkpoint.parts());
+    let unhashed =
+        lengths(parts).into_iter().map(|bytes| Slices::exact_only(BlobEntry { bytes, ..BlobEntry::default() }));
+    let lowest = describe(spec.family().name(), &Files::new(), parts, unhashed.collect());
+    Ok(ModelSizes::of_spec(&ladder.combine(&lowest), 0, spec).with_rungs(ladder.rungs()))
 }
 
 /// A sentence with the ladder to pull instead, if `file` is larger than the mesh's memory and a smaller one is not.

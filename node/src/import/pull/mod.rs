@@ -20,7 +20,7 @@ use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId};
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_store::internal::Rounded;
-use coel_store::{ModelId, Slices, Update};
+use coel_store::{ModelId, Slices};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -30,7 +30,7 @@ use tracing::{info, instrument, warn};
 
 use super::admission::{Application, Known};
 use super::files::Files;
-use super::registration::update_extra_files;
+use super::registration::{answer_to, update_extra_files};
 use super::source::default_name;
 use super::turn::Turn;
 use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, ladder, load_text, read_files, register};
@@ -95,7 +95,7 @@ pub(crate) async fn pull_until(
     // The member that this node has just helped may have registered the model.
     importer.view.catch_up().await;
     let mut application = Application::new(importer, name.clone(), called).await;
-    application.locate(importer, location, checkpoint.location());
+    application.locate(importer, location, &checkpoint);
     let model = match location.is_ladder() {
         true => Box::pin(ladder::pull(importer, location, checkpoint, application, until, turn)).await?,
         false => pull_checkpoint(importer, location, checkpoint, application, until, turn).await?,
@@ -104,17 +104,6 @@ pub(crate) async fn pull_until(
         answer_to(importer, &model, location.to_string().trim_start_matches("hf://")).await;
     }
     Ok(model)
-}
-
-/// Makes the name that a model was pulled by an alias, unless it is in use.
-async fn answer_to(importer: &Importer, model: &ModelInfo, name: &str) {
-    if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
-        return;
-    }
-    match importer.view.update_or_local(Update::Alias { name: name.into(), model: model.id.parse().ok() }).await {
-        Ok(()) => importer.view.until_applied_everywhere().await,
-        Err(error) => warn!(%error, "the name that was pulled did not become an alias"),
-    }
 }
 
 /// Pulls and registers the checkpoint that `location` has led to.

@@ -27,15 +27,47 @@ struct Layer {
     digest: String,
 }
 
-/// The GGUF file of the model `[[HOST/]NAMESPACE/]MODEL[:TAG]`; `None` if no store has that name.
-pub(super) fn find(name: &str) -> Result<Option<PathBuf>, String> {
-    match std::env::var_os("OLLAMA_MODELS").and_then(|store| clean(store).ok()) {
-        Some(store) => find_in([store], name),
-        None => find_in(STORES.iter().filter_map(|store| clean(store).ok()), name),
+/// A model in a store.
+#[derive(Debug, Clone)]
+pub(crate) struct OllamaModel {
+    /// Its path stays the same when Ollama updates the model, so this is what a node is asked to import.
+    pub manifest: PathBuf,
+    /// The GGUF file.
+    pub file: PathBuf,
+    store: PathBuf,
+}
+
+impl OllamaModel {
+    /// The model `[[HOST/]NAMESPACE/]MODEL[:TAG]`; `None` if no store has that name.
+    pub fn find(name: &str) -> Result<Option<Self>, String> {
+        match std::env::var_os("OLLAMA_MODELS").and_then(|store| clean(store).ok()) {
+            Some(store) => find_in([store], name),
+            None => find_in(STORES.iter().filter_map(|store| clean(store).ok()), name),
+        }
+    }
+
+    /// The model whose manifest is at `path`; `None` for any other path.
+    pub fn at(path: &Path) -> Result<Option<Self>, String> {
+        let store = path.ancestors().nth(4).filter(|dir| dir.ends_with("manifests")).and_then(Path::parent);
+        let store = store.filter(|store| path.is_file() && store.join("blobs").is_dir());
+        store.map(|store| Self::read(store.into(), path.into())).transpose()
+    }
+
+    fn read(store: PathBuf, manifest: PathBuf) -> Result<Self, String> {
+        Ok(Self { file: weights(&store, &manifest)?, manifest, store })
+    }
+
+    /// The model that has this name in the same store.
+    pub fn sibling(&self, name: &str) -> Option<Self> {
+        find_in([self.store.clone()], name).ok()?
+    }
+
+    pub fn has_name(&self, name: &str) -> bool {
+        self.sibling(name).is_some_and(|named| named.manifest == self.manifest)
     }
 }
 
-fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Option<PathBuf>, String> {
+fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Option<OllamaModel>, String> {
     let (path, tag) = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((name, "latest"));
     let parts = match path.split('/').collect::<Vec<_>>()[..] {
         [model] => [REGISTRY, "library", model, tag],
@@ -50,7 +82,9 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
         let manifests = store.join("manifests");
         match parts.iter().try_fold(manifests.clone(), |folder, part| child(&folder, part)) {
             Ok(manifest) => {
-                return weights(&store, &manifest).map(Some).map_err(|why| format!("Ollama's model {name}: {why}"));
+                return OllamaModel::read(store, manifest)
+                    .map(Some)
+                    .map_err(|why| format!("Ollama's model {name}: {why}"));
             }
             Err(error) if error.kind() == ErrorKind::PermissionDenied && is_ollamas_form => {
                 result =
@@ -123,10 +157,12 @@ mod tests {
             ("hf.co/org/name/Q8_0", "hf.co/org/name:q8_0"),
         ] {
             add(manifest, &[("license", other), ("model", hash)]);
-            assert_eq!(find(name), Ok(Some(blob.clone())), "{name}");
+            assert_eq!(find(name).unwrap().unwrap().file, blob, "{name}");
+            let model = OllamaModel::at(&store.path().join("manifests").join(manifest)).unwrap().unwrap();
+            assert!(model.has_name(name) && model.has_name("me/mine:latest") == (name == "me/mine"), "{name}");
         }
         for name in ["gpt-oss", "gpt-oss:120b", "org/name:Q8_0", "hf://me/mine", "me/..:me", "/me/mine", ""] {
-            assert_eq!(find(name), Ok(None), "{name}");
+            assert!(find(name).unwrap().is_none(), "{name}");
         }
         for (layers, cause) in [
             (vec![], "not a single GGUF file"),
