@@ -11,12 +11,14 @@ use coel_weights::{internal::codebooks, packed::Encoding};
 
 use super::{
     formats::{
-        Cell, FOUR_BITS, Format, QUADS, SEVEN_BITS, SIX_BITS, Sink, bytes, centered, field, formats, pick, translate,
+        Cell, FOUR_BITS, Format, QUADS, SEVEN_BITS, SEVEN_BITS_WHOLE, SIX_BITS, SIX_BITS_WHOLE, Sink, bytes, centered,
+        field, formats, pick, translate,
     },
     vector::{Rows, Vector, each},
 };
+use crate::cpu::activations::NarrowOffsets;
 
-const IQ2_MAGNITUDES: [i8; 3] = [8, 25, 43];
+const IQ2_MAGNITUDES: [i8; 3] = [8, 25, NarrowOffsets::LEVEL_MAX];
 const IQ3_XXS_MAGNITUDES: [i8; 8] = [4, 12, 20, 28, 36, 44, 52, 62];
 const IQ3_S_MAGNITUDES: [i8; 8] = [1, 3, 5, 7, 9, 11, 13, 15];
 
@@ -80,7 +82,7 @@ formats! {
         }
     }
 
-    Iq2Xxs, IQ2_XXS, SEVEN_BITS, |block, put| {
+    Iq2Xxs, IQ2_XXS, SEVEN_BITS_WHOLE, |block, put| {
         let (unit, words) = (unit::<V>(block, 0.125), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
         for [indices, rest] in words.as_flattened().as_chunks().0 {
             let runs = each!(run in 0 1 2 3 => indices.gather::<u8>(run, &IQ2_XXS));
@@ -117,7 +119,7 @@ formats! {
         }
     }
 
-    Iq3Xxs, IQ3_XXS, SIX_BITS, |block, put| {
+    Iq3Xxs, IQ3_XXS, SIX_BITS_WHOLE, |block, put| {
         let (unit, words) = (unit::<V>(block, 0.5), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
         for (indices, rest) in words.as_flattened().as_chunks::<2>().0.iter().zip(&V::eight_words(block.at(66))) {
             let quads = each!(half in 0 1 => each!(quad in 0 1 2 3 => indices[half].gather::<u8>(quad, &IQ3_XXS)));

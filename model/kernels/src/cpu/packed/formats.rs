@@ -23,9 +23,13 @@ pub(super) const FOUR_BITS: u8 = 4;
 pub(super) const FIVE_BITS: u8 = 5;
 /// Levels below 64 that are stored plus 32, with a scale for each half of a group.
 pub(super) const SIX_BITS: u8 = 6;
-/// The same below 128, stored plus 64.
+/// The same for the IQ2 levels, which are stored plus 64.
 pub(super) const SEVEN_BITS: u8 = 7;
 pub(super) const EIGHT_BITS: u8 = 8;
+/// Marks six or seven bits whose halves have the same scale.
+pub(super) const WHOLE: u8 = 16;
+pub(super) const SIX_BITS_WHOLE: u8 = SIX_BITS | WHOLE;
+pub(super) const SEVEN_BITS_WHOLE: u8 = SEVEN_BITS | WHOLE;
 
 /// One group of 32 columns of several rows.
 #[derive(Clone, Copy)]

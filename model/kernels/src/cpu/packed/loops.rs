@@ -13,10 +13,14 @@ use coel_weights::slices::{BLOCK_ROWS, GROUP};
 
 use super::{
     Block, Sums, View,
-    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, SEVEN_BITS, SIX_BITS, Sink, TWO_BITS, field},
+    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, SEVEN_BITS, SIX_BITS, Sink, TWO_BITS, WHOLE, field},
     vector::{Dot, Rows, Vector},
 };
-use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
+use crate::cpu::{
+    activations::{Group, NarrowOffsets},
+    isa::fetch_far,
+    stripe::STREAMS,
+};
 
 /// Groups that are unpacked at a time: two blocks of the largest types.
 pub(super) const CHUNK: usize = 16;
@@ -83,6 +87,8 @@ macro_rules! kernel {
                         formats::FIVE_BITS => multiply::<{ formats::FIVE_BITS }>,
                         formats::SIX_BITS => multiply::<{ formats::SIX_BITS }>,
                         formats::SEVEN_BITS => multiply::<{ formats::SEVEN_BITS }>,
+                        formats::SIX_BITS_WHOLE => multiply::<{ formats::SIX_BITS_WHOLE }>,
+                        formats::SEVEN_BITS_WHOLE => multiply::<{ formats::SEVEN_BITS_WHOLE }>,
                         _ => multiply::<{ formats::EIGHT_BITS }>,
                     };
                     sums.fill([0.0; BLOCK_ROWS]);
@@ -314,7 +320,7 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
         for (cells, group) in chunk.iter().zip(groups) {
             if prefetch.step > 0 {
                 // Half a group of a block has 32 bytes for each bit of a level, and its scales.
-                prefetch.advance_in(usize::from(BITS) / 2 + 1);
+                prefetch.advance_in(usize::from(BITS & !WHOLE) / 2 + 1);
             }
             let cells = &*cells.as_ptr().cast();
             Operand::<D, BITS, P> { cells, high: cells }.add_to(inputs(x, group, &rows), &mut tile);
@@ -398,14 +404,14 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
             // Constant conditions keep the other widths' code from being generated at all.
             if const { BITS == TWO_BITS } {
                 return self.add_coded_to(x, sums);
-            } else if const { BITS == SIX_BITS || BITS == SEVEN_BITS } {
+            } else if const { matches!(BITS & !WHOLE, SIX_BITS | SEVEN_BITS) } {
                 return self.add_halves_to(x, sums);
             } else if const { BITS == EIGHT_BITS && D::SIGNED } {
                 for r in 0..R {
-                    dots[r] = [D::Vector::splat((-4 * (x[r].offsets[0] + x[r].offsets[1])) as u32); P];
+                    dots[r] = [D::Vector::splat((-4 * (x[r].halves.offsets[0] + x[r].halves.offsets[1])) as u32); P];
                 }
             }
-            // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32, two below 64.
+            // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32.
             if const { BITS == FIVE_BITS && D::NARROW } {
                 Self::add_quads::<R, 0, 4>(self.cells, 1, x, &mut dots);
                 Self::add_quads::<R, 4, 8>(self.cells, 1, x, &mut dots);
@@ -441,7 +447,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                     let ([unit, offset], codes) = (self.cells[part].constants, self.cells[part].codes.assume_init());
                     let dot =
                         first[r][part].dot_pairs(codes[0].and(mask)).add(second[r][part].dot_pairs(codes[1].and(mask)));
-                    let minimum = codes[2].dot_pairs(D::Vector::splat(*x[r].half_sums));
+                    let minimum = codes[2].dot_pairs(D::Vector::splat(x[r].halves.sums));
                     let both = dot.float().times(unit).add_product(minimum.float(), offset);
                     sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
                 }
@@ -454,28 +460,81 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
     unsafe fn add_halves_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
-            let (mut first, mut second) = (*sums, *sums);
+            let flags = || x.iter().fold(0, |flags, x| flags | x.narrow.seven_bits[0]);
+            if const { BITS & !WHOLE == SEVEN_BITS && D::NARROW } && flags() & NarrowOffsets::CAN_OVERFLOW != 0 {
+                return self.scale_halves(self.half_by_quads(0, x), self.half_by_quads(1, x), x, sums);
+            }
+            self.scale_halves(self.half::<R, 0, 4>(x), self.half::<R, 4, 8>(x), x, sums);
+        }
+    }
+
+    /// The dot products of the signed levels in quads `FROM..TO`, which are half of a group.
+    ///
+    /// A narrow sum may wrap around on the way if its result fits. At six bits it does: 8 * 32 * 127 is below 2^15.
+    #[inline(always)]
+    unsafe fn half<const R: usize, const FROM: usize, const TO: usize>(&self, x: [Group<'_>; R]) -> Tile<D, P, R> {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let mut dots = [[D::Vector::splat(0); P]; R];
             for r in 0..R {
-                first[r] = [D::Vector::splat(x[r].offsets[0] as u32).shl(u32::from(BITS == SEVEN_BITS)); P];
-                second[r] = [D::Vector::splat(x[r].offsets[1] as u32).shl(u32::from(BITS == SEVEN_BITS)); P];
-            }
-            macro_rules! runs {
-                ($dots:ident: $($from:literal)*; $len:literal) => {
-                    $(Self::add_quads::<R, $from, { $from + $len }>(self.cells, 1, x, &mut $dots);)*
+                let offset = match (D::NARROW, BITS & !WHOLE == SEVEN_BITS) {
+                    (true, false) => D::Vector::splat(x[r].narrow.six_bits[FROM / 4]),
+                    // Volatile, because a broadcast from memory is cheaper than one from the register that held the flag.
+                    (true, true) => D::Vector::splat((&raw const x[r].narrow.seven_bits[FROM / 4]).read_volatile()),
+                    (false, doubled) => D::Vector::splat(x[r].halves.offsets[FROM / 4] as u32).shl(doubled.into()),
                 };
+                dots[r] = [offset; P];
             }
-            if const { BITS == SEVEN_BITS && D::NARROW } {
-                runs!(first: 0 1 2 3; 1);
-                runs!(second: 4 5 6 7; 1);
-            } else {
-                runs!(first: 0 2; 2);
-                runs!(second: 4 6; 2);
+            dots = Self::sum::<R, FROM, TO>(self.cells, x, dots);
+            if D::NARROW {
+                for dot in dots.as_flattened_mut() {
+                    *dot = dot.dot_pairs(D::Vector::splat(0x1_0001));
+                }
             }
+            dots
+        }
+    }
+
+    /// [`Self::half`] for [`SEVEN_BITS`], with narrow sums of a single quad.
+    #[inline(always)]
+    unsafe fn half_by_quads<const R: usize>(&self, half: usize, x: [Group<'_>; R]) -> Tile<D, P, R> {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let zero = D::Vector::splat(0);
+            let mut dots = [[zero; P]; R];
+            for r in 0..R {
+                dots[r] = [D::Vector::splat(x[r].halves.offsets[half] as u32).shl(1); P];
+                for quad in 4 * half..4 * half + 4 {
+                    let values = D::values(x[r].values, quad);
+                    for part in 0..P {
+                        let sums = D::add(zero, self.cells[part].levels[quad], values, quad);
+                        dots[r][part] = dots[r][part].add(sums.dot_pairs(D::Vector::splat(0x1_0001)));
+                    }
+                }
+            }
+            dots
+        }
+    }
+
+    #[inline(always)]
+    unsafe fn scale_halves<const R: usize>(
+        &self,
+        first: Tile<D, P, R>,
+        second: Tile<D, P, R>,
+        x: [Group<'_>; R],
+        sums: &mut Tile<D, P, R>,
+    ) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
             for r in 0..R {
                 for part in 0..P {
-                    let scales = self.cells[part].constants;
-                    let both = first[r][part].float().times(scales[0]).add_product(second[r][part].float(), scales[1]);
-                    sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
+                    let (scales, step) = (self.cells[part].constants, D::Vector::splat(x[r].scale.step.to_bits()));
+                    let (first, second, sum) = (first[r][part], second[r][part], &mut sums[r][part]);
+                    *sum = if const { BITS & WHOLE != 0 } {
+                        sum.add_product(first.add(second).float(), scales[0].times(step))
+                    } else {
+                        sum.add_product(first.float().times(scales[0]).add_product(second.float(), scales[1]), step)
+                    };
                 }
             }
         }

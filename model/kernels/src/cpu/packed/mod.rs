@@ -10,7 +10,8 @@
 //! acc = fma(o, d * sum, acc)     where o = -m, or -z * s in a type without minimums
 //! ```
 //!
-//! In IQ1_S and IQ3_S every `level + z` is even, and the first line uses `D / 2` and `2 * s`.
+//! IQ2_XXS and IQ3_XXS have `z = 0` and omit the second line. In IQ1_S and the IQ3 types every `level + z` is even, and
+//! the first line uses `D / 2` and `2 * s`.
 //!
 //! Q3_K, Q6_K and the other codebook types are scaled by halves of a group. With `D0` and `D1` the dot products of the
 //! signed levels, they do

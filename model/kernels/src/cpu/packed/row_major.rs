@@ -175,7 +175,7 @@ unsafe fn add_halves<F: Format>(block: Rows, ahead: Rows, input: &mut Input<'_>,
                 let dots = [_mm256_permute2x128_si256::<0x20>(a, b), _mm256_permute2x128_si256::<0x31>(a, b)];
                 let [first, second] = each!(side in 0 1 => {
                     let code = codes[2 * half + group / 2].shl(24 - 8 * (group % 2 * 2 + side) as u32).shr_signed(24);
-                    (dots[side].add(V::splat(x.offsets[side] as u32)).float(), unit.times(code.float()))
+                    (dots[side].add(V::splat(x.halves.offsets[side] as u32)).float(), unit.times(code.float()))
                 });
                 let both = first.0.times(first.1).add_product(second.0, second.1);
                 sum = pin(sum.add_product(both, V::splat(x.scale.step.to_bits())));
