@@ -63,9 +63,10 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     }
 }
 
-/// The model that an argument names in Ollama's store. A path or a Hub name never does.
+/// The model that an argument names in Ollama's store. A path or a plain `ORG/NAME` never does.
 pub(super) fn in_ollama(model: &Path) -> Result<Option<OllamaModel>, Failure> {
-    model.to_str().filter(|_| location(model).is_err()).map_or(Ok(None), OllamaModel::find).map_err(Failure::new)
+    let is_ollama_name = location(model).is_err() || (model.starts_with("hf.co") && !is_local(model));
+    model.to_str().filter(|_| is_ollama_name).map_or(Ok(None), OllamaModel::find).map_err(Failure::new)
 }
 
 /// The argument of `coel model pull`.

@@ -63,6 +63,7 @@ impl WantedModel {
             location => location.map_err(Failure::usage)?,
         };
         match location.folder() {
+            None if matches!(paths::in_ollama(text.as_ref()), Ok(Some(_))) => Ok(Self::Name(text.to_owned())),
             None => Ok(Self::Remote(location)),
             Some(folder) => Ok(Self::Folder(paths::checkpoint_for_node(folder)?)),
         }

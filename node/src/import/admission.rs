@@ -125,6 +125,14 @@ impl Application {
             Some(Err(_)) if log.models.len() >= MODELS_MAX && candidates.is_empty() => {
                 Err(format!("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first"))
             }
+            Some(Err(_))
+                if self.ollama.is_some() && candidates.is_empty() && log.aliases.contains_key(&self.called) =>
+            {
+                Err(format!(
+                    "'{}' is an alias of a model with other weights; to update that, import its name in `coel ls`",
+                    self.called
+                ))
+            }
             Some(Err(_)) if is_default_taken && candidates.is_empty() => {
                 Err(format!("the mesh has another model or an alias called '{}'; give this one a --name", self.called))
             }

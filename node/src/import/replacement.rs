@@ -107,9 +107,18 @@ impl Application {
             return;
         }
         // Several tags lead to one file. The first that was pulled is its name, and the others are aliases.
-        let aliased = importer.view.mesh().find(self.provenance.place.trim_start_matches("hf://"));
-        let has_default_name =
-            |model: &Known| aliased == Some(model.meta.id) && model.name.split(':').next() == Some(asked.name());
+        let state = importer.view.mesh();
+        let aliased = state.find(self.provenance.place.trim_start_matches("hf://"));
+        let has_default_name = |model: &Known| {
+            let first = state
+                .record(model.meta.id)
+                .details
+                .provenance
+                .as_ref()
+                .and_then(|it| it.place.parse::<Location>().ok());
+            let mut defaults = first.iter().chain([opened.location()]).map(Location::model_name);
+            aliased == Some(model.meta.id) && (model.name == asked.name() || defaults.any(|name| name == model.name))
+        };
         let (file, is_named) = (opened.location().without_revision(), self.asked.is_some());
         self.find_predecessor(importer, has_default_name, |_, record| {
             let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| &rung.location);

@@ -78,6 +78,8 @@ pub struct PlanFacts {
     pub incompatible: BTreeSet<NodeId>,
     /// Members that are down after announcing their shutdown.
     pub stopped: BTreeSet<NodeId>,
+    /// Whether a live member reports that it cannot fetch a ladder's higher rungs.
+    pub cannot_raise: bool,
     /// What each member offers while other programs need its machine.
     pub allowances: BTreeMap<NodeId, Allowance>,
     /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
@@ -104,7 +106,7 @@ impl PlanFacts {
         (self.leader, &self.members, model(self)) == (other.leader, &other.members, model(other))
             && (&self.incompatible, &self.stopped) == (&other.incompatible, &other.stopped)
             && (&self.trunk_accepts, &self.stage_offers) == (&other.trunk_accepts, &other.stage_offers)
-            && self.allowances == other.allowances
+            && (&self.allowances, self.cannot_raise) == (&other.allowances, other.cannot_raise)
     }
 
     /// Members that are up, this node among them.

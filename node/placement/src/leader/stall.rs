@@ -17,7 +17,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(120);
 #[derive(Debug, Default)]
 pub(super) struct Stall {
     awaited: Vec<(ExpertId, Precision)>,
-    /// Since when none has arrived.
+    /// Since when they have been failing.
     since: Option<Instant>,
     pub is_stalled: bool,
 }
@@ -33,15 +33,10 @@ impl Stall {
         if !self.awaited.iter().all(is_missing) {
             *self = Self::default();
         }
-        let (up, record) = (facts.up(), facts.state.default_record());
+        let up = facts.up();
         let serving = up.iter().flat_map(|node| placed.of(*node)).filter(|(_, replica)| replica.ready.is_some());
         self.awaited = serving.map(|(expert, replica)| (expert, replica.precision)).filter(is_missing).collect();
-        let is_calibrating =
-            record.details.awaits_calibration() && record.details.preparation.iter().all(|it| it.problem.is_none());
-        let is_postponed = is_calibrating
-            || record.deployment.pending.is_some()
-            || placed.replicas.keys().any(|it| placed.hosts(*it).next().is_none());
-        let is_timed = self.is_stalled || !(self.awaited.is_empty() || is_postponed);
+        let is_timed = self.is_stalled || (facts.cannot_raise && !self.awaited.is_empty());
         self.since = is_timed.then(|| self.since.unwrap_or(now));
     }
 

@@ -160,8 +160,9 @@ async fn extend(
     let (ladder, data) = (merge(record.details.ladder.as_deref(), named)?, importer.data.clone());
     // The log may name an earlier commit of the same file.
     for location in ladder.iter().filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok()) {
-        if files.iter().any(|file| file.rung.location.is_some() && file.checkpoint.location().gguf() == location.gguf())
-        {
+        let mut online =
+            files.iter().filter(|it| it.rung.location.is_some() && !it.checkpoint.repository().is_offline());
+        if online.any(|file| file.checkpoint.location().without_revision() == location.without_revision()) {
             importer.cloud.keep_credentials(model, location);
         }
     }

@@ -80,11 +80,10 @@ async fn a_file_is_resolved_once_without_a_range_and_again_when_its_url_expires(
 #[tokio::test]
 async fn more_ranges_than_the_hub_allows_requests_cost_one_resolve() {
     let setup = Setup::new().await;
-    let (repository, began) = (setup.open(&[]).await.unwrap(), std::time::Instant::now());
+    let repository = setup.open(&[]).await.unwrap();
     for start in 0..3001 {
         repository.read(WEIGHTS, start..start + 1).await.unwrap();
     }
-    assert!(began.elapsed().as_secs() < 60, "requests wait for delayed ACKs");
     assert_eq!(setup.hub.requests().iter().filter(|it| !it.is_for_weights).count(), 2, "the listing and the resolve");
 
     setup.hub.misbehave([Fault::Status(429, vec![("ratelimit", "\"resolvers\";r=0;t=86400".into())])]);

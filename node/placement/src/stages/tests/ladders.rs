@@ -188,6 +188,10 @@ fn rungs_on_disk_replace_planned_ones_while_the_cloud_is_unreachable() {
         let manifest = mesh.facts.model.clone().unwrap().manifest;
         mesh.listing(&Vec::from_iter(manifest.experts.values().map(|part| part.exact.id)));
         let counts = |mesh: &Mesh| [Q8, Exact].map(|rung| mesh.assigned(&[rung]).len());
+        // Slow downloads are no stall.
+        mesh.without_middle_rung(0);
+        mesh.without_middle_rung(600);
+        mesh.context.cannot_raise = true;
         mesh.without_middle_rung(0);
         mesh.without_middle_rung(100);
         let [middle, highest] = counts(&mesh);
