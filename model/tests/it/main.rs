@@ -14,7 +14,6 @@ mod folders;
 mod gguf;
 mod gpu;
 mod hybrid;
-mod ladder;
 mod part_blobs;
 mod published;
 mod routers;

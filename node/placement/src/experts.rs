@@ -2,7 +2,6 @@
 
 pub(crate) mod assign;
 mod displace;
-pub(crate) mod downloads;
 pub(crate) mod frozen;
 pub(crate) mod loss;
 pub(crate) mod obtainable;

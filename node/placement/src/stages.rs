@@ -14,7 +14,6 @@ mod choice;
 mod contenders;
 mod ladder;
 mod layout;
-mod levels;
 mod load;
 mod replicas;
 mod timing;

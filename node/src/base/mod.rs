@@ -4,7 +4,6 @@ pub(crate) mod beat;
 pub mod ids;
 pub mod lifecycle;
 pub(crate) mod memo;
-pub(crate) mod rung_names;
 pub(crate) mod scale;
 pub(crate) mod training;
 pub(crate) mod workers;

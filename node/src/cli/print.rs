@@ -19,8 +19,7 @@ use serde::Serialize;
 
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
-use crate::base::rung_names::RungNames;
-use crate::catalog::work::{NOTE, Pace, phase_and_unit, time_left};
+use crate::catalog::work::{Pace, phase_and_unit, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 pub use plan::proposal;
@@ -73,11 +72,8 @@ pub(super) struct Source<'a> {
     pub source_type: Option<&'a str>,
 }
 
-/// The line that names a ladder's rungs, or says what exact means for another quantized model.
-pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>, rungs: &RungNames) -> std::io::Result<()> {
-    if let Some(list) = rungs.list() {
-        return writeln!(out, "weights   a ladder of {}", single_line(&list));
-    }
+/// The line that says what exact means for a quantized model.
+pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>) -> std::io::Result<()> {
     source_type.map_or(Ok(()), |name| writeln!(out, "weights   {} (exact means as in the source)", single_line(name)))
 }
 
@@ -104,10 +100,9 @@ pub fn weight_precisions(is_dense: bool, experts: impl Display, trunk: impl Disp
 }
 
 /// What was set by `coel model precision`.
-pub fn precisions(bounds: Bounds, preference: Preference, rungs: &RungNames) -> String {
-    let bounds = line(&rungs.bounds_text(bounds));
+pub fn precisions(bounds: Bounds, preference: Preference) -> String {
     match preference {
-        Preference::Exact => bounds,
+        Preference::Exact => bounds.to_string(),
         Preference::Speed => format!("{bounds} --prefer speed"),
     }
 }
@@ -181,7 +176,7 @@ impl Progress {
 
     /// `done` of `total` of `what`.
     pub fn set(&mut self, what: &str, done: u64, total: u64) {
-        if coel_cloud::Wait::is_message(what) || what.starts_with(NOTE) {
+        if coel_cloud::Wait::is_message(what) {
             return self.note(what);
         }
         let label = bar_label(phase_and_unit(what).0);

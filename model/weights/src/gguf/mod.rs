@@ -15,7 +15,6 @@ mod keys;
 mod mapping;
 mod metadata;
 mod model;
-mod ollama;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,6 @@
 mod choices;
 mod context;
 mod forecast;
-mod ladders;
 mod monotonic;
 mod rollout;
 mod worlds;

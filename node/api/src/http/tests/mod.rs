@@ -72,7 +72,6 @@ struct Script {
     overview: watch::Sender<Arc<Overview>>,
     route: Option<RouteUsage>,
     source_type: Option<String>,
-    rungs: BTreeMap<Precision, String>,
     nodes: Vec<NodeApi>,
     default: Option<String>,
     aliases: BTreeMap<String, String>,
@@ -106,7 +105,6 @@ impl Default for Script {
             overview: watch::Sender::default(),
             route: None,
             source_type: None,
-            rungs: BTreeMap::new(),
             nodes: Vec::new(),
             default: None,
             aliases: BTreeMap::new(),
@@ -166,10 +164,6 @@ impl Service for Script {
     fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
         self.unloaded.send_modify(|unloaded| unloaded.push(model.into()));
         async { Ok(()) }.boxed()
-    }
-
-    fn rungs(&self, _model: &str) -> BTreeMap<Precision, String> {
-        self.rungs.clone()
     }
 
     fn source_type(&self, _model: &str) -> Option<String> {
